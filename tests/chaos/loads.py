@@ -161,7 +161,8 @@ def maps(here: Here) -> None:
         return
     value, other = time.monotonic_ns(), random.randint(1, here.machines)
     with op("write", f"slot{here.machine}", str(value)) as got:
-        struct.pack_into("<Q", mapped[0], 64 * here.machine, value)
+        # By one store: struct.pack_into writes zeros first, which others may see.
+        memoryview(mapped[0]).cast("Q")[8 * here.machine] = value
         mapped[0].flush()
     if got:
         mapped.clear()

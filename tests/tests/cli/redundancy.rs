@@ -199,7 +199,8 @@ fn an_older_copy_never_wins_and_two_that_went_on_alone_are_refused() {
     back(0, "older");
     place.expect(&["up"], 0);
     assert_eq!((place.read("both").len(), place.read("newer").len()), (3000, 3000));
-    wait_for("a copy", || events_have(&place, "has a copy of it now"));
+    // That of the second one is told of since the first start.
+    wait_for("a copy", || events_have(&place, "one/meta has a copy of it now"));
     place.expect(&["down"], 0);
 
     // Each goes on without the other.

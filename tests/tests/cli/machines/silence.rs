@@ -56,7 +56,8 @@ while not os.path.exists('/var/lib/stop'):
     assert all(now >= before for now, before in zip(counts, seen)), (counts, seen)
     seen = list(counts)
     seen[own] += 1
-    struct.pack_into('<Q', page, 8 * own, seen[own])
+    # By one store: struct.pack_into writes zeros first, which others may see.
+    memoryview(page).cast('Q')[own] = seen[own]
     page.flush()
     time.sleep(0.01)
 print(seen[own])
