@@ -619,6 +619,8 @@ impl Inner {
     fn begin_change(&self, term: u64, count: u64) -> Result<(MutexGuard<'_, ()>, Request, u64)> {
         let until = Instant::now() + LET_GO;
         loop {
+            // Who makes the copy anew for the next leader has that lock, and waits for those who still use the old one.
+            lock(&self.state).leader_of(term).ok_or_else(replaced)?;
             let one = lock(&self.changing);
             {
                 let State { leader, copy, .. } = &mut *lock(&self.state);
