@@ -126,11 +126,12 @@ pub(crate) fn greet(mut socket: &TcpStream, mut own: impl Greeting, until: Insta
 /// Say why there is no connection, if the other end still listens.
 fn refuse(mut socket: &TcpStream, own: &mut impl Greeting, heard: &mut [u8]) {
     let mut said = Vec::new();
-    if let Ok(ConnectionState::EncodeTlsData(data)) = own.step(heard).state
+    // The reason may come behind the first words of an answer.
+    while own.wants_write()
+        && let Ok(ConnectionState::EncodeTlsData(data)) = own.step(heard).state
         && encode(data, &mut said).is_ok()
-    {
-        drop(socket.write_all(&said));
-    }
+    {}
+    drop(socket.write_all(&said));
 }
 
 fn encode<Data>(mut data: EncodeTlsData<'_, Data>, said: &mut Vec<u8>) -> io::Result<()> {
