@@ -42,8 +42,11 @@ impl Log for LeaseLog {
             Ok((_, epoch)) => {
                 let gone = lock(&self.far).remove(&session);
                 let mut whose = String::new();
-                if let Some(gone) = gone {
+                // Where machines are alike also one that only the last leader knew may be another machine's.
+                if gone.is_some() || self.node.is_elected() {
                     lock(&self.table).awaited_until = Some(Instant::now() + GIVEN_UP);
+                }
+                if let Some(gone) = gone {
                     whose = self.given_up(gone.number);
                     gone.end();
                 }
