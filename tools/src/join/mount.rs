@@ -115,7 +115,8 @@ impl Joined {
         options.push(&state.path);
         let mut command = Command::new(program);
         command.args(mode).args([
-            OsString::from(format!("{}:/", self.host)),
+            // With a slash at its end it could not name the device by which sync(2) comes.
+            OsString::from(&self.host),
             self.mount.clone().into(),
             "-o".into(),
             options,
