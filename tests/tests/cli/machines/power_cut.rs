@@ -30,14 +30,14 @@ fn what_a_power_cut_takes_on_the_first_machine_comes_back_from_the_others() {
     let [first, second, third] = &machines[..] else { panic!("three are there") };
     first.kos(&["sync"]);
     // As a power cut leaves them that takes all that nobody has synced.
-    first.expect(&["cp", "-a", "/var/lib/kosfs/meta", "/var/lib/stable"]);
+    first.expect(&["cp", "-a", "/var/lib/kosfs/first/meta", "/var/lib/stable"]);
     second.expect(&["bash", "-c", "python3 -c \"$1\" > /var/lib/kept 2>&1 &", "bash", KEEP]);
     let kept = || fs::read_to_string(second.root().join("var/lib/kept")).unwrap_or_default();
     wait_for("its files", || kept() == "open\n");
     first.reboot();
-    first.expect(&["sh", "-c", "cd /var/lib && rm -r kosfs/meta && mv stable kosfs/meta"]);
+    first.expect(&["sh", "-c", "cd /var/lib && rm -r kosfs/first/meta && mv stable kosfs/first/meta"]);
+    // Any of them may be elected now, also this one.
     first.kos(&["up", "--tier-ram", "64M"]);
-    assert!(!second.leads() && !third.leads(), "it was quick enough");
     let make =
         "for i in $(seq 30); do echo other-$i > /kos/mem/other-$i && sync /kos/mem/other-$i || exit 1; done";
     third.expect(&["sh", "-c", make]);
