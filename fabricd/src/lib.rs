@@ -23,14 +23,14 @@ pub use events::Events;
 pub use jobs::workers::{AGENTS_MAX, WorkerStatus, Workers};
 pub use jobs::{Runner, RunnerOptions, agent_connection, agent_lock, agent_protocol};
 pub use metadata::leading::{
-    begin as begin_cluster, call_others, is_recorded, listen, may_begin, tell_record,
+    Programs, begin as begin_cluster, call_others, is_recorded, listen, tell_record,
 };
 pub use metadata::{Watched, unmount};
 pub use node::{AccountUsage, Begins, Node, Options, Other};
 pub use rescue::{Counts, rescue};
 pub use sessions::{KEPT, Local, Session, Sessions, Who};
 pub use shard_store::ShardStore;
-pub use status::{DiskStatus, MountStatus, NodeStatus, Space, Status};
+pub use status::{Away, DiskStatus, MountStatus, NodeStatus, Space, Status, Upgrade};
 pub use storage::memory_shares::ShareUsage;
 pub use storage::redundancy::Redundancy;
 pub use storage::tiers::PlaceUsage;

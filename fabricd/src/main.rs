@@ -19,7 +19,6 @@ use kos_rpc::disks::{Disk, FIRST};
 use kos_rpc::{Disks, site};
 use kos_types::{Error, Result};
 
-use self::daemon::serve::has_others;
 use self::daemon::{agent, control_files, gpu_memory, rescue, run, store};
 
 /// Told to the supervisor: the program that replaces the daemon.
@@ -134,13 +133,14 @@ fn ended(how: Result<()>) -> ExitCode {
     if how.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Where another machine has taken the place of this first node, become the process by which the mount that the supervisor keeps
-/// goes on from there.
+/// Where this is one of several machines now, become the process by which the mount that the supervisor keeps goes on with whoever
+/// leads them.
 fn go_on_elsewhere(args: &Args) -> Result<()> {
-    let [state] = &args.state[..] else { return Ok(()) };
-    let is_elsewhere = [site::REPLACED, site::JOINED].iter().any(|name| state.join(name).exists());
+    let Some(state) = args.state.first() else { return Ok(()) };
+    let has = |name| state.join(name).exists();
+    let is_elsewhere = has(site::ALIKE) || has(site::JOINED) || has(site::REPLACED) && args.state.len() == 1;
     // The mount of one beside another node nobody uses.
-    if args.no_jobs || !is_elsewhere && !has_others(state) || !keeps_mount() {
+    if args.no_jobs || !is_elsewhere || !keeps_mount() {
         return Ok(());
     }
     let own = std::env::current_exe().map_err(|e| Error::io("own path", &e))?;

@@ -23,7 +23,13 @@ pub struct Status {
     /// How many of those beside the leader may fail now before data is lost; absent where it is alone.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nodes_may_fail: Option<usize>,
-    /// The state directories of the leading node.
+    /// Whether the leader is one of those; absent where it is not alike the others.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leader_may_fail: Option<bool>,
+    /// While machines may go back to a program from before the cluster's record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub upgrade: Option<Upgrade>,
+    /// The state directories of the leading node, where it is not alike the others.
     pub disks: Vec<DiskStatus>,
     /// Who runs jobs.
     pub workers: Vec<WorkerStatus>,
@@ -45,6 +51,28 @@ pub struct Status {
     pub remarks: Vec<String>,
 }
 
+/// An upgrade that is not finished.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Upgrade {
+    /// Nodes that have an older program.
+    pub older: Vec<u16>,
+    /// Those that do not say which they have.
+    pub silent: Vec<u16>,
+    /// Seconds until it is finished without being told to.
+    pub seconds_left: Option<u64>,
+    /// It is being finished.
+    pub finishes: bool,
+}
+
+/// Of a node that does not answer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Away {
+    /// When the leader missed it first, in seconds since 1970.
+    pub since: u64,
+    /// What comes of asking it.
+    pub why: String,
+}
+
 /// Bytes, as `sys/usage` has them.
 #[derive(Debug, Serialize)]
 pub struct Space {
@@ -59,7 +87,7 @@ pub struct Space {
 }
 
 /// One state directory.
-#[derive(Debug, Serialize)]
+#[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct DiskStatus {
     /// Its path.
     pub dir: String,
@@ -106,4 +134,10 @@ pub struct NodeStatus {
     pub state: &'static str,
     /// Nothing is lost without it now.
     pub spare: bool,
+    /// Its copy of the metadata: `in sync` or `behind`; absent where it has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy: Option<&'static str>,
+    /// Absent while it answers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub away: Option<Away>,
 }

@@ -1,5 +1,6 @@
 //! What the user may type, what `kos` answers with, and the sizes in between. Decides nothing.
 
+use crate::daemon;
 use crate::mounts::{self, Mount};
 use crate::{config, jobs, rack, slurm};
 use clap::{Parser, Subcommand};
@@ -310,6 +311,9 @@ pub(crate) struct Upgrade {
     /// Go on without this machine, which does not answer: what its programs wrote last is lost. Repeat it for more
     #[arg(long, value_name = "NODE")]
     pub(crate) without: Vec<String>,
+    /// Once all machines have this program: go on with what only it can do. There is no way back then
+    #[arg(long)]
+    pub(crate) finish: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -377,7 +381,8 @@ impl At {
         let Some(dir) = &self.mount else { return Ok(self.place.clone()) };
         let found = mounts::resolve(dir).and_then(|dir| mounts::at(&dir));
         let found = found.map_err(|error| Failure::at("look at", dir, &error))?.filter(Mount::is_kosfs);
-        let state = found.and_then(|mount| Some(mounts::socket_of(&mount.source)?.parent()?.to_owned()));
+        let beside = |mount: &Mount| Some(mounts::socket_of(&mount.source)?.parent()?.to_owned());
+        let state = found.and_then(|mount| beside(&mount).or_else(|| daemon::state_of_mount(&mount.point)));
         let none =
             || format!("{} is no mount of a node of this machine; name its data: --state DIR", dir.display());
         state.map(|state| Place { states: vec![state] }).ok_or_else(|| Failure::not_running(none()))

@@ -192,6 +192,14 @@ pub(crate) fn end_mount(state: &State, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// That of the machine, where it is one of several and `kos up` has mounted them at `dir`.
+pub(crate) fn state_of_mount(dir: &Path) -> Option<PathBuf> {
+    let state = |process: std::fs::DirEntry| {
+        served_state(&std::fs::read(process.path().join("cmdline")).ok()?, dir).map(Path::to_owned)
+    };
+    std::fs::read_dir("/proc").ok()?.flatten().find_map(state)
+}
+
 /// The state by which a mount at `dir` is served, if that is what a command line is of.
 fn served_state<'a>(cmdline: &'a [u8], dir: &Path) -> Option<&'a Path> {
     let words: Vec<&OsStr> = cmdline.split(|byte| *byte == 0).map(OsStr::from_bytes).collect();

@@ -7,6 +7,7 @@ use crate::disks;
 use crate::jobs::table;
 use crate::join::Joined;
 use crate::mounts;
+use crate::recover;
 use crate::state::{Condition, State};
 use crate::status;
 use crate::up::refuse_overlaps;
@@ -97,23 +98,34 @@ fn write(disks: &Disks, node: &State) -> Outcome<()> {
 
 pub(crate) fn run(args: &cli::Disk) -> Outcome {
     let node = State::of_node(&args.at.place()?)?;
-    if Joined::of(&node)?.is_some() {
-        return Err(Failure::new("a machine that joined a cluster keeps its data in one directory"));
+    let joined = Joined::of(&node)?;
+    if joined.as_ref().is_some_and(|joined| !joined.keeps_data()) {
+        return Err(Failure::new("this machine only mounts: it keeps no data"));
     }
+    if joined.is_some() && !recover::keeps_record(&node) {
+        return Err(Failure::new(
+            "a machine that joined has one directory while the first one is not alike it; see kos status",
+        ));
+    }
+    // One that joined began with one directory, which names no others.
+    let listed =
+        node.disks()?.or_else(|| joined.as_ref().map(|_| Disks::begun(std::slice::from_ref(&node.path))));
     let is_there = node.condition()? == Condition::Ours;
-    let Some(disks) = node.disks()?.filter(|_| is_there) else {
+    let Some(disks) = listed.filter(|_| is_there) else {
         return Err(Failure::not_running(format!(
             "there is no node in {}; start it: kos up",
             node.path.display()
         )));
     };
     let disks = disks.at(&node.path);
-    let daemon = Daemon::find(&node)?;
+    let daemon = if joined.is_some() { Daemon::find_store(&node)? } else { Daemon::find(&node)? };
     let (Some(change), Some(dir)) = (args.change, &args.dir) else {
         list(&node, &disks, daemon.is_some(), args.json);
         return Ok(if daemon.is_some() { Exit::Done } else { Exit::NotRunning });
     };
-    let Some(run) = daemon.and_then(|daemon| daemon.run) else {
+    let mount =
+        |daemon: Daemon| joined.map(|joined| joined.mount().to_owned()).or_else(|| Some(daemon.run?.mount));
+    let Some(mount) = daemon.and_then(mount) else {
         return Err(Failure::not_running(
             "the node does not run, and only a running one takes and leaves disks: kos up",
         ));
@@ -126,7 +138,7 @@ pub(crate) fn run(args: &cli::Disk) -> Outcome {
     // Somebody may have changed the list since.
     let disks = node.disks()?.unwrap_or(disks).at(&node.path);
     match change {
-        DiskChange::Add => add(&node, disks, dir, &run.mount),
+        DiskChange::Add => add(&node, disks, dir, &mount),
         DiskChange::Drain => drain(&node, disks, &dir.path),
     }
 }

@@ -14,7 +14,7 @@ use kos_types::NodeId;
 use serde::Deserialize;
 use std::fmt;
 use std::io;
-use std::net::{IpAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -83,7 +83,12 @@ fn listed(mount: &Path) -> Outcome<Status> {
 /// Whether the machine of a node is there: a refusal comes from it, too.
 fn is_reached(node: &Member) -> bool {
     let refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
-    TcpStream::connect_timeout(&node.addr, CONNECT_LIMIT).map_or_else(refused, |_| true)
+    call(node.addr).map_or_else(refused, |()| true)
+}
+
+/// See whether a node listens there.
+pub(crate) fn call(addr: SocketAddr) -> io::Result<()> {
+    TcpStream::connect_timeout(&addr, CONNECT_LIMIT).map(drop)
 }
 
 /// Those on other machines that are not among `there`, which answer.

@@ -7,54 +7,92 @@ use crate::recover;
 use crate::state::State;
 use crate::status;
 use crate::upgrade::{self, Without};
-use kos_rpc::{Cluster, Leaver, forget};
+use kos_rpc::{Cluster, Leaver, Member, forget};
 use kos_types::NodeId;
+use serde_json::Value;
 use std::io::IsTerminal as _;
 use std::net::{IpAddr, ToSocketAddrs as _};
 
+const NEW_KEY: &str =
+    "the cluster has a new signing key; a machine that has not come since it was upgraded needs a new token";
+
 pub(crate) fn run(args: &cli::Forget) -> Outcome {
-    let mut node = State::of_node(&args.place)?;
-    let are_alike = recover::keeps_record(&node);
-    if let Some(joined) = Joined::of(&node)? {
-        node = match recover::first_here(&node)? {
+    let node = State::of_node(&args.place)?;
+    let first = match Joined::of(&node)? {
+        Some(joined) if recover::keeps_record(&node) => return ask_leader(args, &node, &joined),
+        Some(joined) => match recover::first_here(&node)? {
             Some(first) => first,
             None => return joined.refuse(&node, "forget"),
-        };
-    }
-    let cluster = nodes::cluster(&node)?;
-    if cluster.listen.is_none() {
-        return Err(Failure::new(format!(
-            "no other machine belongs to the cluster of {}",
-            node.path.display()
-        )));
-    }
-    let leaver = find(&args.machine, &status::nodes_on(&node, &args.machine), &cluster)?;
+        },
+        None => node,
+    };
+    let cluster = nodes::cluster(&first)?;
+    let Some(listen) = cluster.listen else {
+        let dir = first.path.display();
+        return Err(Failure::new(format!("no other machine belongs to the cluster of {dir}")));
+    };
+    let status = Value::Object(status::written(&first).unwrap_or_default());
+    let leaver = find(&args.machine, &nodes_on(&status, &args.machine), &cluster)?;
     // What earlier first machines had counts no more, and this one stays.
-    if let Leaver::Node(id) = leaver
-        && (are_alike || id != NodeId::FIRST)
-    {
-        refuse_loss(&node, id, args.accept_loss)?;
+    if leaver != Leaver::Node(NodeId::FIRST) {
+        refuse_loss(&status, leaver, args.accept_loss)?;
     }
-    let lock = node.lock()?;
-    forget(&node.path, leaver).map_err(|error| Failure::new(format!("{}: {error}", args.machine)))?;
-    say(format_args!("{} is let in no more", args.machine));
+    let _lock = first.lock()?;
+    tell(args, &listen.to_string(), &first, leaver)?;
     if let Leaver::Node(_) = leaver {
         // The next daemon goes by the new list of nodes, and has a key of its own that nobody else knows.
-        let replace = || {
-            if are_alike { Ok(()) } else { upgrade::replace(&node, Without::Anybody).map(drop) }
-        };
-        replace().map_err(|mut failure| {
+        upgrade::replace(&first, Without::Anybody).map_err(|mut failure| {
             failure
                 .line
                 .push_str("; until then this machine proves itself by a key that the other one may know");
             failure
         })?;
-        say(
-            "the cluster has a new signing key; a machine that has not come since it was upgraded needs a new token",
-        );
+        say(NEW_KEY);
     }
-    drop(lock);
     Ok(Exit::Done)
+}
+
+/// The same on any of machines that are alike.
+fn ask_leader(args: &cli::Forget, state: &State, joined: &Joined) -> Outcome {
+    let status = Value::Object(status::of_cluster(joined.mount())?);
+    let member = |node: &Value| {
+        let id = node["id"].as_u64()?.try_into().ok()?;
+        let state = (id == joined.number()).then(|| state.path.clone());
+        Some(Member { id, addr: node["addr"].as_str()?.parse().ok()?, state })
+    };
+    let cluster = Cluster { members: nodes(&status).filter_map(member).collect(), ..Cluster::default() };
+    let leaver = find(&args.machine, &nodes_on(&status, &args.machine), &cluster)?;
+    refuse_loss(&status, leaver, args.accept_loss)?;
+    tell(args, joined.host(), state, leaver)?;
+    if let Leaver::Node(_) = leaver {
+        say(NEW_KEY);
+    }
+    Ok(Exit::Done)
+}
+
+fn tell(args: &cli::Forget, host: &str, state: &State, leaver: Leaver) -> Outcome<()> {
+    forget(host, &state.path, leaver).map_err(|error| Failure::new(format!("{}: {error}", args.machine)))?;
+    say(format_args!("{} is let in no more", args.machine));
+    Ok(())
+}
+
+fn nodes(status: &Value) -> impl Iterator<Item = &Value> {
+    status["nodes"].as_array().into_iter().flatten()
+}
+
+/// The nodes on machines of this name.
+fn nodes_on(status: &Value, host: &str) -> Vec<u16> {
+    let on = nodes(status).filter(|node| node["host"].as_str().is_some_and(|name| name == host));
+    on.filter_map(|node| node["id"].as_u64()?.try_into().ok()).collect()
+}
+
+/// What would be lost without a node.
+fn loss_without(status: &Value, id: NodeId) -> Option<String> {
+    nodes(status).find(|node| node["id"] == id.0).filter(|node| node["spare"] != true)?;
+    Some(match status["lost_stripes"].as_u64().unwrap_or_default() {
+        0 => format!("node {} may have shards of files that the others lack", id.0),
+        lost => format!("{lost} stripes of files cannot be read now, and may be whole with node {}", id.0),
+    })
 }
 
 /// Whom somebody means by `3`, `node-3`, an address or a name, which the machines of these nodes have.
@@ -105,8 +143,9 @@ fn same(one: IpAddr, other: IpAddr) -> bool {
 }
 
 /// What it has alone goes with it.
-fn refuse_loss(node: &State, id: NodeId, accepts: bool) -> Outcome<()> {
-    let Some(loss) = status::loss_without(node, id).filter(|_| !accepts) else { return Ok(()) };
+fn refuse_loss(status: &Value, leaver: Leaver, accepts: bool) -> Outcome<()> {
+    let Leaver::Node(id) = leaver else { return Ok(()) };
+    let Some(loss) = loss_without(status, id).filter(|_| !accepts) else { return Ok(()) };
     cli::complain(&loss);
     let may_answer = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
     if may_answer && cli::confirms(&format!("forget node {} all the same?", id.0)) {
@@ -121,7 +160,6 @@ fn refuse_loss(node: &State, id: NodeId, accepts: bool) -> Outcome<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kos_rpc::Member;
 
     #[test]
     fn a_machine_is_found_by_its_node_and_by_its_address() {

@@ -9,7 +9,7 @@ use crate::state::State;
 use crate::up;
 use crate::upgrade::{self, Without};
 use kos_rpc::limits::PORT;
-use kos_rpc::{Rights, Token};
+use kos_rpc::{Rights, Token, ask_for_token};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -21,12 +21,12 @@ const POLL: Duration = Duration::from_millis(20);
 pub(crate) fn run(args: &cli::Init) -> Outcome {
     let node = State::of_node(&args.up.place)?;
     if let Some(joined) = Joined::of(&node)? {
-        let Some(first) = recover::first_here(&node)?.filter(|_| recover::keeps_record(&node)) else {
+        let Some(addr) = joined.addr().filter(|_| recover::keeps_record(&node)) else {
             return joined.refuse(&node, "init");
         };
-        let port = nodes::cluster(&first)?.listen.map_or(PORT, |listen| listen.port());
-        let ip = joined.ip().or_else(address::own).unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());
-        return issue(args, &first, SocketAddr::new(ip, port));
+        let token =
+            |guest: Option<Rights>| ask_for_token(joined.host(), &node.path, args.joins, guest.as_ref());
+        return issue(args, joined.mount(), addr, token);
     }
     let before = nodes::cluster(&node)?.listen;
     let listen = args.listen.or(before).unwrap_or_else(|| (Ipv4Addr::UNSPECIFIED, PORT).into());
@@ -47,15 +47,21 @@ pub(crate) fn run(args: &cli::Init) -> Outcome {
     }
     await_listening(&node, listen)?;
     drop(lock);
-    issue(args, &node, SocketAddr::new(host, listen.port()))
+    let run = node.run().map_err(|error| Failure::at("read", &node.path, &error))?;
+    let (mount, at) = (run.map(|run| run.mount).unwrap_or_default(), SocketAddr::new(host, listen.port()));
+    issue(args, &mount, at, |guest| Token::issue(&node.path, args.joins, guest))
 }
 
 /// Say what is to be typed on another machine, which finds this one there.
-fn issue(args: &cli::Init, node: &State, at: SocketAddr) -> Outcome {
-    let guest = args.share.as_deref().map(|dir| rights(node, dir, args.trust_root)).transpose()?;
+fn issue(
+    args: &cli::Init,
+    mount: &Path,
+    at: SocketAddr,
+    token: impl FnOnce(Option<Rights>) -> kos_types::Result<Token>,
+) -> Outcome {
+    let guest = args.share.as_deref().map(|dir| rights(mount, dir, args.trust_root)).transpose()?;
     let only = if guest.is_some() { "--only-mount " } else { "" };
-    let token =
-        Token::issue(&node.path, args.joins, guest).map_err(|error| Failure::new(error.to_string()))?;
+    let token = token(guest).map_err(|error| Failure::new(error.to_string()))?;
     match args.joins {
         1 => say(
             "to have another machine belong to it, type there, within a day (for one more machine: kos init again):",
@@ -69,11 +75,10 @@ fn issue(args: &cli::Init, node: &State, at: SocketAddr) -> Outcome {
 }
 
 /// Those of a guest that is let in to one directory of the mount.
-fn rights(node: &State, dir: &Path, root: bool) -> Outcome<Rights> {
+fn rights(mount: &Path, dir: &Path, root: bool) -> Outcome<Rights> {
     let failed = |error: std::io::Error| Failure::at("share", dir, &error);
     let whole = dir.canonicalize().map_err(failed)?;
-    let mount = node.run().map_err(failed)?.map(|run| run.mount).unwrap_or_default();
-    let path = whole.strip_prefix(&mount).ok().filter(|_| whole.is_dir());
+    let path = whole.strip_prefix(mount).ok().filter(|_| whole.is_dir());
     let path = path.ok_or_else(|| {
         Failure::new(format!("{} is no directory below {}", dir.display(), mount.display()))
     })?;

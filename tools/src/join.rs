@@ -2,6 +2,7 @@
 //! do on such a machine is here too, and what ends it in `leave`.
 
 mod keep;
+mod leaderless;
 mod leave;
 mod mount;
 
@@ -17,7 +18,6 @@ use crate::rack;
 use crate::recover;
 use crate::rejoin::{self, ELSEWHERE};
 use crate::state::{Condition, State};
-use crate::status;
 use crate::up;
 use clap::CommandFactory;
 use clap::error::ErrorKind;
@@ -27,7 +27,7 @@ use kos_types::{Kind, NodeId};
 use serde::Deserialize;
 use std::fmt::Write as _;
 use std::io;
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -95,9 +95,9 @@ fn join_cluster(args: &cli::Join) -> Outcome {
         )));
     }
     if let [_, other, ..] = &args.place.states[..] {
+        let other = shell_word(other.as_os_str());
         return Err(Failure::new(format!(
-            "a machine that joins keeps its data in one directory: leave out --state {}",
-            shell_word(other.as_os_str())
+            "a machine joins with one directory: leave out --state {other}, and then type kos disk add {other}"
         )));
     }
     let mount = mount_dir(args.mount.as_deref())?;
@@ -126,7 +126,7 @@ fn again(state: &State, host: &str, args: &cli::Join) -> Outcome {
     }
     if state.members().is_ok_and(|members| members.len() > 1) {
         return Err(Failure::new(format!(
-            "{dir} is one of several directories, and a machine that joins has one: kos down --wipe, then join by a token"
+            "{dir} is one of several directories, and a machine joins with one: kos down --wipe, then join by a token"
         )));
     }
     nodes::stop(nodes::here(state)?)?;
@@ -181,8 +181,9 @@ impl Joined {
         let addr = SocketAddr::new(ip, listen.port());
         let mut copy = State::at(&state.path.join(site::COPY)).map_err(failed)?;
         copy.create()?;
-        let files = site::pack_for_others(&state.path).map_err(failed)?;
-        copy.write(site::SITE, &files).and_then(|()| copy.write("begins", b"")).map_err(failed)?;
+        copy.write(site::TAKES_OVER, b"")
+            .and_then(|()| site::begin(&state.path, &copy.path))
+            .map_err(failed)?;
         let everywhere = listen.ip().is_unspecified();
         let joined =
             Self { host: addr.to_string(), mount, node: Some(NodeId::FIRST.0), addr: Some(addr), everywhere };
@@ -221,7 +222,7 @@ impl Joined {
             let _ = write!(text, "node = {node}\naddr = \"{addr}\"\n");
         }
         if *everywhere {
-            let _ = writeln!(text, "{}", site::EVERYWHERE);
+            text.push_str("everywhere = true\n");
         }
         text
     }
@@ -274,10 +275,8 @@ impl Joined {
                 // Where the first node has moved, it tells this one so.
                 let limit = if error.kind() == Kind::NotPermitted { REFUSED_LIMIT } else { FIRST_LIMIT };
                 if began.elapsed() > limit {
-                    return Err(Failure::new(format!(
-                        "{}: {error}; try again: kos up{ELSEWHERE}",
-                        self.host
-                    )));
+                    let (host, advice) = (&self.host, Self::unfound(state));
+                    return Err(Failure::new(format!("{host}: {error}; try again: kos up{advice}")));
                 }
                 thread::sleep(POLL);
             }
@@ -299,7 +298,7 @@ impl Joined {
             None => {
                 let ground = ground::take(state, &self.mount)?;
                 self.attach(state).map_err(|mut failure| {
-                    failure.line.push_str(self.advice(state));
+                    failure.line.push_str(&self.advice(state));
                     failure
                 })?;
                 ground.covered(state, &self.mount);
@@ -312,16 +311,24 @@ impl Joined {
     }
 
     /// Where the first node is not found somebody may know better.
-    fn advice(&self, state: &State) -> &'static str {
+    fn advice(&self, state: &State) -> String {
         let first = Identity::of(&state.path).and_then(|identity| Address::machine(&self.host, identity));
-        if first.is_ok_and(|first| first.answers()) { "" } else { ELSEWHERE }
+        if first.is_ok_and(|first| first.answers()) { String::new() } else { Self::unfound(state) }
+    }
+
+    /// What is to be done about that.
+    fn unfound(state: &State) -> String {
+        leaderless::why(state).map_or_else(String::new, |why| format!("; {why}")) + ELSEWHERE
     }
 
     /// What `kos status` says of this machine; how the cluster is its mount tells.
     pub(crate) fn status(&self, state: &State) -> Outcome<Standing> {
         let (mounted, runs) = (self.mounted()?, nodes::run(&self.node(state))?);
         let mut remarks = Vec::new();
-        if mounted != Some(true) {
+        let leaderless = (runs && mounted != Some(true)).then(|| leaderless::why(state)).flatten();
+        if let Some(why) = leaderless {
+            remarks.push(why);
+        } else if mounted != Some(true) {
             let what = if mounted.is_some() { "does not answer" } else { "is not mounted" };
             remarks.push(format!("{} {what}; start it: kos up", self.mount.display()));
         }
@@ -342,11 +349,6 @@ impl Joined {
             _ => "degraded",
         };
         if recover::keeps_record(state) {
-            let first = recover::first_here(state)?;
-            let waiting = first.as_ref().map(status::may_join).transpose();
-            remarks.extend(
-                waiting.map_err(|error| Failure::at("look at", &state.path, &error))?.unwrap_or_default(),
-            );
             return Ok(Standing { health, mounted, remarks });
         }
         remarks.push(match recover::first_here(state)? {
@@ -402,8 +404,8 @@ impl Joined {
     }
 
     /// Where others find its node.
-    pub(crate) fn ip(&self) -> Option<IpAddr> {
-        self.addr.map(|addr| addr.ip())
+    pub(crate) const fn addr(&self) -> Option<SocketAddr> {
+        self.addr
     }
 
     pub(crate) fn host(&self) -> &str {

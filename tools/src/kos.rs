@@ -11,6 +11,7 @@ mod daemon;
 mod disk;
 mod disks;
 mod down;
+mod finish;
 mod flush;
 mod forget;
 mod go_on;

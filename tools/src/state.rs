@@ -144,7 +144,7 @@ impl State {
         }
     }
 
-    fn remove(&self, name: &str) -> io::Result<()> {
+    pub(crate) fn remove(&self, name: &str) -> io::Result<()> {
         gone(std::fs::remove_file(self.file(name)))
     }
 

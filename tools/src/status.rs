@@ -4,15 +4,15 @@ use crate::cli::{self, Exit, Failure, Outcome, say};
 use crate::daemon::Daemon;
 use crate::join::{Joined, Standing};
 use crate::mounts;
+use crate::recover;
 use crate::state::{Condition, State};
 use kos_fuse::probe::{self, Answer};
 use kos_kernels::gpu_memory::{self, socket};
 use kos_rpc::Token;
-use kos_types::NodeId;
 use serde_json::{Map, Value, json};
 use std::io;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The daemon writes every second; one that is this late hangs.
 const AGE_MAX: Duration = Duration::from_secs(10);
@@ -79,6 +79,13 @@ fn of_mount(mount: &Path) -> Option<Report> {
     let body = merged(&std::fs::read(dir.join(STATUS)).ok()?)?;
     let remarks = remarks_in(&body);
     Some(Report { body, remarks })
+}
+
+/// What whoever leads says below a mount, if that answers.
+pub(crate) fn of_cluster(mount: &Path) -> Outcome<Map<String, Value>> {
+    let silent =
+        || Failure::new(format!("{} does not say how the cluster is; see kos status", mount.display()));
+    of_mount(mount).map(|report| report.body).ok_or_else(silent)
 }
 
 /// What the daemon of a state last wrote, if it can be read.
@@ -173,20 +180,11 @@ fn of_living(node: &State, daemon: &Daemon) -> io::Result<Report> {
         body.insert("health".to_owned(), "degraded".into());
     }
     remarks.extend(told);
-    remarks.extend(may_join(node)?);
+    remarks.extend(Token::remarks(&node.path)?);
     if !remarks.is_empty() {
         body.insert("remarks".to_owned(), remarks.clone().into());
     }
     Ok(Report { body, remarks })
-}
-
-/// Tokens for several machines that are not used up.
-pub(crate) fn may_join(node: &State) -> io::Result<Vec<String>> {
-    let say = |(left, joins, time): (u32, u32, Duration)| {
-        let hours = time.as_secs().div_ceil(3600);
-        format!("{left} of {joins} machines may still join by a token of kos init, for {hours} h")
-    };
-    Ok(Token::waiting(&node.path)?.into_iter().map(say).collect())
 }
 
 /// What the daemon has its users know.
@@ -198,29 +196,6 @@ fn remarks_in(body: &Map<String, Value>) -> Vec<String> {
 /// The same of a daemon that serves a state.
 pub(crate) fn remarks(node: &State) -> Vec<String> {
     written(node).map_or_else(Vec::new, |body| remarks_in(&body))
-}
-
-/// The nodes on machines of this name, as far as the daemon of this state knows.
-pub(crate) fn nodes_on(node: &State, host: &str) -> Vec<u16> {
-    let body = written(node);
-    let nodes = body.as_ref().and_then(|body| body["nodes"].as_array()).into_iter().flatten();
-    let on = nodes.filter(|node| node["host"].as_str().is_some_and(|name| name == host));
-    on.filter_map(|node| node["id"].as_u64()?.try_into().ok()).collect()
-}
-
-/// What would be lost without a node, as far as the daemon of this state knows.
-pub(crate) fn loss_without(node: &State, id: NodeId) -> Option<String> {
-    let body = written(node)?;
-    let found = body["nodes"].as_array()?.iter().find(|node| node["id"] == id.0)?;
-    if found["spare"] == true {
-        return None;
-    }
-    let lost = body.get("lost_stripes").and_then(Value::as_u64).unwrap_or_default();
-    Some(if lost > 0 {
-        format!("{lost} stripes of files cannot be read now, and may be whole with node {}", id.0)
-    } else {
-        format!("node {} may have shards of files that the others lack", id.0)
-    })
 }
 
 fn mark_mount(body: &mut Map<String, Value>, dir: &str, state: &str) {
@@ -250,11 +225,14 @@ fn of_joined(state: &State, joined: &Joined) -> Outcome<Report> {
         }
         None => {}
     }
-    let state = |answers| if answers { "mounted" } else { "hung" };
-    let mount = |answers| json!({ "dir": joined.mount(), "source": joined.host(), "pid": null, "state": state(answers) });
+    let how = |answers| if answers { "mounted" } else { "hung" };
+    let mount = |answers| json!({ "dir": joined.mount(), "source": joined.host(), "pid": null, "state": how(answers) });
     body.insert("health".to_owned(), health.into());
     body.insert("mounts".to_owned(), mounted.map(mount).into_iter().collect());
     body.insert("mount_source".to_owned(), Value::Null);
+    // Those of this machine, whoever leads.
+    let own = recover::keeps_record(state).then(|| written(state)?.remove("disks")).flatten();
+    body.extend(own.map(|disks| ("disks".to_owned(), disks)));
     body.insert("remarks".to_owned(), remarks.clone().into());
     Ok(Report { body, remarks })
 }
@@ -288,10 +266,28 @@ fn as_text(body: &Value, remarks: &[String]) -> String {
             |key: &str| node[key].as_str().filter(|text| !text.is_empty()).map(|text| format!("{text}, "));
         let rack = node["rack"].as_str().map(|rack| format!("rack {rack}, "));
         let at: String = [known("host"), rack, known("addr")].into_iter().flatten().collect();
-        lines.push(format!("node     {id}  {state}  ({at}pid {pid})"));
+        let away = node["away"]["since"].as_u64().map(|since| {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs());
+            format!(
+                "  for {}: {}",
+                kos_view::status::span(now.saturating_sub(since)),
+                word(&node["away"]["why"])
+            )
+        });
+        lines.push(format!("node     {id}  {state}  ({at}pid {pid}){}", away.unwrap_or_default()));
     }
     if let Some(count) = body["nodes_may_fail"].as_u64() {
-        lines.push(format!("spare    {count} nodes beside the leader may fail now without a loss"));
+        let which = if body["leader_may_fail"] == true {
+            "nodes, the leader too,"
+        } else {
+            "nodes beside the leader"
+        };
+        lines.push(format!("spare    {count} {which} may fail now without a loss"));
+    }
+    let copies = body["nodes"].as_array().into_iter().flatten().filter(|node| node["copy"].is_string());
+    let copies: Vec<_> = copies.map(|node| format!("{} {}", node["id"], word(&node["copy"]))).collect();
+    if !copies.is_empty() {
+        lines.push(format!("copies   of the metadata on node {}", copies.join(", ")));
     }
     for worker in body["workers"].as_array().into_iter().flatten() {
         let [name, pid, state, busy, slots] =

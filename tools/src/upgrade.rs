@@ -3,6 +3,7 @@
 
 use crate::cli::{self, Exit, Failure, Outcome, say};
 use crate::daemon::{self, Daemon, Run};
+use crate::finish;
 use crate::flush::{self, Flushed};
 use crate::jobs;
 use crate::join::Joined;
@@ -35,6 +36,9 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
     if node.condition()? != Condition::Ours {
         return Err(not_running(&node));
     }
+    if args.finish {
+        return finish::run(&node, &args.without);
+    }
     let _lock = node.lock()?;
     if let Some(joined) = Joined::of(&node)? {
         match recover::first_here(&node)? {
@@ -46,7 +50,7 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
                 let run = daemon.as_ref().and_then(|daemon| daemon.run.as_ref());
                 run.map_or(Ok(()), |run| flush_all(&first, run, Without::These(&args.without)).map(drop))?;
             }
-            None if args.without.is_empty() => {}
+            None if args.without.is_empty() || recover::keeps_record(&node) => {}
             None => {
                 return Err(Failure::new(
                     "--without is for the first machine: no other one waits for others",

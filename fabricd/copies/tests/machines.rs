@@ -157,7 +157,7 @@ fn change(machines: &mut [Machine], not: Option<usize>, key: u64) -> usize {
 
 fn cluster(count: u16, switch: &Arc<Switch>) -> Vec<Machine> {
     let about = About { speaks: 1, ..About::default() };
-    let mut record = Record::new(7, 0, "1".to_owned(), about.clone());
+    let mut record = Record::new(7, NodeId::FIRST, "1".to_owned(), about.clone());
     for number in 2..=count {
         let known = Known { key: number.to_string(), state: State::Member, about: about.clone() };
         record.machines.insert(NodeId(number), known);

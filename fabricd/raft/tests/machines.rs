@@ -118,7 +118,7 @@ fn token(machine: &Machine, hash: &str) -> Result<Option<NodeId>> {
 /// So many machines, of which these vote.
 fn cluster(count: u16, switch: &Arc<Switch>) -> Vec<Machine> {
     let mut machines: Vec<_> = (1..=count).map(|number| Machine::new(number, switch)).collect();
-    machines[0].raft().begin(&Record::new(7, 0, "key".to_owned(), about())).expect("begins");
+    machines[0].raft().begin(&Record::new(7, NodeId::FIRST, "key".to_owned(), about())).expect("begins");
     leader(&mut machines, None);
     let all: BTreeSet<NodeId> = machines.iter().map(|machine| machine.node).collect();
     wait("all to vote", || {

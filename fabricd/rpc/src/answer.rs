@@ -98,6 +98,7 @@ pub(crate) fn answer<H: Host>(
         }
         Request::TestLock(ino, lock) => Answer::Lock(session.test_lock(ino, &lock)?),
         Request::SetLock(ino, lock, wait) => Answer::LockSet(session.set_lock(ino, &lock, wait)?),
+        Request::KeepLock(ino, lock) => Answer::LockSet(session.keep_lock(ino, &lock)?),
         Request::CancelLock(request) => session.cancel_lock(request).map(|()| Answer::Done)?,
         Request::LocksChanged { seen, wait } => {
             Answer::Count(session.locks_changed(seen, wait.min(FRAME_DEADLINE))?)

@@ -568,7 +568,7 @@ impl Client {
             }
         }
         for (ino, lock) in lock(&self.locks).all() {
-            let request = encode(&Request::SetLock(ino, lock, None)).map_err(|e| e.to_string())?;
+            let request = encode(&Request::KeepLock(ino, lock)).map_err(|e| e.to_string())?;
             match talk(stream, &request, b"", &mut Gets::default()) {
                 Ok(Ok(Answer::LockSet(LockAnswer::Granted))) => {}
                 // Another mount was faster.

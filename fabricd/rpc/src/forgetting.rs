@@ -12,7 +12,7 @@ use std::time::Duration;
 use kos_types::whole_file::write;
 use kos_types::{Error, Kind, NodeId, Result};
 
-use crate::joining::{Ask, PROTOCOL, Told, talk};
+use crate::joining::{Ask, PROTOCOL, Told, ask_leader, talk};
 use crate::limits::FRAME_DEADLINE;
 use crate::machine::CONNECT_LIMIT;
 use crate::members::Cluster;
@@ -32,14 +32,12 @@ pub(crate) fn ask(state: &Path, first: SocketAddr, ask: &Ask) -> Result<Told> {
     talk(&tls, ask)
 }
 
-/// Have the first node, whose state this is and which runs, let a machine in no more.
+/// Have the leader, to whom one of `HOST:PORT,…` leads, let a machine in no more. That with this state keeps data for it.
 ///
 /// # Errors
 /// `NotFound` for a machine that it does not know; `Io`.
-pub fn forget(state: &Path, leaver: Leaver) -> Result<()> {
-    let listen = Cluster::of(state)?.listen;
-    let listen = listen.ok_or_else(|| Error::new(Kind::NotFound, "no other machine belongs to it"))?;
-    ask(state, listen, &Ask::Forget(leaver)).map(drop)
+pub fn forget(host: &str, state: &Path, leaver: Leaver) -> Result<()> {
+    ask_leader(host, state, &Ask::Forget(leaver)).map(drop)
 }
 
 /// Ask the first node who may come in.
@@ -78,6 +76,10 @@ pub(crate) fn forget_here(
         && cluster.members.iter().all(|member| member.id != node.0)
     {
         return Err(Error::new(Kind::NotFound, "there is no such node: kos status lists them"));
+    }
+    let is_here = |node: NodeId| cluster.members.iter().any(|one| one.id == node.0 && one.state.is_some());
+    if matches!(leaver, Leaver::Node(node) if is_here(node)) {
+        return Err(Error::new(Kind::InUse, "it leads: type kos down there first"));
     }
     roster.forget(leaver)?;
     if let Leaver::Node(node) = leaver {

@@ -30,9 +30,11 @@ use crate::machine::{CONNECT_LIMIT, Machine};
 use crate::members::{Cluster, Member};
 use crate::message::{decode, encode};
 use crate::renewing;
+use crate::rights::Rights;
 use crate::roster::{Leaver, Roster};
 use crate::shards::client::ShardClient;
-use crate::tls::{ANYBODY, DIR, Identity, Who, fingerprint, is_named, name_of};
+use crate::signpost;
+use crate::tls::{ANYBODY, DIR, Identity, Who, fingerprint, is_named, is_node, name_of};
 use crate::tls_stream::TlsStream;
 use crate::token::{PART, Token, own_secret, redeem};
 
@@ -50,6 +52,8 @@ pub(crate) enum Ask {
     Forget(Leaver),
     /// A certificate by the present key of the authority, for the key that this machine has.
     Renew { key: Vec<u8> },
+    /// A token for so many machines; for guests, with their rights.
+    Token { joins: u32, guest: Option<String> },
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,12 +68,16 @@ pub(crate) enum Told {
     Known,
     /// As [`Roster::text`] has them.
     Keys(String),
+    Token(String),
 }
 
 type Outcome = std::result::Result<Told, (Kind, String)>;
 
 /// For one of several hosts to lead to the first node; names may take long.
 const SEARCH_LIMIT: Duration = Duration::from_secs(30);
+
+/// For another machine to lead.
+const ELECTION_LIMIT: Duration = Duration::from_secs(5);
 
 /// Of the keys of machines that join.
 const KIND: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
@@ -158,6 +166,13 @@ fn admit(tls: &TlsStream, state: &Path, ask: Ask) -> Result<Told> {
         Ask::Forget(leaver) => forgetting::forget_here(tls, state, cluster, leaver),
         Ask::Renew { key } if key.len() == KEY_BYTES => renewing::sign_again(tls, state, key),
         Ask::Renew { .. } => Err(Error::new(Kind::Invalid, "join: no key that can be signed")),
+        Ask::Token { joins, guest } if is_node(tls.peer().as_deref()) => {
+            let guest = guest.as_deref().map(Rights::parse).transpose()?;
+            Token::issue(state, joins, guest).map(|token| Told::Token(token.to_string()))
+        }
+        Ask::Token { .. } => {
+            Err(Error::new(Kind::NotPermitted, "only machines that keep data may let others in"))
+        }
     }
 }
 
@@ -268,9 +283,32 @@ pub fn join_again(old: &Path, new: &Path, known: &[SocketAddr]) -> Result<(Socke
 /// # Errors
 /// As [`join`].
 pub fn announce(host: &str, state: &Path, node: NodeId, addr: SocketAddr) -> Result<()> {
-    let first = Arc::new(Machine::new(host, Identity::of(state)?, PROTOCOL)?);
-    let tls = first.connect().map_err(|e| Error::io("connect", &e))?;
-    talk(&tls, &Ask::Node { id: node.0, addr }).map(drop)
+    ask_leader(host, state, &Ask::Node { id: node.0, addr }).map(drop)
+}
+
+/// Have the leader make a token, as [`Token::issue`] does, for a machine with this state that keeps data for it.
+///
+/// # Errors
+/// As [`join`].
+pub fn ask_for_token(host: &str, state: &Path, joins: u32, guest: Option<&Rights>) -> Result<Token> {
+    match ask_leader(host, state, &Ask::Token { joins, guest: guest.map(Rights::text) })? {
+        Told::Token(token) => token.parse().map_err(|why: String| Error::new(Kind::Invalid, why)),
+        _ => Err(Error::new(Kind::Io, "join: an unexpected answer")),
+    }
+}
+
+/// Ask whoever leads, to whom one of `HOST:PORT,…` leads, as a member.
+pub(crate) fn ask_leader(host: &str, state: &Path, ask: &Ask) -> Result<Told> {
+    let leader = Arc::new(Machine::new(host, Identity::of(state)?, PROTOCOL)?);
+    let until = Instant::now() + ELECTION_LIMIT;
+    loop {
+        match leader.connect() {
+            Ok(tls) => return talk(&tls, ask),
+            // A node is there, which does not lead yet.
+            Err(e) if e.kind() == ErrorKind::NotConnected && Instant::now() < until => {}
+            Err(e) => return Err(Error::io("connect", &e)),
+        }
+    }
 }
 
 /// The first node, as soon as it is found at one of `HOST:PORT,…`.
@@ -281,8 +319,14 @@ fn greet(hosts: &str, config: &Arc<ClientConfig>) -> Result<TlsStream> {
         let (host, config, meets) = (host.to_owned(), Arc::clone(config), meets.clone());
         let name = name_of(ANYBODY)?;
         let visit = move || {
-            let tls =
-                connect(&host).and_then(|socket| TlsStream::connect(socket, &config, name, FRAME_DEADLINE));
+            let greet =
+                |host: &str| TlsStream::connect(connect(host)?, &config, name.clone(), FRAME_DEADLINE);
+            let tls = match greet(&host) {
+                Err(e) if e.kind() == ErrorKind::NotConnected => {
+                    connect(&host).and_then(signpost::ask).and_then(|leader| greet(&leader.to_string()))
+                }
+                tls => tls,
+            };
             // Another one may have been there first.
             drop(meets.send((host, tls)));
         };

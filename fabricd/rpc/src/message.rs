@@ -180,6 +180,8 @@ pub(crate) enum Request {
     WriteControl(String, Vec<u8>),
     /// The mount is gone and asks for nothing any more.
     Leave,
+    /// A lock that the mount has of an earlier leader: it does not wait as new ones do.
+    KeepLock(Ino, FileLock),
 }
 
 impl Request {
@@ -207,6 +209,7 @@ impl Request {
                 | Self::LendCopy(_)
                 | Self::ReturnCopy(_)
                 | Self::SetLock(..)
+                | Self::KeepLock(..)
                 | Self::CancelLock(_)
                 | Self::Leave
         )

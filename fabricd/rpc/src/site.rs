@@ -27,11 +27,20 @@ pub const BESIDE: &str = "beside";
 /// Says how the machine with this state belongs to the cluster of another one.
 pub const JOINED: &str = "joined.toml";
 
-/// Says there that the machine is to be found at all of its addresses.
-pub const EVERYWHERE: &str = "everywhere = true";
-
 /// Says there, in a line, why it runs no jobs; absent while it does.
 pub const NO_JOBS: &str = "no-jobs";
+
+/// Names the program that its agent takes as soon as it runs nothing.
+pub const NEXT_AGENT: &str = "next-agent";
+
+/// Says of a first machine that nobody goes back to a program from before the cluster's record.
+pub const FINISHED: &str = "finished";
+/// Its daemon has left it to go on as one of several machines that are alike.
+pub const ALIKE: &str = "alike";
+/// Says beside the metadata that this machine's mount has not yet taken over what that daemon's had buffered and locked.
+pub const TAKES_OVER: &str = "takes-over";
+/// Says there that the cluster begins with these tables; with this record, if there is one.
+pub const BEGINS: &str = "begins";
 
 /// Where a node has a copy of what the first one has, in its state directory.
 pub const COPY: &str = "first";
@@ -95,13 +104,22 @@ fn files(state: &Path) -> io::Result<Files> {
     Ok(files)
 }
 
+/// Have a cluster that keeps a record begin in `copy`, with what the first node had in `state`.
+///
+/// # Errors
+/// When a file cannot be read or written.
+pub fn begin(state: &Path, copy: &Path) -> io::Result<()> {
+    write(copy, SITE, pack_for_others(state)?)?;
+    write(copy, BEGINS, b"")
+}
+
 /// Have a state directory be one of a machine that joined: what [`pack`] took is with the copy of the metadata, but for what the
 /// machine proves itself with.
 ///
 /// # Errors
 /// When one cannot be removed.
 pub fn leave(state: &Path) -> io::Result<()> {
-    for name in [FILE, DRAINED] {
+    for name in [FILE, DRAINED, FINISHED, ALIKE] {
         gone(fs::remove_file(state.join(name)))?;
     }
     for entry in fs::read_dir(state.join(DIR))? {

@@ -123,11 +123,20 @@ impl Token {
         Ok(Self { root: Identity::of(state)?.root_fingerprint(), secret })
     }
 
-    /// Of each token for several machines by which some may still join: how many of how many, and for how long.
+    /// Tokens for several machines that are not used up, for people.
     ///
     /// # Errors
     /// When the directory cannot be read.
-    pub fn waiting(state: &Path) -> io::Result<Vec<(u32, u32, Duration)>> {
+    pub fn remarks(state: &Path) -> io::Result<Vec<String>> {
+        let say = |(left, joins, time): (u32, u32, Duration)| {
+            let hours = time.as_secs().div_ceil(3600);
+            format!("{left} of {joins} machines may still join by a token of kos init, for {hours} h")
+        };
+        Ok(Self::waiting(state)?.into_iter().map(say).collect())
+    }
+
+    /// Of each token for several machines by which some may still join: how many of how many, and for how long.
+    fn waiting(state: &Path) -> io::Result<Vec<(u32, u32, Duration)>> {
         let entries = match fs::read_dir(state.join(DIR).join(TOKENS)) {
             Err(e) if e.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?.collect::<io::Result<Vec<_>>>()?,

@@ -1,21 +1,24 @@
 //! What the daemon shows of itself: the status file and the control tree.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use fabricd::{
-    MountStatus, Node, NodeStatus, Other, Redundancy, Sessions, Space, Status, Who, Workers, gpus, machine,
+    Away, MountStatus, Node, NodeStatus, Other, Redundancy, Sessions, Space, Status, Who, Workers, gpus,
+    machine,
 };
+use kos_copies::Lead;
+use kos_core::cluster::Record;
 use kos_fuse::{ControlFile, WriteControl, jobs_table};
 use kos_kernels::gpu_memory;
 /// The machine's name, for the node's directory.
 pub(crate) use kos_rpc::own_host as host;
-use kos_rpc::{MachinePart, rack};
+use kos_rpc::{MachinePart, Token, rack};
 use kos_types::{Error, Fabric, Kind, NodeId, Result, SpaceUsage, limits, utf8_text};
 
 use super::commands;
+use super::finish::Finish;
 
 /// What a healthy node says.
 const OK: &str = "ok\n";
@@ -33,8 +36,10 @@ pub(crate) struct View {
     pub(crate) source: String,
     /// The number of this machine among others, which it leads.
     pub(crate) leads: Option<NodeId>,
-    /// What others' machines were called; they may be away.
-    pub(crate) hosts: BTreeMap<NodeId, String>,
+    /// By which it knows their record.
+    pub(crate) lead: Option<Lead>,
+    /// Where it is a first node instead.
+    pub(crate) finish: Option<Finish>,
 }
 
 /// Said while nothing else is wrong: how a stripe is coded is its owner's choice.
@@ -77,6 +82,12 @@ fn may_go_line(may_go: bool) -> String {
     format!("may_go {}\n", if may_go { "yes" } else { "no" })
 }
 
+/// How a machine's copy of the metadata is, if it has one.
+fn copy_of(record: &Record, node: NodeId) -> Option<&'static str> {
+    let is_behind = record.copies.contains(&node).then_some("behind");
+    record.in_sync.contains(&node).then_some("in sync").or(is_behind)
+}
+
 /// That of another process.
 fn mount_status(who: Who, state: &'static str) -> MountStatus {
     let host = who.addr.map(|addr| addr.ip().to_string());
@@ -84,11 +95,38 @@ fn mount_status(who: Who, state: &'static str) -> MountStatus {
 }
 
 impl View {
+    fn record(&self) -> Option<Arc<Record>> {
+        self.lead.as_ref()?.record()
+    }
+
+    /// The other nodes. One that is away has the name that its machine had when it was here last.
+    fn others(&self) -> Vec<Other> {
+        let (mut others, record) = (self.node.others(), self.record());
+        for other in others.iter_mut().filter(|other| other.host.is_empty()) {
+            if let Some(known) = record.as_ref().and_then(|record| record.machines.get(&other.id)) {
+                (other.host, other.rack) = (known.about.host.clone(), known.about.rack.clone());
+            }
+        }
+        others
+    }
+
+    /// What people are to know of the cluster, and may have to type.
+    fn cluster_remarks(&self) -> Vec<String> {
+        let Some(record) = self.record() else {
+            return self.finish.iter().filter_map(Finish::remark).collect();
+        };
+        let answers = self.node.others().into_iter().filter(|other| other.answers).map(|other| other.id);
+        let behind = numbers(answers.filter(|&id| copy_of(&record, id) == Some("behind")));
+        let behind = behind.map(|which| format!("node {which} fetches what its copy of the metadata lacks"));
+        let tokens = Token::remarks(&self.state).unwrap_or_else(|e| vec![format!("tokens: {e}")]);
+        behind.into_iter().chain(tokens).collect()
+    }
+
     pub(crate) fn status(&self) -> Status {
         let pid = std::process::id();
         let redundancy = self.node.redundancy();
         let troubles = self.troubles();
-        let (others, may_fail) = (self.node.others(), self.node.others_may_fail());
+        let (others, may_fail, record) = (self.others(), self.node.others_may_fail(), self.record());
         let is_spare = |other: &Other| {
             let is_elsewhere = other.may_go || other.is_written_off;
             redundancy.lost == 0 && (is_elsewhere || other.answers && may_fail > Some(0))
@@ -101,6 +139,8 @@ impl View {
             pid: other.status.pid,
             state: other.state(),
             spare: is_spare(other),
+            copy: record.as_ref().and_then(|record| copy_of(record, other.id)),
+            away: other.away.clone(),
         };
         let (drained_nodes, silent) = (self.node.drained(), self.sessions.silent());
         let (state, may_go) = own_state(&drained_nodes);
@@ -112,6 +152,8 @@ impl View {
             pid,
             state,
             spare: may_go == Some(true),
+            copy: None,
+            away: None,
         };
         // Where it leads them it is one of those.
         let own = Some(own).filter(|_| self.leads.is_none());
@@ -125,7 +167,9 @@ impl View {
             nodes_up,
             nodes,
             nodes_may_fail: may_fail,
-            disks: self.node.disks(),
+            leader_may_fail: record.map(|record| may_fail > Some(0) && record.may_lose_leader()),
+            upgrade: self.finish.as_ref().and_then(Finish::status),
+            disks: if self.leads.is_some() { Vec::new() } else { self.node.disks() },
             workers: self.workers.status(),
             leader: self.leads.map_or(1, |own| own.0.into()),
             leader_pid: pid,
@@ -133,7 +177,7 @@ impl View {
             lost_stripes: redundancy.lost,
             under_spread_stripes: redundancy.under_spread,
             usage: self.space().ok(),
-            remarks: [troubles, self.leaving(), drained(&drained_nodes).collect()]
+            remarks: [troubles, self.leaving(), drained(&drained_nodes).collect(), self.cluster_remarks()]
                 .into_iter()
                 .flatten()
                 .chain(exposed(redundancy))
@@ -290,7 +334,7 @@ impl View {
 
     /// What is known of another node, which keeps shards and may run jobs.
     fn other_status(&self, id: NodeId) -> String {
-        let Some(other) = self.node.others().into_iter().find(|other| other.id == id) else {
+        let Some(other) = self.others().into_iter().find(|other| other.id == id) else {
             return String::new();
         };
         let (state, addr, status) = (other.state(), other.addr, other.status);
@@ -307,6 +351,13 @@ impl View {
         );
         if let Some(rack) = other.rack {
             let _ = writeln!(text, "rack {rack}");
+        }
+        if let Some(record) = self.record() {
+            let leads = if self.leads == Some(id) { "yes" } else { "no" };
+            let _ = writeln!(text, "leads {leads}\ncopy {}", copy_of(&record, id).unwrap_or("none"));
+        }
+        if let Some(Away { since, why }) = other.away {
+            let _ = writeln!(text, "away_since {since}\nwhy {why}");
         }
         if self.leads == Some(id) {
             let _ = writeln!(text, "health {}", health(&self.troubles()));
@@ -357,13 +408,9 @@ impl View {
     /// Names of the directories of each node: where all machines are alike, each has that of its host, too, if no other one is
     /// called so.
     fn directories(&self) -> Vec<(NodeId, String)> {
-        let host = |other: &Other| {
-            let known = Some(&other.host).filter(|host| !host.is_empty());
-            known.or_else(|| self.hosts.get(&other.id)).cloned()
-        };
-        let (others, is_alike) = (self.node.others(), self.leads.is_some());
-        let hosts: Vec<_> =
-            others.iter().filter(|_| is_alike).filter_map(|one| Some((one.id, host(one)?))).collect();
+        let (others, is_alike) = (self.others(), self.leads.is_some());
+        let named = others.iter().filter(|one| is_alike && !one.host.is_empty());
+        let hosts: Vec<_> = named.map(|one| (one.id, one.host.clone())).collect();
         let is_one = |name: &String| hosts.iter().filter(|(_, other)| other == name).count() == 1;
         let hosts = hosts.iter().filter(|(_, name)| is_one(name)).cloned();
         others.iter().map(|other| (other.id, other.id.name())).chain(hosts).collect()
@@ -400,6 +447,17 @@ impl View {
             // Only here can whoever wrote it read the reason.
             text.and_then(|text| set(&view.node, &text))
                 .inspect_err(|e| view.node.events().add(name, &e.to_string()))
+        })
+    }
+
+    /// Has an upgrade finished.
+    fn finishes(self: &Arc<Self>) -> WriteControl {
+        let view = Arc::clone(self);
+        Box::new(move |bytes: &[u8], _: &dyn Fn() -> Result<()>| match bytes.trim_ascii() {
+            // Who replaces the text cuts the old one first.
+            b"" => Ok(()),
+            b"finish" => view.finish.as_ref().map_or(Ok(()), Finish::ask),
+            _ => Err(Error::new(Kind::Invalid, "sys/upgrade takes the word finish")),
         })
     }
 
@@ -475,6 +533,13 @@ impl View {
             ControlFile {
                 write: Some(self.takes_text("snapshots", Node::schedule_snapshots)),
                 ..file("sys/snapshots".into(), |view| view.node.snapshot_rules())
+            },
+            ControlFile {
+                write: Some(self.finishes()),
+                ..file("sys/upgrade".into(), |view| {
+                    view.finish.as_ref().and_then(Finish::remark).unwrap_or_else(|| "finished".to_owned())
+                        + "\n"
+                })
             },
             file(own("status"), Self::node_status),
             file(own("cpu"), |_| machine::cpu()),

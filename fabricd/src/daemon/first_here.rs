@@ -13,7 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use fabricd::{ShardStore, unmount};
-use kos_rpc::{Cluster, Member, follow};
+use kos_rpc::{Cluster, Member, follow, site};
 use kos_types::{Error, NodeId, Result};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -99,6 +99,11 @@ impl FirstHere {
         if store.is_replaced() {
             kos_types::log!("fabricd: another machine has the first node now");
             return store.follow_again();
+        }
+        if dir.join(site::ALIKE).exists() {
+            return site::begin(dir, dir)
+                .and_then(|()| fs::remove_file(dir.join(site::ALIKE)))
+                .map_err(failed);
         }
         if self.tried.is_some_and(|tried| tried.elapsed() < SHORT) {
             return Ok(());

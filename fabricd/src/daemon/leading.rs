@@ -1,6 +1,6 @@
 //! While this machine leads the others of its cluster: the node that has the metadata, whoever mounts it, and who runs its jobs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -31,6 +31,8 @@ const VOTERS: usize = 3;
 const PART_LIMIT: Duration = Duration::from_secs(1);
 /// For the machine that led last to take a connection, or to refuse one.
 const SILENT_LIMIT: Duration = Duration::from_millis(250);
+/// For this machine's mount to go on where a daemon has left it.
+const MOUNT_LIMIT: Duration = Duration::from_secs(15);
 /// Between two looks at what belongs to the metadata.
 const PERIOD: Duration = Duration::from_secs(1);
 
@@ -43,6 +45,7 @@ pub(super) struct Leading {
     runner: Option<Runner>,
     /// Another machine joined: the next node here gives it shards.
     is_old: Arc<AtomicBool>,
+    began: Instant,
     looked: Instant,
     /// When that was changed.
     stamps: Vec<Option<SystemTime>>,
@@ -95,14 +98,6 @@ fn take_files(here: Here<'_>, dir: &Path) -> io::Result<Cluster> {
     Ok(cluster)
 }
 
-/// What machines were called when they were here last.
-fn hosts(copy: &Copy) -> BTreeMap<NodeId, String> {
-    let record = copy.record();
-    let machines = record.iter().flat_map(|record| &record.machines);
-    let hosts = machines.map(|(&node, machine)| (node, machine.about.host.clone()));
-    hosts.filter(|(_, host)| !host.is_empty()).collect()
-}
-
 impl Leading {
     /// Begin with the copy in this machine's state directory.
     ///
@@ -135,7 +130,8 @@ impl Leading {
             mount: mount.to_string_lossy().into_owned(),
             source: socket.to_string_lossy().into_owned(),
             leads: Some(NodeId(own.id)),
-            hosts: hosts(copy),
+            lead: Some(copy.lead(begins.term)),
+            finish: None,
         });
         let door = SocketHost {
             sessions: Arc::clone(&view.sessions),
@@ -152,6 +148,7 @@ impl Leading {
         let shelf = Arc::clone(&node) as Arc<dyn Shelf>;
         let remote = kos_rpc::Remote { state: dir.clone(), shelf, has_new_node };
         let remote = Some((Entrance::Lobby(store.lobby()), remote));
+        view.sessions.resumes(dir.join(site::TAKES_OVER).exists());
         let server = super::listen(&socket, remote, super::raise_files()?, door);
         view.sessions.listening();
         if let Some((node, sessions)) = beside(&dir, begins).filter(|(node, _)| node.0 != own.id) {
@@ -165,7 +162,6 @@ impl Leading {
         let started = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let pid = std::process::id();
         publish(&dir.join(RUN), &Run { pid, supervisor: None, outlives: false, mount, started })?;
-        let looked = Instant::now();
         let leading = Self {
             term: begins.term,
             dir,
@@ -173,7 +169,8 @@ impl Leading {
             server,
             runner: Some(runner),
             is_old,
-            looked,
+            began,
+            looked: Instant::now(),
             stamps: Vec::new(),
             cluster,
         };
@@ -196,6 +193,7 @@ impl Leading {
 
     /// Look after those who use it. Answers whether it is to begin anew.
     pub(super) fn look(&mut self, copy: &Copy) -> bool {
+        self.await_mount();
         let now = stamps(&self.dir);
         if self.looked.elapsed() >= PERIOD || now != self.stamps {
             (self.looked, self.stamps) = (Instant::now(), now);
@@ -209,6 +207,22 @@ impl Leading {
             }
         }
         self.is_old.load(Ordering::SeqCst)
+    }
+
+    /// Let others have leases and locks once this machine's mount has gone on with those of the daemon before, or does not.
+    fn await_mount(&self) {
+        if !self.view.sessions.is_resuming() {
+            return;
+        }
+        let awaited = self.dir.join(site::TAKES_OVER);
+        if self.began.elapsed() > MOUNT_LIMIT
+            && let Err(e) = gone(fs::remove_file(&awaited))
+        {
+            kos_types::log!("fabricd: {}: {e}; tried again", awaited.display());
+        }
+        if !awaited.exists() {
+            self.view.sessions.resumes(false);
+        }
     }
 
     /// Tell `kos` how it is, and those with copies what belongs to the metadata.

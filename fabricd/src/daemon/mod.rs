@@ -4,9 +4,11 @@ pub(crate) mod agent;
 mod allocator;
 mod commands;
 pub(crate) mod control_files;
+mod finish;
 mod first_here;
 pub(crate) mod gpu_memory;
 mod leading;
+mod own_status;
 mod progress;
 pub(crate) mod rescue;
 pub(crate) mod serve;
@@ -14,7 +16,6 @@ mod socket;
 pub(crate) mod store;
 mod supervised;
 
-use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use self::control_files::View;
+use self::finish::Finish;
 use self::progress::Progress;
 use self::serve::{End, serve, take_back};
 use self::socket::SocketHost;
@@ -68,7 +70,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     watch_signals(ends.clone())?;
     let resumes = !supervised.kept.devices.is_empty();
     let cluster = Cluster::of(state)?;
-    let remote = cluster.listen;
+    let (remote, is_alone) = (cluster.listen, !args.no_jobs && finish::far(&cluster).next().is_none());
     let node = Arc::new(open(args, state, cluster, resumes)?);
     node.events().add("start", &format!("fabricd {}, pid {}", env!("CARGO_PKG_VERSION"), std::process::id()));
     let agents = agents(args);
@@ -86,7 +88,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         mount: args.mount.to_string_lossy().into_owned(),
         source: socket.to_string_lossy().into_owned(),
         leads: None,
-        hosts: BTreeMap::new(),
+        lead: None,
+        finish: Some(Finish::new(state, args.no_jobs)?),
     });
     // They begin meanwhile.
     let keeper = agent::keep(&agents, args.agents > 0, (state, &args.state, &dir))?;
@@ -97,12 +100,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         workers: Arc::clone(&workers),
         control: view.control(),
     };
-    let events = Arc::clone(node.events());
-    let has_new_node = Box::new(move || {
-        events.add("joined", "another node: the next daemon gives it shards");
-        // Nobody listens when this one ends anyway.
-        _ = ends.send(End::HandOver);
-    });
+    let has_new_node = on_join(&view, is_alone, ends);
     let remote = remote.and_then(|addr| {
         let shelf = Arc::clone(&node) as Arc<dyn Shelf>;
         Some((entrance(addr, node.events())?, Remote { state: state.clone(), shelf, has_new_node }))
@@ -125,8 +123,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         Ok(_) if was_gone => Ok(End::Unmounted),
         Ok(_) => {
             view.workers.await_expected(AGENTS_BEGIN);
-            let is_to_join = !args.no_jobs && args.state.len() == 1;
-            serve(&view, (state, is_to_join), &args.mount, &ended, &mut supervised)
+            serve(&view, args, &ended, &mut supervised)
         }
         Err(e) => Err(e.clone()),
     };
@@ -155,6 +152,20 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     take_back(state, was_gone)?;
     events.add("stop", &format!("{} is unmounted, all data is on disk", args.mount.display()));
     Ok(())
+}
+
+/// What is done when a node joins one that `was_alone` on its machine, or was not.
+fn on_join(view: &View, was_alone: bool, ends: Sender<End>) -> Box<dyn Fn() + Send + Sync> {
+    let (events, state) = (Arc::clone(view.node.events()), view.state.clone());
+    Box::new(move || {
+        events.add("joined", "another node: the next daemon gives it shards");
+        // No earlier program has had this cluster.
+        if was_alone && let Err(e) = finish::note(&state) {
+            events.add("cluster", &format!("{e}; type: kos upgrade --finish"));
+        }
+        // Nobody listens when this one ends anyway.
+        _ = ends.send(End::HandOver);
+    })
 }
 
 /// The mount of this process; `ends` is told when somebody else unmounts it.

@@ -1,27 +1,24 @@
 //! While the daemon serves: it tells of its mount and of how it is, until something ends it.
 
-use std::fs::File;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use kos_rpc::Cluster;
-use kos_rpc::disks::LOCK;
 use kos_store::disk_queue::DiskQueues;
 use kos_types::{Error, Kind, Result};
 use serde::Serialize;
 
+use super::Args;
 use super::allocator::AllocatorTrim;
 use super::control_files::View;
+use super::finish::Finish;
 use super::supervised::Supervised;
 
 /// Time between two status files.
 const STATUS_PERIOD: Duration = Duration::from_secs(1);
 /// What is waited for a status file, while signals wait for it.
 const STATUS_LIMIT: Duration = Duration::from_secs(5);
-/// Others are asked so often, in status files, whether all can keep the cluster's record.
-const LOOKS: u32 = 5;
 /// Told to `kos`: the daemon that has this state.
 pub(super) const RUN: &str = "run.json";
 
@@ -48,11 +45,11 @@ pub(super) enum End {
 /// Tell of the mount until something ends it.
 pub(super) fn serve(
     view: &View,
-    (state, is_to_join): (&Path, bool),
-    mount: &Path,
+    args: &Args,
     ended: &Receiver<End>,
     supervised: &mut Supervised,
 ) -> Result<End> {
+    let (state, mount) = (&*view.state, &*args.mount);
     publish(&state.join("status.json"), &view.status())?;
     let events = view.node.events();
     // Before anybody is told of the mount, who may look for it there.
@@ -69,7 +66,6 @@ pub(super) fn serve(
     let mut health = "ok\n".to_owned();
     let mut heap = AllocatorTrim::default();
     let disk = DiskQueues::new("status");
-    let mut looks = 0_u32;
     loop {
         let now = view.health_text();
         if now != health {
@@ -82,17 +78,14 @@ pub(super) fn serve(
                     "fabricd: SIGHUP: no supervisor keeps the mount for another daemon; this one goes on"
                 );
             }
+            // Another machine may have joined.
+            Ok(End::HandOver) => return Ok(goes_on_alike(view, args, supervised).unwrap_or(End::HandOver)),
             Ok(end) => return Ok(end),
             Err(RecvTimeoutError::Timeout) => {
-                looks = looks.wrapping_add(1);
-                if is_to_join
-                    && looks % LOOKS == 1
-                    && supervised.may_hand_over()
-                    && is_free(state)
-                    && has_others(state)
+                if view.finish.as_ref().is_some_and(Finish::is_due)
+                    && let Some(end) = goes_on_alike(view, args, supervised)
                 {
-                    events.add("cluster", "this machine goes on as one of several: any of them may lead");
-                    return Ok(End::HandOver);
+                    return Ok(end);
                 }
                 if view.node.metadata().wants_restart() && supervised.may_hand_over() {
                     events.add("restart", "the next daemon opens the metadata anew");
@@ -133,9 +126,18 @@ pub(super) fn serve(
     }
 }
 
-/// Whether no `kos` is about to change something here: what follows a hand-over needs its lock.
-fn is_free(state: &Path) -> bool {
-    File::open(state.join(LOCK)).is_ok_and(|lock| lock.try_lock().is_ok())
+/// How this daemon ends, if its machine is to go on as one of several that are alike.
+fn goes_on_alike(view: &View, args: &Args, supervised: &Supervised) -> Option<End> {
+    let may_be = rustix::process::geteuid().is_root()
+        && args.agents == 0
+        && view.node.reads_tables_in(&view.state)
+        && (args.no_jobs || supervised.may_hand_over());
+    let is_time = view.finish.as_ref()?.look(&view.node, may_be).unwrap_or_else(|e| {
+        kos_types::log!("fabricd: whether all machines can keep a record: {e}; asked again");
+        false
+    });
+    // Nobody uses the mount of one beside another node, which goes on with the metadata.
+    is_time.then_some(if args.no_jobs { End::Signal } else { End::HandOver })
 }
 
 /// Write a file so that readers see the old or the new one.
@@ -153,13 +155,4 @@ pub(super) fn take_back(state: &Path, was_gone: bool) -> Result<()> {
         Err(e) if was_gone && e.kind() == std::io::ErrorKind::NotFound => Ok(()),
         removed => removed.map_err(|e| Error::io("run.json: remove", &e)),
     }
-}
-
-/// Whether this machine may go on as one of several that are alike.
-pub(crate) fn has_others(state: &Path) -> bool {
-    let is_alike = |cluster: &Cluster| cluster.members.iter().all(|member| member.state.is_none());
-    let cluster = Cluster::of(state).ok().filter(|cluster| !cluster.members.is_empty());
-    // One that cannot tell goes on as it was, and is asked again.
-    let may_begin = || fabricd::may_begin(state).unwrap_or(false);
-    rustix::process::geteuid().is_root() && cluster.is_some_and(|cluster| is_alike(&cluster)) && may_begin()
 }

@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use fabricd::{Begins, Options, ShardStore, begin_cluster, call_others, is_recorded, listen};
 use kos_copies::Role;
-use kos_rpc::{Cluster, Identity, Member, site};
+use kos_rpc::{Belonging, Cluster, Identity, Member};
 use kos_types::{Error, Kind, NodeId, Result};
 
 use super::first_here::FirstHere;
 use super::leading::{self, Here, Leading};
 use super::serve::End;
-use super::{allocator, raise_files, watch_signals};
+use super::{allocator, own_status, raise_files, watch_signals};
 
 /// Between looks at whether the first node is to be here.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -40,9 +40,6 @@ pub(crate) struct Args {
     /// Bytes of the RAM tier.
     #[arg(long, default_value_t = 0)]
     tier_ram: u64,
-    /// Where this machine shows the cluster's files.
-    #[arg(long, value_name = "DIR", default_value = "/kos")]
-    mount: PathBuf,
 }
 
 /// Keep shards until a signal comes.
@@ -77,7 +74,9 @@ pub(crate) fn run(args: Args) -> Result<()> {
     // The thread of the signals lives as long as this.
     let end = loop {
         match ended.recv_timeout(PERIOD) {
-            Err(RecvTimeoutError::Timeout) if store.is_met() => break Ok(End::Unmounted),
+            Err(RecvTimeoutError::Timeout) if store.is_met() || is_recorded(&state) => {
+                break Ok(End::Unmounted);
+            }
             Err(RecvTimeoutError::Timeout) => {}
             end => break end,
         }
@@ -86,12 +85,16 @@ pub(crate) fn run(args: Args) -> Result<()> {
         }
     };
     if let Some(here) = here {
-        store.part(here.node());
+        // Where a record begins there is no first node to wait for.
+        if end != Ok(End::Unmounted) {
+            store.part(here.node());
+        }
         here.end();
     }
     match end {
         Ok(End::HandOver) => store.hand_over(),
         // From now on it has a part in the cluster's record.
+        Ok(End::Unmounted) if is_recorded(&state) => store.hand_over().and_then(|()| begin_anew()),
         Ok(End::Unmounted) => store.hand_over().and_then(|()| listen(&state)).and_then(|()| begin_anew()),
         _ => store.close(),
     }
@@ -123,12 +126,14 @@ fn run_with_record(args: Args, first: &Path) -> Result<()> {
     ShardStore::split(&options)?;
     let mut store = once_free(|| ShardStore::open(&options))?;
     let (copy, roles) = store.join_copies(Identity::of(first)?, args.listen)?;
-    let addr = at_all(first, args.listen)?;
+    let joined =
+        Belonging::of(first)?.ok_or_else(|| Error::new(Kind::Invalid, "it has joined no cluster"))?;
+    let addr = if joined.everywhere { at_all(args.listen) } else { args.listen };
     let bind = || TcpListener::bind(addr).map_err(|e| Error::io(&format!("listen at {addr}"), &e));
     store.serve(once_free(bind)?, &identity)?;
-    begin_cluster(first, &copy, args.listen)?;
-    let here = Here { state: first, mount: &args.mount, own: &own, copy: &copy, store: &store };
-    let end = stay(here, (&roles, &ended))?;
+    begin_cluster(first, &copy, &own)?;
+    let here = Here { state: first, mount: &joined.mount, own: &own, copy: &copy, store: &store };
+    let end = own_status::tell(first, &store, &copy, || stay(here, (&roles, &ended)))?;
     let is_left = store.is_left();
     store.leave_copies();
     let copy =
@@ -148,14 +153,11 @@ fn begin_anew() -> Result<()> {
     Err(Error::io("begin anew", &Command::new(own).arg0(program).args(words).exec()))
 }
 
-/// Where to listen for those who find this machine at `addr`, or at any of its addresses.
-fn at_all(state: &Path, addr: SocketAddr) -> Result<SocketAddr> {
-    let joined =
-        std::fs::read_to_string(state.join(site::JOINED)).map_err(|e| Error::io(site::JOINED, &e))?;
+/// The same port at all addresses of this machine.
+fn at_all(addr: SocketAddr) -> SocketAddr {
     let any: IpAddr =
         if addr.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let is_everywhere = joined.lines().any(|line| line == site::EVERYWHERE);
-    Ok(SocketAddr::new(if is_everywhere { any } else { addr.ip() }, addr.port()))
+    SocketAddr::new(any, addr.port())
 }
 
 /// Open what a process may still have that was killed just before.

@@ -36,7 +36,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 fn pass(node: &NodeState, stop: &Stop) -> Result<bool> {
     let (mut moved, mut last) = (0, None);
     // What lacks shards or lies badly goes first, by the rebuilder.
-    while node.stripes.defects.counts().is_full() {
+    // Each of two disks has half of every stripe.
+    while node.stripes.defects.counts().is_full() && node.stripes.tiers().live().disk > 2 {
         let Some((from, to)) = node.stripes.tiers().uneven(moved > 0)? else { return Ok(true) };
         let begun = Instant::now();
         let evened = node.stripes.even((&from, &to), last, node)?;

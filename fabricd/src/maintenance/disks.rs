@@ -13,11 +13,14 @@ use kos_rpc::Disks;
 use kos_rpc::disks::{self, Disk};
 use kos_store::disk_queue::{DiskQueues, WRITE_LIMIT};
 use kos_store::fault;
-use kos_types::{Error, Result};
+use kos_types::{Error, Kind, Result};
 
 use crate::committer::NodeState;
+use crate::events::Events;
+use crate::metadata::db::Db;
+use crate::status::DiskStatus;
 use crate::storage::shards;
-use crate::storage::tiers::PlaceUsage;
+use crate::storage::tiers::{PlaceUsage, Tiers};
 use crate::sync::thread::{Stop, Worker};
 
 /// Between two looks at the list.
@@ -28,8 +31,50 @@ const RETRY: Duration = Duration::from_secs(10);
 /// For the list to be read: an end waits no longer.
 const LIST_LIMIT: Duration = Duration::from_secs(2);
 
+/// Whose disks they are.
+pub(crate) trait Owner: Send + Sync + 'static {
+    /// Its places, the index of what is in them, and where it tells of them.
+    fn parts(&self) -> (&Tiers, &Db, &Events);
+
+    /// Its places are those of another list now.
+    fn has_taken(&self) {}
+
+    /// Have shards lie as the list says, or somebody else see to that. Called again and again.
+    fn spread(&self, stop: &Stop) -> Result<()>;
+
+    /// Have the index on stable storage.
+    fn sync_index(&self) -> Result<()>;
+}
+
+impl Owner for NodeState {
+    fn parts(&self) -> (&Tiers, &Db, &Events) {
+        (self.stripes.tiers(), &self.db, &self.events)
+    }
+
+    fn has_taken(&self) {
+        self.policies.code_as(self.stripes.tiers().geometry());
+    }
+
+    fn spread(&self, stop: &Stop) -> Result<()> {
+        let tiers = self.stripes.tiers();
+        if tiers.is_new.load(Ordering::SeqCst) {
+            self.stripes.rejudge_all(|| !stop.is_set())?;
+            tiers.is_new.store(stop.is_set(), Ordering::SeqCst);
+        }
+        Ok(())
+    }
+
+    fn sync_index(&self) -> Result<()> {
+        self.sync()
+    }
+}
+
 /// Of a node that began with these. Those that are `copied` get copies of the metadata.
-pub(crate) fn start(node: &Arc<NodeState>, disks: Disks, copied: Arc<Mutex<Vec<PathBuf>>>) -> Result<Worker> {
+pub(crate) fn start<O: Owner>(
+    node: &Arc<O>,
+    disks: Disks,
+    copied: Arc<Mutex<Vec<PathBuf>>>,
+) -> Result<Worker> {
     let mut following = Following {
         node: Arc::clone(node),
         disks,
@@ -54,8 +99,8 @@ pub(crate) fn start(node: &Arc<NodeState>, disks: Disks, copied: Arc<Mutex<Vec<P
 /// The inode of a file, and when it was written.
 type FileId = (u64, i64, i64);
 
-struct Following {
-    node: Arc<NodeState>,
+struct Following<O> {
+    node: Arc<O>,
     /// As they were taken last.
     disks: Disks,
     copied: Arc<Mutex<Vec<PathBuf>>>,
@@ -69,7 +114,7 @@ struct Following {
     looked: Option<Instant>,
 }
 
-impl Following {
+impl<O: Owner> Following<O> {
     fn round(&mut self, stop: &Stop) -> Result<()> {
         let first = self.disks.all().first().map(|disk| disk.dir.clone()).unwrap_or_default();
         if let Some(list) = self.news(&first)? {
@@ -79,11 +124,7 @@ impl Following {
         if let Ok(mut copied) = self.copied.try_lock() {
             copied.append(&mut self.new);
         }
-        let is_new = &self.node.stripes.tiers().is_new;
-        if is_new.load(Ordering::SeqCst) {
-            self.node.stripes.rejudge_all(|| !stop.is_set())?;
-            is_new.store(stop.is_set(), Ordering::SeqCst);
-        }
+        self.node.spread(stop)?;
         for disk in self.disks.clone().all().iter().filter(|disk| disk.leaves) {
             self.let_go(&first, disk)?;
         }
@@ -105,11 +146,11 @@ impl Following {
 
     /// Go by another list.
     fn take(&mut self, list: Disks) -> Result<()> {
-        let (tiers, events) = (self.node.stripes.tiers(), &self.node.events);
+        let (tiers, _, events) = self.node.parts();
         for refused in tiers.take(&list) {
             events.add("failed", &refused.to_string());
         }
-        self.node.policies.code_as(tiers.geometry());
+        self.node.has_taken();
         for disk in list.all().iter().filter(|disk| !disk.is_gone()) {
             let (before, dir) = (self.disks.find(&disk.dir), disk.dir.display());
             match (before.is_some_and(Disk::is_used), disk.leaves) {
@@ -128,7 +169,7 @@ impl Following {
 
     /// Have the other directories know the list, where their disks answer: they have it for the loss of the first one.
     fn tell(&self) {
-        let places = self.node.stripes.tiers().places();
+        let places = self.node.parts().0.places();
         let works = |disk: &&Disk| {
             places.iter().any(|place| disk.places.contains(&place.place) && place.failed.is_none())
         };
@@ -142,16 +183,17 @@ impl Following {
 
     /// Close a directory that is to go, and clear it, once nothing names what is there.
     fn let_go(&mut self, first: &Path, disk: &Disk) -> Result<()> {
-        let (node, tiers) = (Arc::clone(&self.node), self.node.stripes.tiers());
+        let node = Arc::clone(&self.node);
+        let (tiers, db, events) = node.parts();
         let has_any = |place: &PlaceUsage| {
             disk.places.contains(&place.place) && place.failed.is_none() && place.bytes_shards > 0
         };
         // The tables that are read cannot be closed.
         let was_looked_at = self.looked.is_some_and(|looked| looked.elapsed() < RETRY);
-        if was_looked_at || tiers.places().iter().any(has_any) || node.db.dir().starts_with(&disk.dir) {
+        if was_looked_at || tiers.places().iter().any(has_any) || db.dir().starts_with(&disk.dir) {
             return Ok(());
         }
-        if shards::any_in(&node.db, &disk.places)? {
+        if shards::any_in(db, &disk.places)? {
             self.looked = Some(Instant::now());
             return Ok(());
         }
@@ -167,10 +209,10 @@ impl Following {
             return Ok(());
         }
         // A power cut must not bring back what names them.
-        node.sync()?;
+        node.sync_index()?;
         fault::at(fault::DISK_EMPTY).map_err(io)?;
         copied.retain(|dir| *dir != disk.dir);
-        node.db.part_from(&disk.dir.join("meta"))?;
+        db.part_from(&disk.dir.join("meta"))?;
         let (dir, of) = (disk.dir.clone(), first.to_owned());
         let cleared = on_disk(move || disks::clear(&dir, &of));
         fault::at(fault::DISK_CLEARED).map_err(io)?;
@@ -179,12 +221,42 @@ impl Following {
         // One that is broken goes as it is.
         let stays =
             cleared.err().map(|e| format!("; not all could be removed there: {e}")).unwrap_or_default();
-        node.events.add("disk", &format!("{} is closed: it may go{stays}", disk.dir.display()));
+        events.add("disk", &format!("{} is closed: it may go{stays}", disk.dir.display()));
         drop((copied, lock));
         self.disks = list;
         self.tell();
         Ok(())
     }
+}
+
+/// How each state directory is.
+pub(crate) fn status(tiers: &Tiers, db: &Db) -> Vec<DiskStatus> {
+    let mut dirs: Vec<(PathBuf, Vec<PlaceUsage>)> = Vec::new();
+    for place in tiers.places() {
+        let dir = place.dir.ancestors().nth(2).unwrap_or_else(|| Path::new(""));
+        match dirs.iter_mut().find(|(known, _)| known == dir) {
+            Some((_, places)) => places.push(place),
+            None => dirs.push((dir.to_owned(), vec![place])),
+        }
+    }
+    let status = |(dir, places): (PathBuf, Vec<PlaceUsage>)| {
+        let failed = places.iter().find_map(|place| place.failed.clone());
+        let is_left = places.iter().any(|place| tiers.is_left(place.place));
+        let is_read = is_left && db.dir().starts_with(&dir);
+        let why = is_read.then(|| "the metadata is read there: kos down, then kos up".to_owned());
+        DiskStatus {
+            dir: dir.to_string_lossy().into_owned(),
+            state: match &failed {
+                _ if is_left => "draining",
+                Some(e) if e.kind() == Kind::TimedOut => "silent",
+                Some(_) => "failed",
+                None => "up",
+            },
+            bytes_shards: places.iter().map(|place| place.bytes_shards).sum(),
+            why: failed.map(|e| e.to_string()).or(why),
+        }
+    };
+    dirs.into_iter().map(status).collect()
 }
 
 /// The list, where it is another file than the one that was seen.

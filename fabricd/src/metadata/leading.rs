@@ -13,6 +13,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_copies::{Config, Member, Network, Role, forget_record, keeps_record, kept_record};
 use kos_core::cluster::{About, Entry, Machine, Record, State};
+use kos_rpc::site::BEGINS;
 use kos_rpc::{Cluster, Here, Identity, Member as Known, ShardClient, followed, own_host, site};
 use kos_types::{Error, Kind, NodeId, Result, lock, whole_file};
 use rustix::rand::{GetRandomFlags, getrandom};
@@ -23,8 +24,6 @@ use super::places::Places;
 
 /// Has the machine go on without others, at its next start.
 const WANTED: &str = "wanted";
-/// Says that the cluster begins with the tables beside it; with this record, if there is one.
-pub(crate) const BEGINS: &str = "begins";
 /// The version of messages and formats that this program speaks.
 const SPEAKS: u32 = 1;
 /// For the record to be changed.
@@ -148,19 +147,35 @@ pub fn is_recorded(state: &Path) -> bool {
     keeps_record(&dir) || dir.join(BEGINS).exists()
 }
 
-/// Whether the first node with this state may go on as one of several machines that keep a record: each other one that answers has
-/// a program that does so, too, and those that do not answer could not have one of them take its place meanwhile.
-///
-/// # Errors
-/// `Io`; `Invalid`.
-pub fn may_begin(state: &Path) -> Result<bool> {
-    let (identity, members) = (Identity::of(state)?, Cluster::of(state)?.members);
-    let asked = ask_all(&members, &identity, &Here::default());
-    let silent: Vec<u16> =
-        asked.iter().filter(|(_, said)| *said == Some(Kind::TimedOut)).map(|(id, _)| *id).collect();
-    let epochs = Epochs::read(&state.join("meta"))?.unwrap_or_default();
-    let speaks = |said: &Option<Kind>| matches!(said, None | Some(Kind::Unsupported | Kind::TimedOut));
-    Ok(asked.iter().all(|(_, said)| speaks(said)) && !epochs.is_endangered_by(&silent))
+/// What the other machines of a first node have for programs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Programs {
+    /// Nodes whose programs know of no record.
+    pub older: Vec<u16>,
+    /// Those that do not answer.
+    pub silent: Vec<u16>,
+    /// These could have one of them take its place, and so it must not go on by a record yet.
+    pub may_split: bool,
+}
+
+impl Programs {
+    /// Ask those of the first node with this state.
+    ///
+    /// # Errors
+    /// `Io`; `Invalid`.
+    pub fn of(state: &Path, members: &[Known]) -> Result<Self> {
+        let mut found = Self::default();
+        for (node, said) in ask_all(members, &Identity::of(state)?, &Here::default()) {
+            match said {
+                None | Some(Kind::Unsupported) => {}
+                Some(Kind::TimedOut) => found.silent.push(node),
+                Some(_) => found.older.push(node),
+            }
+        }
+        let epochs = Epochs::read(&state.join("meta"))?.unwrap_or_default();
+        found.may_split = epochs.is_endangered_by(&found.silent);
+        Ok(found)
+    }
 }
 
 /// Where the cluster is to begin with this machine, have those with copies by the earlier protocol take part in it: none of them is
@@ -301,11 +316,11 @@ fn about(addr: SocketAddr) -> About {
     About { host: own_host(), addresses: vec![addr], speaks: SPEAKS, ..About::default() }
 }
 
-/// Where the cluster is to begin here, have it do so. This machine listens at `addr`.
+/// Where the cluster is to begin here, have it do so. This machine is `own`.
 ///
 /// # Errors
 /// `Io`.
-pub fn begin(state: &Path, member: &Member, addr: SocketAddr) -> Result<()> {
+pub fn begin(state: &Path, member: &Member, own: &Known) -> Result<()> {
     let begins = state.join(site::COPY).join(BEGINS);
     if !begins.exists() {
         return Ok(());
@@ -313,7 +328,7 @@ pub fn begin(state: &Path, member: &Member, addr: SocketAddr) -> Result<()> {
     if member.record().is_none() {
         let next = fs::read_to_string(&begins).map_err(|e| Error::io(BEGINS, &e))?;
         member.begin(&if next.is_empty() {
-            Record::new(cluster_id()?, 0, String::new(), about(addr))
+            Record::new(cluster_id()?, NodeId(own.id), String::new(), about(own.addr))
         } else {
             Record::of_text(&next)?
         })?;

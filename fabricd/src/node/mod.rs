@@ -29,6 +29,7 @@ use crate::counters::Counters;
 use crate::events::Events;
 use crate::maintenance::{destage, garbage};
 use crate::metadata::Watched;
+use crate::status::Away;
 use crate::storage::location::WorkingPlaces;
 use crate::storage::memory_shares::ShareUsage;
 use crate::storage::nodes::OtherNode;
@@ -70,6 +71,8 @@ pub struct Other {
     pub rack: Option<String>,
     /// Whether it answers.
     pub answers: bool,
+    /// Since when it does not, and why.
+    pub away: Option<Away>,
     /// Whether what it has is to go to others.
     pub is_drained: bool,
     /// Whether that is done.
@@ -210,6 +213,7 @@ impl Node {
             host: node.host(),
             rack: node.rack().map(|rack| rack.to_string()),
             answers: node.answers(),
+            away: node.away(),
             is_drained: node.is_drained(),
             may_go: node.may_go(),
             is_written_off: node.is_written_off.load(Ordering::Relaxed),

@@ -202,7 +202,7 @@ impl Node {
             members => Nodes::new(members, first, &Identity::of(first)?)?,
         };
         nodes.write_off(&index);
-        let mut tiers = Tiers::open_disks(&disks, volatile, &live, nodes)?;
+        let mut tiers = Tiers::open(&disks, volatile, &live, nodes)?;
         if leads.is_some() {
             tiers.keep_no_more();
         }

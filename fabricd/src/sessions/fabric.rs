@@ -206,6 +206,14 @@ impl fabric::Stripes for Session {
     }
 }
 
+impl Session {
+    fn take_lock(&self, ino: Ino, lock: &FileLock, wait: Option<u64>) -> Result<LockAnswer> {
+        self.may(ino, Need::Read)?;
+        let _living = self.living()?;
+        self.sessions.locks.set(self.number, ino, lock, wait)
+    }
+}
+
 impl fabric::Locks for Session {
     fn test_lock(&self, ino: Ino, lock: &FileLock) -> Result<Option<FileLock>> {
         self.may(ino, Need::Read)?;
@@ -213,16 +221,14 @@ impl fabric::Locks for Session {
     }
 
     fn set_lock(&self, ino: Ino, lock: &FileLock, wait: Option<u64>) -> Result<LockAnswer> {
-        if !self.is_remote() && lock.kind.is_some() && self.sessions.awaits_locks() {
+        if lock.kind.is_some() && self.sessions.awaits_locks() {
             return Ok(LockAnswer::Waiting);
         }
-        self.may(ino, Need::Read)?;
-        let _living = self.living()?;
-        self.sessions.locks.set(self.number, ino, lock, wait)
+        self.take_lock(ino, lock, wait)
     }
 
     fn keep_lock(&self, ino: Ino, lock: &FileLock) -> Result<LockAnswer> {
-        self.sessions.locks.set(self.number, ino, lock, None)
+        self.take_lock(ino, lock, None)
     }
 
     fn locks_held(&self, ino: Ino, owner: u64, flock: bool) -> Vec<FileLock> {

@@ -168,6 +168,8 @@ pub struct Sessions {
     locks: Locks,
     far: FarSessions,
     since: Instant,
+    /// A mount of this machine still has what a process before it wrote and locked.
+    resumes: AtomicBool,
     /// Mounts of an earlier daemon may come back.
     had_mounts: bool,
 }
@@ -235,6 +237,7 @@ impl Sessions {
             locks: Locks::default(),
             far,
             since: Instant::now(),
+            resumes: AtomicBool::new(false),
             had_mounts,
         });
         let weak = Arc::downgrade(&sessions);
@@ -259,9 +262,17 @@ impl Sessions {
         self.leases.listening();
     }
 
-    /// Whether the mount in this process still has what a process before it wrote: others get no leases until it has committed that.
+    /// Whether this machine's mount still has what a process before it wrote and locked: others get no leases and locks until it
+    /// has committed that.
     pub fn resumes(&self, resumes: bool) {
+        self.resumes.store(resumes, Ordering::SeqCst);
         self.leases.resumes(resumes);
+    }
+
+    /// What [`Self::resumes`] said last.
+    #[must_use]
+    pub fn is_resuming(&self) -> bool {
+        self.resumes.load(Ordering::SeqCst)
     }
 
     /// The session of the mount in this process.
@@ -541,7 +552,7 @@ impl Sessions {
 
     /// Whether a mount may still come back with locks that an earlier daemon gave it.
     fn awaits_locks(&self) -> bool {
-        self.since.elapsed() < LOCKS_AWAITED && lock(&self.table).awaits()
+        self.is_resuming() || self.since.elapsed() < LOCKS_AWAITED && lock(&self.table).awaits()
     }
 
     /// One open less of a session, or none left of it.

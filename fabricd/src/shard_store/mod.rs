@@ -1,6 +1,7 @@
 //! A node that keeps shards for a cluster whose metadata is elsewhere: its tiers, and an index of what is in them. It
 //! knows no files; what it has is another node's to name and to free.
 
+mod disks;
 mod near;
 mod spill;
 mod split;
@@ -11,7 +12,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use kos_code::shard::{self, HEADER_BYTES};
 use kos_copies::{Member as Copy, Role};
@@ -26,12 +27,14 @@ use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal};
 use crate::events::Events;
 use crate::gpus;
 use crate::machine;
+use crate::maintenance;
 use crate::metadata;
 use crate::metadata::db::{self, By, Db};
 use crate::metadata::group_sync::GroupSync;
 use crate::metadata::leading::{self, Ways};
 use crate::metadata::standby::Standby;
 use crate::node::Options;
+use crate::status::DiskStatus;
 use crate::storage::location::{ShardLocation, Target, TierId};
 use crate::storage::lru::Lru;
 use crate::storage::nodes::Nodes;
@@ -51,6 +54,8 @@ struct Inner {
     shards: Shards,
     db: Arc<Db>,
     sync: GroupSync,
+    events: Arc<Events>,
+    moving: Mutex<disks::Moving>,
     /// The last segment of each place that an earlier run has written.
     old: HashMap<usize, u64>,
     /// Whoever changes a shard reads; whoever moves what nobody asked about writes.
@@ -107,7 +112,8 @@ impl ShardStore {
             let last = old.entry(spot.place).or_insert(0);
             *last = spot.location.segment.max(*last);
         }
-        let tiers = Tiers::open(&options.places(), volatile, &live, Nodes::default())?;
+        let disks = disks::listed(options)?;
+        let tiers = Tiers::open(&disks, volatile, &live, Nodes::default())?;
         for failed in tiers.failed() {
             events.add("failed", &failed.to_string());
         }
@@ -121,6 +127,8 @@ impl ShardStore {
             shards: Shards::new(tiers, Arc::clone(&db)),
             db,
             sync: GroupSync::default(),
+            events: Arc::clone(&events),
+            moving: Mutex::default(),
             old,
             changing: RwLock::default(),
             lru,
@@ -141,7 +149,8 @@ impl ShardStore {
             );
             inner.free(&lost)?;
         }
-        let workers = vec![spill::start(Arc::clone(&inner))?, near::start(Arc::clone(&inner))?];
+        let disks = maintenance::disks::start(&inner, disks, Arc::default())?;
+        let workers = vec![spill::start(Arc::clone(&inner))?, near::start(Arc::clone(&inner))?, disks];
         events.add("start", &format!("{} shards are there", index.len() - lost.len()));
         Ok(Self { inner, workers, server: None, lobby: Arc::default() })
     }
@@ -173,6 +182,12 @@ impl ShardStore {
         let own = Some((Arc::clone(&member), ways));
         *self.inner.member.write().unwrap_or_else(PoisonError::into_inner) = own;
         Ok((member, roles))
+    }
+
+    /// How each state directory is.
+    #[must_use]
+    pub fn disks(&self) -> Vec<DiskStatus> {
+        maintenance::disks::status(&self.inner.shards.tiers, &self.inner.db)
     }
 
     /// Where a leader in this process finds those who look for it.

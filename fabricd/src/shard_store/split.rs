@@ -7,10 +7,9 @@ use std::sync::Arc;
 
 use kos_core::{Tables as _, keys, read};
 use kos_rpc::site;
-use kos_types::{Error, Pin, Result};
+use kos_types::{Error, Pin, Result, gone};
 
 use crate::metadata;
-use crate::metadata::leading::BEGINS;
 use crate::metadata::recent::Change;
 use crate::node::Options;
 use crate::storage::location::TierId;
@@ -30,7 +29,7 @@ pub(super) fn run(options: &Options, mark: Change) -> Result<()> {
     let failed = |e: io::Error| Error::io("make a copy of the metadata", &e);
     let Some(state) = options.state.first() else { return Ok(()) };
     let copy = state.join(site::COPY);
-    if !copy.join(BEGINS).exists() {
+    if !copy.join(site::BEGINS).exists() {
         return Ok(());
     }
     let (own, moved) = (state.join(TABLES), copy.join(TABLES));
@@ -41,6 +40,12 @@ pub(super) fn run(options: &Options, mark: Change) -> Result<()> {
     metadata::forget_epochs(&moved).map_err(failed)?;
     if own.exists() {
         return Ok(());
+    }
+    // Copies on its other disks are left behind, and would be taken for the metadata one day.
+    for other in super::disks::listed(options)?.others() {
+        if let Err(e) = gone(fs::remove_dir_all(other.dir.join(TABLES))) {
+            kos_types::log!("fabricd: {}: an old copy of the metadata stays: {e}", other.dir.display());
+        }
     }
     let draft = state.join("index");
     match fs::remove_dir_all(&draft) {

@@ -8,13 +8,14 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_rpc::{Asked, Identity, MachinePart, Member, ShardClient, ShardName, ShardStatus, is_rack, rack};
 use kos_types::{Error, Kind, NodeId, Policy, Result, lock, patience};
 
 use super::location::{PlaceId, ShardLocation, TierId};
 use super::shards::Indexed;
+use crate::status::Away;
 
 /// What a node may take for a shard that it is to keep. Its copy of the metadata may be waited for after that, and a write takes
 /// no longer than 5 s.
@@ -56,6 +57,7 @@ pub(crate) struct OtherNode {
     is_empty: AtomicBool,
     /// When it answered last, or the start.
     heard: Mutex<Instant>,
+    away: Mutex<Option<Away>>,
     /// Microseconds that a read takes lately.
     usual: AtomicU64,
     status: Mutex<ShardStatus>,
@@ -119,6 +121,7 @@ impl OtherNode {
             is_drained: AtomicBool::new(false),
             is_empty: AtomicBool::new(false),
             heard: Mutex::new(Instant::now()),
+            away: Mutex::default(),
             usual: AtomicU64::new(0),
             status: Mutex::default(),
             host: Mutex::default(),
@@ -190,6 +193,7 @@ impl OtherNode {
         match self.client.status(limit) {
             Ok(status) => {
                 *lock(&self.heard) = Instant::now();
+                *lock(&self.away) = None;
                 self.sent.fetch_sub(sent, Ordering::Relaxed);
                 let before = std::mem::replace(&mut *lock(&self.status), status);
                 let was_lost = self.is_lost.swap(false, Ordering::Relaxed);
@@ -209,7 +213,8 @@ impl OtherNode {
                 self.answers.store(true, Ordering::SeqCst);
                 News::Back
             }
-            Err(_) => {
+            Err(e) => {
+                self.is_missed(&e);
                 let answered = self.answers.swap(false, Ordering::Relaxed);
                 self.client.hang_up();
                 if lock(&self.heard).elapsed() < patience(LOST_AFTER) {
@@ -218,6 +223,20 @@ impl OtherNode {
                 if self.is_lost.swap(true, Ordering::Relaxed) { News::None } else { News::Lost }
             }
         }
+    }
+
+    fn is_missed(&self, e: &Error) {
+        let mut away = lock(&self.away);
+        let now = || SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let since = away.as_ref().map_or_else(now, |away| away.since);
+        // Behind the node's number, and the step at which it failed.
+        let why = e.step().splitn(3, ": ").last().unwrap_or_default().to_owned();
+        *away = Some(Away { since, why });
+    }
+
+    /// Since when it does not answer, and why.
+    pub(crate) fn away(&self) -> Option<Away> {
+        lock(&self.away).clone()
     }
 
     /// It has been looked at.

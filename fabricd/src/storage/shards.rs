@@ -14,7 +14,7 @@ use kos_types::limits::BLOCK_BYTES;
 use kos_types::{Cache, Error, Kind, Result, StripeId};
 
 use super::IndexChanges;
-use super::location::{ShardLocation, Target, TierId};
+use super::location::{PlaceId, ShardLocation, Target, TierId};
 use super::tiers::{Tiers, Volatile};
 use super::writing::first_place;
 use crate::events::Events;
@@ -329,18 +329,29 @@ impl Shards {
     /// Move what is in memory of these shards to disk, and put that in the index; they are in the order of their stripes.
     /// Answers where they were.
     pub(crate) fn to_disk(&self, shards: &[Indexed]) -> Result<Vec<ShardLocation>> {
+        self.move_to_disks(shards, |spot| spot.tier == TierId::Memory, |_| true)
+    }
+
+    /// The same with those that are to be `moved`, to places that are `allowed`.
+    pub(crate) fn move_to_disks(
+        &self,
+        shards: &[Indexed],
+        moved: impl Fn(&ShardLocation) -> bool,
+        allowed: impl Fn(PlaceId) -> bool,
+    ) -> Result<Vec<ShardLocation>> {
         let mut records: IndexChanges = Vec::new();
         let (mut places, mut bytes, mut left) = (BTreeSet::new(), 0, Vec::new());
         for stripe in shards.chunk_by(|a, b| a.0 == b.0) {
             let (moving, mut beside): (Vec<_>, Vec<_>) =
-                stripe.iter().copied().partition(|shard| shard.2.tier == TierId::Memory);
+                stripe.iter().copied().partition(|shard| moved(&shard.2));
             for (id, index, spot) in moving {
                 let len = spot.location.len;
                 // A shard is at most 4 MiB and its header and table.
                 let mut data = vec![0; len as usize];
                 self.tiers.read(&spot, 0, &mut data)?;
                 let others: Vec<ShardLocation> = beside.iter().map(|shard| shard.2).collect();
-                let moved = self.tiers.append(Target::Disk, first_place((id, index)), &others, &[&data])?;
+                let first = first_place((id, index));
+                let moved = self.tiers.append_where(Target::Disk, first, &others, &[&data], &allowed)?;
                 beside.push((id, index, moved));
                 places.insert(moved.place);
                 records.push((key(id, index), moved.encode()));

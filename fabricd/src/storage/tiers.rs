@@ -67,19 +67,9 @@ pub(crate) struct Tiers {
 }
 
 impl Tiers {
-    /// Open those of a node with one state directory, which has these places; `live` is everything the index knows.
+    /// Open those of a node with these state directories; `live` is everything the index knows. One that is to go and has nothing
+    /// any more is not opened: it may be gone.
     pub(crate) fn open(
-        disk: &[PathBuf],
-        volatile: Volatile,
-        live: &[ShardLocation],
-        nodes: Nodes,
-    ) -> Result<Self> {
-        let disk: Vec<_> = disk.iter().cloned().enumerate().collect();
-        Self::open_all((&disk, Layout::default()), volatile, live, nodes)
-    }
-
-    /// The same with any state directories. One that is to go and has nothing any more is not opened: it may be gone.
-    pub(crate) fn open_disks(
         disks: &Disks,
         volatile: Volatile,
         live: &[ShardLocation],
@@ -89,15 +79,7 @@ impl Tiers {
         let is_there =
             |disk: &&kos_rpc::disks::Disk| disk.is_used() || disk.places.iter().any(|&place| has_any(place));
         let places: Vec<_> = disks.all().iter().filter(is_there).flat_map(|disk| disk.places()).collect();
-        Self::open_all((&places, Layout::of(disks)), volatile, live, nodes)
-    }
-
-    fn open_all(
-        (disk, layout): (&[(usize, PathBuf)], Layout),
-        Volatile(ram): Volatile,
-        live: &[ShardLocation],
-        nodes: Nodes,
-    ) -> Result<Self> {
+        let Volatile(ram) = volatile;
         let of = |tier| live.iter().filter(move |s| s.tier == tier).map(|s| (s.place, s.location));
         let ram = match ram {
             Some(dir) => {
@@ -107,8 +89,8 @@ impl Tiers {
             None => None,
         };
         let kept = AtomicU64::new(0);
-        let disk = Store::open_numbered(disk, of(TierId::Disk), Medium::Disk)?;
-        let (layout, (shares, bytes_read)) = (RwLock::new(Arc::new(layout)), Default::default());
+        let disk = Store::open_numbered(&places, of(TierId::Disk), Medium::Disk)?;
+        let (layout, (shares, bytes_read)) = (RwLock::new(Arc::new(Layout::of(disks))), Default::default());
         Ok(Self {
             disk,
             keeps: true,
@@ -386,9 +368,7 @@ impl Tiers {
 
     /// Places of the fullest disk and of the emptiest one, where they are to become more alike.
     pub(crate) fn uneven(&self, goes_on: bool) -> Result<Option<(Vec<usize>, Vec<usize>)>> {
-        // Each of two has half of every stripe.
-        let disks = if self.live().disk > 2 { self.disks()? } else { Vec::new() };
-        Ok(uneven(&disks, goes_on).map(|(from, to)| (from.places.clone(), to.places.clone())))
+        Ok(uneven(&self.disks()?, goes_on).map(|(from, to)| (from.places.clone(), to.places.clone())))
     }
 
     /// Whether a place of the disk tier is to have no shards.

@@ -12,8 +12,11 @@ use std::time::{Duration, Instant};
 use fabricd::{KEPT, Session, Sessions, Who};
 use kos_rpc::limits::MOUNTS_MAX;
 use kos_rpc::{Address, Claim, Client, Numbered, Rights, Server};
-use kos_types::fabric::{Copies as _, Files as _};
-use kos_types::{Access, Cred, Fabric, FileKind, Ino, Kind, Op, Policy, ROOT, Reply, StripeId, XattrMode};
+use kos_types::fabric::{Copies as _, Files as _, Locks as _};
+use kos_types::{
+    Access, Cred, Fabric, FileKind, FileLock, Ino, Kind, LockAnswer, LockKind, Op, Policy, ROOT, Reply,
+    StripeId, XattrMode,
+};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{SocketHost, node};
@@ -397,4 +400,30 @@ fn a_server_knows_what_is_open_also_where_its_first_answer_was_lost() {
     assert!(client.attr(made.ino).is_err(), "nobody has it open any more");
     drop(client);
     Server::stop(server).expect("stop");
+}
+
+#[test]
+fn a_mount_that_is_back_first_gets_no_lock_that_another_one_still_has() {
+    let state = tempfile::tempdir().expect("temporary directory");
+    let first = node(state.path());
+    let hub = Sessions::new(Arc::clone(&first)).expect("hub");
+    let [holder, other] = [(); 2].map(|()| join(&hub, None).claim());
+    drop(hub);
+    Arc::into_inner(first).expect("the only one").close().expect("close");
+
+    let hub = Sessions::new(node(state.path())).expect("hub");
+    let lock = |start| FileLock {
+        owner: 1,
+        kind: Some(LockKind::Write),
+        start,
+        end: start + 1,
+        pid: 1,
+        flock: false,
+    };
+    let other = join(&hub, Some(other));
+    assert_eq!(other.set_lock(ROOT, &lock(0), None), Ok(LockAnswer::Waiting));
+    assert_eq!(other.keep_lock(ROOT, &lock(5)), Ok(LockAnswer::Granted), "one that it had");
+    let _holder = hub.join(who(), Some(holder), (&[], &[(ROOT, lock(0))]), None).expect("joins");
+    assert_eq!(other.set_lock(ROOT, &lock(0), None), Ok(LockAnswer::Denied));
+    assert_eq!(other.set_lock(ROOT, &lock(1), None), Ok(LockAnswer::Granted));
 }

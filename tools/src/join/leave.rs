@@ -7,32 +7,32 @@ use crate::nodes;
 use crate::state::State;
 use crate::up;
 use crate::upgrade::not_running;
-use kos_rpc::site::NO_JOBS;
+use kos_rpc::site::{NEXT_AGENT, NO_JOBS};
 use kos_types::NodeId;
 use std::ffi::OsStr;
 use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+
+/// By this option an agent knows where to find the program that it is to take.
+const NEXT: &str = "--next";
 
 fn end_agent(state: &State) -> Outcome<()> {
-    daemon::end_agents(state).map(drop).map_err(|error| Failure::at("end the agent of", &state.path, &error))
+    let ended = state.remove(NEXT_AGENT).and_then(|()| daemon::end_agents(state));
+    ended.map(drop).map_err(|error| Failure::at("end the agent of", &state.path, &error))
 }
 
 impl Joined {
-    /// Have a node of this machine run jobs, beside its mount.
+    /// Have a node of this machine run jobs, beside its mount. An agent that is there keeps those that it has, and takes this
+    /// program then.
     pub(crate) fn work(&self, state: &State) -> Outcome<()> {
         let failed = |error| Failure::at("look for the agent of", &state.path, &error);
         let Some(node) = self.node else { return Ok(()) };
         let (agents, program) = (daemon::agents(state).map_err(failed)?, up::program()?);
-        // One that was beside a daemon here works for nobody any more.
-        let is_its = |pid| daemon::is_of(pid, &program) && daemon::option(pid, "--cluster").is_some();
-        if agents.into_iter().any(is_its) {
-            return Ok(());
-        }
-        end_agent(state)?;
-        let (log, _) = state.open_log().map_err(|error| Failure::at("open", &state.log_file(), &error))?;
         let name = NodeId(node).name();
         let label = format!("node={name}");
         let (dir, mount) = (state.path.as_os_str(), self.mount.as_os_str());
-        let words: [&OsStr; 12] = [
+        let next = state.path.join(NEXT_AGENT);
+        let words: [&OsStr; 14] = [
             "--agent".as_ref(),
             name.as_ref(),
             "--cluster".as_ref(),
@@ -45,7 +45,20 @@ impl Joined {
             dir,
             "--label".as_ref(),
             label.as_ref(),
+            NEXT.as_ref(),
+            next.as_ref(),
         ];
+        match agents[..] {
+            [agent] if daemon::is_of(agent, &program) && daemon::option(agent, "--cluster").is_some() => {
+                return state.remove(NEXT_AGENT).map_err(failed);
+            }
+            [agent] if daemon::option(agent, NEXT).is_some() => {
+                let line = std::iter::once(program.as_os_str()).chain(words).map(OsStr::as_bytes);
+                return state.write(NEXT_AGENT, &line.collect::<Vec<_>>().join(&0)).map_err(failed);
+            }
+            _ => end_agent(state)?,
+        }
+        let (log, _) = state.open_log().map_err(|error| Failure::at("open", &state.log_file(), &error))?;
         up::spawn(&words.map(OsStr::to_owned), std::slice::from_ref(state), log).map(drop)
     }
 
@@ -80,7 +93,6 @@ impl Joined {
             (true, true) => say(format_args!("upgraded the node and {dir}")),
             (false, true) => say(format_args!("upgraded {dir}")),
         }
-        end_agent(state)?;
         self.work(state)?;
         Ok(Exit::Done)
     }

@@ -15,7 +15,8 @@ use std::time::Duration;
 use kos_fuse::supervisor::{Kept, Link};
 use kos_fuse::{AddControl, ControlFile, MountOptions, Mounted, WriteControl};
 use kos_kernels::gpu_memory;
-use kos_rpc::{Address, Client, ControlInfo, Identity, Options};
+use kos_rpc::{Address, Client, ControlInfo, Identity, Options, site};
+use kos_types::gone;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -57,7 +58,10 @@ pub(crate) fn run(args: &Args, takes_over: bool) -> Outcome {
     let dir = if takes_over { args.dir.clone() } else { directory(&args.dir)? };
     let source = args.source.to_string_lossy().into_owned();
     let server = match &args.server {
-        Server::Socket(path) => Address::Socket(std::path::absolute(path).map_err(|e| e.to_string())?),
+        Server::Socket(path) => {
+            let path = std::path::absolute(path).map_err(|e| e.to_string())?;
+            Address::beside(path).map_err(|e| e.to_string())?
+        }
         Server::Machine(name) => {
             let joins =
                 |e| format!("this machine belongs to no cluster ({e}): type kos join, or say state=DIR");
@@ -103,7 +107,10 @@ fn serve(args: &Args, client: &Arc<Client>, (dir, takes_over): (PathBuf, bool), 
         first: false,
     };
     let control = control(client, args.own_state())?;
-    let lease = |cache| Ok(Some(leases::hold(client, args.patience, cache, takes_over)? as _));
+    // The leader waits for this mount where the daemon before it has left it so. Else others may have gone on without it.
+    let awaited = args.state.join(site::COPY).join(site::TAKES_OVER);
+    let is_awaited = takes_over && awaited.exists();
+    let lease = |cache| Ok(Some(leases::hold(client, args.patience, cache, takes_over && !is_awaited)? as _));
     let (link, kept) = if takes_over {
         Link::take().map_err(|e| format!("supervisor: {e}"))?
     } else {
@@ -116,6 +123,9 @@ fn serve(args: &Args, client: &Arc<Client>, (dir, takes_over): (PathBuf, bool), 
     })
     .map_err(|e| e.to_string())?;
     mounted.forget_leases_before();
+    if is_awaited {
+        gone(std::fs::remove_file(&awaited)).map_err(|e| format!("{}: {e}", awaited.display()))?;
+    }
     if !own {
         show_subtree(&first, &args.subtree, &dir)?;
     }

@@ -126,17 +126,17 @@ fn refuse<T>(kind: Kind, why: impl Into<String>) -> Result<T> {
 }
 
 impl Record {
-    /// That of a machine which is alone, where changes have terms up to this one.
+    /// That of a machine which is alone.
     #[must_use]
-    pub fn new(id: u64, terms: u64, key: String, about: About) -> Self {
-        let alone = BTreeSet::from([NodeId::FIRST]);
+    pub fn new(id: u64, own: NodeId, key: String, about: About) -> Self {
+        let alone = BTreeSet::from([own]);
         Self {
             id,
             before: Vec::new(),
             version: about.speaks,
             later_since: None,
-            terms,
-            machines: BTreeMap::from([(NodeId::FIRST, Machine { key, state: State::Member, about })]),
+            terms: 0,
+            machines: BTreeMap::from([(own, Machine { key, state: State::Member, about })]),
             leader: None,
             copies: alone.clone(),
             in_sync: alone,
@@ -198,6 +198,12 @@ impl Record {
             ),
             _ => Ok(()),
         }
+    }
+
+    /// Whether the others that are in sync are enough to elect one of them.
+    #[must_use]
+    pub fn may_lose_leader(&self) -> bool {
+        2 * self.in_sync.len().saturating_sub(1) > self.copies.len().max(2)
     }
 
     /// Machines that are not gone.

@@ -77,7 +77,8 @@ impl Table {
             self.drop_request(arrival);
             return self.send(session, ToClient::Refused { request: id });
         }
-        if (self.retired || self.resumes) && !self.resides(session) {
+        let is_beside = self.sessions.get(&session).is_some_and(|known| known.beside.is_some());
+        if (self.retired || self.resumes && !is_beside) && !self.resides(session) {
             return;
         }
         if wants.iter().any(|want| self.is_behind(arrival, session, want)) {

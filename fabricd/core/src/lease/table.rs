@@ -66,8 +66,8 @@ pub enum Event {
     },
     /// The machine of these sessions is gone, and they were beside its leader: if they have not come back, they are over.
     Silent(Vec<SessionId>),
-    /// Whether the session of this process still has what a process before it wrote, and holds no leases for it: meanwhile nobody
-    /// else is granted anything.
+    /// Whether the session of this process, or one beside it, still has what a process before it wrote, and holds no leases for
+    /// it: meanwhile nobody else is granted anything.
     Resumes(bool),
     /// Time has passed.
     Tick,
@@ -154,7 +154,7 @@ pub(super) struct Session {
     /// Never, for the one of this process.
     expires: u64,
     /// Since when it is on the leader's machine.
-    beside: Option<u64>,
+    pub(super) beside: Option<u64>,
     /// The last commit that an acknowledged recall named.
     pub(super) settled: u64,
     pub(super) pieces: usize,

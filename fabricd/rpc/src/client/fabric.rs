@@ -169,15 +169,11 @@ impl fabric::Locks for Client {
             // Nobody holds it any more, whatever the host answers: the next one is not told of it.
             lock(&self.locks).note(ino, *wanted);
         }
-        match self.ask(&Request::SetLock(ino, *wanted, wait))? {
-            Answer::LockSet(answer) => {
-                if answer == LockAnswer::Granted {
-                    lock(&self.locks).note(ino, *wanted);
-                }
-                Ok(answer)
-            }
-            other => Err(unexpected(&other)),
-        }
+        self.take_lock(&Request::SetLock(ino, *wanted, wait), ino, wanted)
+    }
+
+    fn keep_lock(&self, ino: Ino, held: &FileLock) -> Result<LockAnswer> {
+        self.take_lock(&Request::KeepLock(ino, *held), ino, held)
     }
 
     fn lose_locks(&self) -> Vec<(Ino, FileLock)> {
@@ -192,6 +188,17 @@ impl fabric::Locks for Client {
 
     fn locks_changed(&self, seen: u64, wait: Duration) -> Result<u64> {
         answer!(Count, self.ask(&Request::LocksChanged { seen, wait }))
+    }
+}
+
+impl Client {
+    /// Ask for a lock, and remember it for the next server.
+    fn take_lock(&self, request: &Request, ino: Ino, wanted: &FileLock) -> Result<LockAnswer> {
+        let answer = answer!(LockSet, self.ask(request))?;
+        if answer == LockAnswer::Granted {
+            lock(&self.locks).note(ino, *wanted);
+        }
+        Ok(answer)
     }
 }
 

@@ -24,6 +24,7 @@ use crate::limits::{
 };
 use crate::lobby::Lobby;
 use crate::message::{decode, encode};
+use crate::signpost;
 use crate::tls::{Identity, ServerConfig, Who, is_a, is_node};
 use crate::tls_stream::TlsStream;
 
@@ -256,6 +257,11 @@ enum Ended {
 
 /// Serve a connection to its end.
 fn converse<H: ShardHost>(shared: &Shared<H>, stream: TcpStream, peer: SocketAddr) -> io::Result<Ended> {
+    match signpost::answer(&stream, || shared.host.first()) {
+        Ok(false) => {}
+        Err(e) if e.kind() != ErrorKind::ConnectionReset => return Err(e),
+        _ => return Ok(Ended::Here),
+    }
     let leader = shared.lobby.open();
     let config = leader.as_ref().map_or(&shared.config, |leader| &leader.config);
     let stream = match TlsStream::accept(stream, config, FRAME_DEADLINE) {

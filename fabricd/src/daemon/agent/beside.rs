@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kos_fuse::probe::{Answer, Question};
-use kos_rpc::Cluster;
+use kos_rpc::{Cluster, site};
 use kos_types::{Error, Kind, Result};
 use rustix::io::Errno;
 
@@ -35,6 +35,7 @@ impl Beside {
     pub(super) fn is_alone(&self) -> bool {
         let cluster = Cluster::of(&self.state);
         cluster.is_ok_and(|cluster| cluster.members.iter().all(|member| member.state.is_some()))
+            && !self.state.join(site::JOINED).exists()
     }
 
     /// While no daemon answers, see whether the mount is there for the next one. Until that comes it says nothing, or that it is

@@ -10,6 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use fabricd::agent_lock;
+use kos_rpc::site;
 use kos_types::{Error, Result};
 
 /// One that ends sooner than this, and did so before, is not started at once again.
@@ -43,6 +44,8 @@ pub(crate) fn keep(
             state.join("kos.sock").into_os_string(),
             "--mount".into(),
             mount.as_os_str().to_owned(),
+            "--next".into(),
+            state.join(site::NEXT_AGENT).into_os_string(),
         ];
         args.extend(if is_shared {
             ["--part".into(), format!("{number}/{}", names.len()).into()]

@@ -9,10 +9,11 @@ mod discover;
 mod far;
 mod keep;
 mod mount_probe;
+mod next;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
@@ -73,6 +74,9 @@ pub(crate) struct Args {
     /// Something else to be known of it; repeat it.
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     label: Vec<(String, String)>,
+    /// Once this file is there and nothing runs here, become the command line in it.
+    #[arg(long, value_name = "FILE")]
+    next: Option<PathBuf>,
 }
 
 impl Args {
@@ -114,6 +118,7 @@ struct Link {
 struct Agent {
     server: Address,
     place: Place,
+    next: Option<PathBuf>,
     about: About,
     launcher: Native,
     news: Sender<News>,
@@ -164,16 +169,23 @@ impl Held {
 
 /// Work until the daemon says that it is enough, or for one of another machine until a signal comes.
 pub(crate) fn run(args: Args) -> Result<()> {
-    match args.far() {
-        Some(state) => far::stay(&state, || work(args)),
-        None => work(args),
+    let (far, next) = (args.far(), args.next.clone());
+    let work = || {
+        let ended = work(args);
+        // Whoever ends it for good has taken that away.
+        next.as_deref().inspect(|file| next::take(file));
+        ended
+    };
+    match far {
+        Some(state) => far::stay(&state, work),
+        None => work(),
     }
 }
 
 fn work(args: Args) -> Result<()> {
     let (server, mut place) = match (&args.socket, &args.cluster, args.far()) {
         (Some(socket), ..) => {
-            (Address::Socket(socket.clone()), Place::Beside(Beside::new(socket, args.mount.clone())))
+            (Address::beside(socket.clone())?, Place::Beside(Beside::new(socket, args.mount.clone())))
         }
         (None, Some(host), Some(state)) => {
             let server = Address::machine(host, Identity::of(&state)?)?;
@@ -214,8 +226,19 @@ fn work(args: Args) -> Result<()> {
     let about = About { name, pid, mount, machine, labels, has_kernels, has_images, has_ranks, running };
     let (away, renewed, until) = (Some(Instant::now()), Instant::now(), Duration::ZERO);
     let attempts = BTreeMap::new();
-    let mut agent =
-        Agent { server, place, about, launcher, news, link: None, away, renewed, until, attempts };
+    let mut agent = Agent {
+        server,
+        place,
+        next: args.next,
+        about,
+        launcher,
+        news,
+        link: None,
+        away,
+        renewed,
+        until,
+        attempts,
+    };
     let ended = agent.work(&heard);
     agent.leave();
     ended
@@ -230,6 +253,9 @@ fn watch_signals(news: Sender<News>) -> Result<()> {
 impl Agent {
     fn work(&mut self, heard: &Receiver<News>) -> Result<()> {
         loop {
+            if self.attempts.is_empty() && self.next.as_deref().is_some_and(Path::exists) {
+                return Err(Error::new(Kind::Stale, "it is to take another program"));
+            }
             if self.link.is_none() {
                 self.connect()?;
             }
@@ -325,7 +351,7 @@ impl Agent {
             self.say(Said::Renew(now()));
             self.link.iter_mut().for_each(|link| link.waits = Some(self.renewed));
         }
-        if let Some(link) = self.link.as_ref().filter(|_| self.is_far())
+        if let Some(link) = self.link.as_ref().filter(|link| link.line.is_remote())
             && waits.is_some_and(|since| since.elapsed() > ANSWERED)
         {
             link.line.close();

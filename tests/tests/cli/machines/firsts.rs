@@ -95,6 +95,7 @@ fn the_first_machine_is_drained_and_goes() {
         // From any machine; another daemon goes on with it.
         machines[1].expect(&["sh", "-c", &format!("echo drain > {about}/ctl")]);
         machines[0].kos(&["upgrade"]);
+        wait_for("the next leader to see it", || has("state draining"));
         wait_for("all that it has to move", || has("may_go yes"));
         assert!(has("state draining"));
         write_through(&machines[1..], || drop(machines[0].kos(&["down"])));

@@ -51,24 +51,34 @@ impl Machine {
 fn machines_are_upgraded_and_go_back_one_after_the_other_while_programs_write() {
     let (machines, _switch) = cluster(3);
     machines.iter().for_each(Machine::install_other);
-    let runs = |machine: &Machine, build: &str| {
+    let runs = |machine: &Machine, what: &str, build: &str| {
         let is_it = |pid: &Pid| {
             fs::read_link(format!("/proc/{}/exe", pid.as_raw_nonzero())).is_ok_and(|exe| exe.ends_with(build))
         };
-        machine.find(&["--store"]).iter().any(is_it)
+        machine.find(&[what]).iter().any(is_it)
     };
+    let (other, stays) =
+        (&format!("{OTHER}/fabricd")[1..], |number, file| format!("/kos/jobs/by-name/stays-{number}/{file}"));
+    for (number, machine) in (1..).zip(&machines) {
+        let script = "until [ -e go ]; do sleep 0.1; done; echo $KOS_ATTEMPT";
+        machine.drop_job(&format!("stays-{number}"), &format!("--on=node=node-{number}"), script);
+        wait_for("the job", || machine.run(&["cat", &stays(number, "why")]).1.starts_with("it runs on"));
+    }
     write_through(&machines, || {
         for machine in &machines {
             assert!(machine.other_kos(&["upgrade"]).contains("upgraded the node"));
-            assert!(runs(machine, &format!("{OTHER}/fabricd")[1..]));
+            assert!(runs(machine, "--store", other));
         }
     });
     for (number, machine) in (1..).zip(&machines) {
+        machine.expect(&["touch", &stays(number, "work/go")]);
+        assert_eq!(machine.expect(&["cat", &stays(number, "wait"), &stays(number, "stdout")]), "0\n1\n");
+        wait_for("its agent to take the program", || runs(machine, "--agent", other));
         machine.drop_job(&format!("on-{number}"), &format!("--on=node=node-{number}"), "echo runs");
         assert_eq!(machine.expect(&["cat", &format!("/kos/jobs/by-name/on-{number}/wait")]), "0\n");
     }
     write_through(&machines, || drop(machines[2].kos(&["upgrade"])));
-    assert!(!runs(&machines[2], &format!("{OTHER}/fabricd")[1..]));
+    assert!(!runs(&machines[2], "--store", other));
     for machine in machines.iter().rev() {
         machine.other_kos(&["down"]);
     }

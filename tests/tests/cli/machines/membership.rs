@@ -24,8 +24,16 @@ fn a_machine_that_joined_says_how_the_cluster_is() {
     wait_for("the news", || first.status()["health"] == "degraded");
     let (code, said) = third.try_kos(&["status"]);
     assert!(code == Some(4) && said.contains("no answer from node 2"), "{said}");
+    let away = said.lines().find(|line| line.starts_with("node     2  down")).unwrap_or_default();
+    assert!(away.contains(&second.name()) && away.contains(" for ") && away.contains("refused"), "{said}");
+    assert!(said.contains("1 in sync, 2 behind, 3 in sync") && said.contains("0 nodes beside"), "{said}");
     second.kos(&["up"]);
-    wait_for("all to be well", || third.status()["health"] == "ok");
+    wait_for("all to be well", || {
+        third.status()["leader_may_fail"] == true && third.status()["health"] == "ok"
+    });
+    assert!(second.kos(&["status"]).contains("1 nodes, the leader too, may fail"));
+    assert!(third.expect(&["cat", "/kos/nodes/node-1/status"]).contains("\nleads yes\ncopy in sync\n"));
+    assert_eq!(third.kos(&["status", "--mount", "/kos"]).lines().next(), Some("health   ok"));
 
     // A machine that does not lead knows which one does.
     third.expect(&["mount", "-t", "kosfs", "10.77.0.9, 10.77.0.2:/", "/mnt"]);
@@ -37,16 +45,17 @@ fn a_machine_that_joined_says_how_the_cluster_is() {
     let status = third.status();
     assert_eq!((&status["health"], status["mounts"].as_array().map(Vec::len)), (&"degraded".into(), Some(0)));
 
-    // What only the first one does.
-    let (code, said) = third.try_kos(&["init"]);
-    assert!(code == Some(1) && said.contains("10.77.0.1:7660: type kos init there"), "{said}");
-    assert!(!third.root().join("var/lib/kosfs/nodes.toml").exists());
     let two = ["join", "10.77.0.1", &"0".repeat(64), "--state", "/var/lib/a", "--state", "/var/lib/b"];
     let (code, said) = third.try_kos(&two);
     assert!(code == Some(1) && said.contains("leave out --state /var/lib/b"), "{said}");
-    for machine in machines.iter().rev() {
-        machine.kos(&["down"]);
-    }
+
+    // Without the others it says whom it waits for.
+    [first, second].into_iter().for_each(Machine::reboot);
+    let (code, said) = third.try_kos(&["status"]);
+    let awaited =
+        format!("nobody leads: no answer from node-1 ({}), node-2 ({})", first.name(), second.name());
+    assert!(code == Some(4) && said.contains(&awaited) && said.contains("kos recover"), "{said}");
+    third.kos(&["down"]);
 }
 
 #[test]
@@ -99,13 +108,14 @@ fn a_machine_is_forgotten_and_stays_outside_whoever_leads() {
         machine.kos(&[&line(&said)[..], option].concat());
         machine
     };
-    let fourth = join(&machines[0], 4, &["--tier-ram", "64M"]);
+    // By the token and at the address of one that does not lead.
+    let fourth = join(&machines[2], 4, &["--tier-ram", "64M"]);
     machines.push(fourth);
     let only_mounts = [5, 6].map(|number| join(&machines[0], number, &["--only-mount"]));
     let is_well = || machines[0].status()["health"] == "ok" && machines[0].status()["nodes_may_fail"] == 1;
     wait_for("all to be well", is_well);
-    let (code, said) = machines[1].try_kos(&["forget", "node-4"]);
-    assert!(code == Some(1) && said.contains("type kos forget there"), "{said}");
+    let (code, said) = machines[1].try_kos(&["forget", "node-1"]);
+    assert!(code == Some(1) && said.contains("it leads: type kos down there"), "{said}");
     for (name, why) in [("node-9", "no such node"), ("10.77.0.9", "10.77.0.5"), ("1.2.3", "no machine")] {
         let (code, said) = machines[0].try_kos(&["forget", name]);
         assert!(code == Some(1) && said.contains(why), "{said}");
@@ -120,7 +130,7 @@ fn a_machine_is_forgotten_and_stays_outside_whoever_leads() {
     assert!(only_mounts[1].read("new") == data[7..]);
 
     let gone = machines.remove(3);
-    let said = machines[0].kos(&["forget", &gone.name()]);
+    let said = machines[1].kos(&["forget", &gone.name()]);
     assert!(said.contains("new signing key"), "{said}");
     let is_outside = || {
         gone.run(&["umount", "-l", "/kos"]);

@@ -1,6 +1,7 @@
 //! Several machines, each with a network and a root of its own, that store and mount one filesystem.
 
 mod data;
+mod disks;
 mod firsts;
 mod handover;
 mod jobs;

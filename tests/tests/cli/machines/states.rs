@@ -1,33 +1,150 @@
-//! What three machines of an earlier program have stored together.
+//! What three machines of an earlier program have stored together. They go on as that did until the upgrade is finished.
 
 use std::fs;
 use std::thread;
 
 use kos_tests::{repository, wait_for};
 
+use super::firsts::write_through;
 use super::{Machine, lan};
 
-#[test]
-fn machines_of_an_earlier_program_come_back_whole_and_are_alike() {
+/// Those machines, started by this program, and their switch.
+fn earlier() -> ([Machine; 3], Machine) {
     let machines = [(); 3].map(|()| Machine::boot());
-    let _switch = lan(&machines);
-    let states = repository().join("tests/states");
-    let archive = |number: usize| states.join(format!("machines/format6-1500aec-{number}.tar.gz"));
+    let switch = lan(&machines);
     for (number, machine) in (1..).zip(&machines) {
+        let archive = repository().join(format!("tests/states/machines/format6-1500aec-{number}.tar.gz"));
         let unpack = "mkdir -p /var/lib/kosfs && exec tar --xattrs -C /var/lib/kosfs -xzf $1";
-        machine.expect(&["sh", "-c", unpack, "sh", &archive(number).display().to_string()]);
+        machine.expect(&["sh", "-c", unpack, "sh", &archive.display().to_string()]);
     }
     thread::scope(|scope| {
         for machine in &machines {
             scope.spawn(|| machine.kos(&["up", "--tier-ram", "64M"]));
         }
     });
-    let seen = fs::read_to_string(states.join("machines/format6-1500aec.expected")).expect("what was seen");
-    let look = states.join("look.py").display().to_string();
-    assert_eq!(machines[1].expect(&["python3", &look, "/kos"]), seen);
-    wait_for("three copies", || machines.iter().all(|machine| machine.copies() == 3));
-    for machine in &machines {
-        assert_eq!(machine.expect(&["python3", &look, "/kos"]), seen);
+    (machines, switch)
+}
+
+impl Machine {
+    /// It shows all that was there, beside what tests write.
+    fn assert_whole(&self) {
+        let states = repository().join("tests/states");
+        let seen =
+            fs::read_to_string(states.join("machines/format6-1500aec.expected")).expect("what was seen");
+        let now = self.expect(&["python3", &states.join("look.py").display().to_string(), "/kos"]);
+        let old: Vec<_> = now.lines().filter(|line| !line.starts_with("'mem/n")).collect();
+        assert_eq!(old, seen.lines().collect::<Vec<_>>());
     }
+
+    fn keeps_record(&self) -> bool {
+        self.root().join("var/lib/kosfs/first/raft.json").exists()
+    }
+
+    /// Wait until it says that all could go on by a record.
+    fn await_week(&self) {
+        wait_for("the week's begin", || {
+            self.status()["upgrade"]["seconds_left"].as_u64() > Some(6 * 24 * 3600)
+        });
+    }
+}
+
+/// Holds a lock, and appends numbers without a pause and without fsync, until it is told to end. Says how many.
+const HOLD: &str = "
+import fcntl, os, time
+file = os.open('/kos/mem/numbers', os.O_CREAT | os.O_WRONLY | os.O_APPEND)
+fcntl.flock(file, fcntl.LOCK_EX)
+count = 0
+while not os.path.exists('/var/lib/stop'):
+    count += 1
+    os.write(file, b'%d\\n' % count)
+    time.sleep(0.0005)
+os.fsync(file)
+print(count)
+";
+
+#[test]
+fn machines_of_an_earlier_program_are_alike_once_the_upgrade_is_finished_and_programs_go_on() {
+    let (machines, _switch) = earlier();
+    let [first, second, third] = &machines;
+    second.assert_whole();
+    third.await_week();
+    assert!(third.kos(&["status"]).contains("kos upgrade --finish"));
+    third.kos(&["down"]);
+    wait_for("the news", || first.status()["upgrade"]["silent"][0] == 3);
+    let (code, said) = second.try_kos(&["upgrade", "--finish"]);
+    assert!(code == Some(1) && said.contains("--without node-3"), "{said}");
+    third.kos(&["up", "--tier-ram", "64M"]);
+    assert!(
+        !machines.iter().any(Machine::keeps_record),
+        "until then the earlier program can have them again"
+    );
+
+    first.expect(&["mount", "-t", "kosfs", "/var/lib/kosfs/kos.sock", "/mnt"]);
+    let stays = |file: &str| format!("/kos/jobs/by-name/stays/{file}");
+    let options = format!("--on=node={}", first.name());
+    first.drop_job("stays", &options, "until [ -e go ]; do sleep 0.1; done; echo $KOS_ATTEMPT");
+    wait_for("the job", || first.run(&["cat", &stays("why")]).1.starts_with("it runs on"));
+    let count = thread::scope(|scope| {
+        let holds = scope.spawn(|| first.expect(&["python3", "-c", HOLD]));
+        wait_for("its first words", || third.run(&["test", "-s", "/kos/mem/numbers"]).0 == Some(0));
+        let waits =
+            scope.spawn(|| third.expect(&["flock", "/kos/mem/numbers", "wc", "-l", "/kos/mem/numbers"]));
+        let finished = std::panic::catch_unwind(|| {
+            write_through(&machines, || {
+                assert!(second.kos(&["upgrade", "--finish"]).contains("no way back"))
+            });
+        });
+        fs::write(first.root().join("var/lib/stop"), b"").expect("a word to the program");
+        finished.expect("no error");
+        let count = holds.join().expect("no error");
+        assert_eq!(
+            waits.join().expect("no error"),
+            format!("{} /kos/mem/numbers\n", count.trim()),
+            "after the other"
+        );
+        count
+    });
+    let numbers = second.expect(&["cat", "/kos/mem/numbers"]);
+    assert!(
+        numbers.lines().map(str::parse).eq((1..=count.trim().parse().expect("a number")).map(Ok::<u32, _>))
+    );
+    first.expect(&["touch", &stays("work/go")]);
+    assert_eq!(first.expect(&["cat", &stays("wait"), &stays("stdout")]), "0\n1\n");
+    let has_agent = |name: &str| {
+        first.status()["workers"].as_array().is_some_and(|all| all.iter().any(|one| one["name"] == name))
+    };
+    wait_for("its agent to be as the others", || has_agent("node-1") && !has_agent(&first.name()));
+    // By the socket that it had: a mount that was there, and a new one.
+    for _ in 0..2 {
+        first.expect(&["cmp", "/mnt/mem/numbers", "/kos/mem/numbers"]);
+        first.expect(&["sh", "-c", "umount /mnt && mount -t kosfs /var/lib/kosfs/kos.sock /mnt"]);
+    }
+    first.expect(&["umount", "/mnt"]);
+    wait_for("three copies", || machines.iter().all(|machine| machine.copies() == 3));
+    machines.iter().for_each(Machine::assert_whole);
+    assert!(third.kos(&["upgrade", "--finish"]).contains("nothing to finish"));
     machines.iter().for_each(|machine| drop(machine.kos(&["down"])));
+}
+
+#[test]
+fn an_upgrade_is_finished_where_another_machine_has_taken_the_place_of_the_first_one() {
+    let (machines, switch) = earlier();
+    let [first, others @ ..] = &machines;
+    kos_tests::wait_for_copies(&first.root().join("var/lib/kosfs"));
+    write_through(others, || {
+        switch.expect(&["ip", "link", "set", "port1", "down"]);
+        first.reboot();
+    });
+    switch.expect(&["ip", "link", "set", "port1", "up"]);
+    first.kos(&["up", "--tier-ram", "64M"]);
+    wait_for("all to be well", || first.status()["health"] == "ok" && first.status()["nodes_up"] == 4);
+    first.await_week();
+    first.expect(&["sh", "-c", "rm /kos/mem/n*-*"]);
+    write_through(&machines, || drop(first.kos(&["upgrade", "--finish"])));
+    wait_for("three copies", || machines.iter().all(|machine| machine.copies() == 3));
+    machines.iter().for_each(Machine::assert_whole);
+    let (leads, rest): (Vec<_>, Vec<_>) = machines.iter().partition(|machine| machine.leads());
+    leads[0].kos(&["down"]);
+    rest[0].assert_whole();
+    rest.iter().for_each(|machine| drop(machine.kos(&["down"])));
 }

@@ -25,7 +25,7 @@ fn join(key: &str, about: About) -> Entry {
 
 /// Machines in these racks, of which the first leads.
 fn cluster(racks: &[Option<&str>]) -> Record {
-    let mut record = Record::new(1, 0, "key 1".to_owned(), about(racks[0], 1));
+    let mut record = Record::new(1, NodeId::FIRST, "key 1".to_owned(), about(racks[0], 1));
     record.apply(Entry::Token { hash: "t".to_owned(), token: token(9) }).expect("a token");
     for (nth, rack) in racks.iter().enumerate().skip(1) {
         let joined = record.apply(join(&format!("key {}", nth + 1), about(*rack, 1)));
@@ -45,7 +45,7 @@ fn refused(record: &Record, entry: Entry) -> Kind {
 
 #[test]
 fn a_token_lets_in_as_many_as_it_says() {
-    let mut record = Record::new(1, 0, "key 1".to_owned(), about(None, 1));
+    let mut record = Record::new(1, NodeId::FIRST, "key 1".to_owned(), about(None, 1));
     record.apply(Entry::Token { hash: "t".to_owned(), token: token(2) }).expect("a token");
     assert_eq!(record.apply(join("key 2", about(None, 1))), Ok(Some(NodeId(2))));
     assert_eq!(record.apply(join("key 2", about(None, 1))), Ok(Some(NodeId(2))), "its answer was lost");

@@ -133,7 +133,7 @@ pub(super) struct World {
 
 fn record(count: usize) -> Record {
     let about = About { speaks: 1, ..About::default() };
-    let mut record = Record::new(1, 0, "0".to_owned(), about.clone());
+    let mut record = Record::new(1, NodeId::FIRST, "0".to_owned(), about.clone());
     for m in 1..count {
         let member = Member { key: m.to_string(), state: State::Member, about: about.clone() };
         record.machines.insert(node(m), member);

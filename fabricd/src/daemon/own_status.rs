@@ -1,0 +1,69 @@
+//! What one of several machines tells `kos` of itself, also while nobody leads: its disks, and who elects the leader.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+use fabricd::{DiskStatus, ShardStore};
+use kos_copies::Member;
+use serde::Serialize;
+
+use super::serve::publish;
+
+/// Between two looks whether it has changed.
+const PERIOD: Duration = Duration::from_millis(500);
+
+/// STATE/status.json.
+#[derive(PartialEq, Serialize)]
+struct Status {
+    disks: Vec<DiskStatus>,
+    copies: Vec<Copy>,
+}
+
+/// A machine that votes, or has a copy of the metadata.
+#[derive(PartialEq, Serialize)]
+struct Copy {
+    id: u16,
+    host: String,
+    addr: Option<SocketAddr>,
+    votes: bool,
+    in_sync: bool,
+}
+
+fn status(store: &ShardStore, member: &Member) -> Status {
+    let (record, voters) = (member.record(), member.voters());
+    let copies = record.iter().flat_map(|record| {
+        let copies = record.there().filter(|(node, _)| record.copies.contains(node) || voters.contains(node));
+        copies.map(|(node, machine)| Copy {
+            id: node.0,
+            host: machine.about.host.clone(),
+            addr: store.address(node),
+            votes: voters.contains(&node),
+            in_sync: record.in_sync.contains(&node),
+        })
+    });
+    Status { disks: store.disks(), copies: copies.collect() }
+}
+
+/// Keep it up to date in a state directory while `run` does: by a thread of its own, as the disk may hang.
+pub(super) fn tell<T>(state: &Path, store: &ShardStore, member: &Member, run: impl FnOnce() -> T) -> T {
+    let (runs, ended) = mpsc::channel::<()>();
+    let keep = move || {
+        let (mut told, mut pause) = (None, Duration::ZERO);
+        while ended.recv_timeout(std::mem::replace(&mut pause, PERIOD)) == Err(RecvTimeoutError::Timeout) {
+            let now = status(store, member);
+            if told.as_ref() != Some(&now) {
+                let written = publish(&state.join("status.json"), &now);
+                told =
+                    written.inspect_err(|e| kos_types::log!("fabricd: {e}; tried again")).ok().map(|()| now);
+            }
+        }
+    };
+    thread::scope(|scope| {
+        scope.spawn(keep);
+        let _runs = runs;
+        run()
+    })
+}

@@ -1,0 +1,84 @@
+//! Why nobody leads, as far as one machine can tell: its node says who has copies of the metadata, and each is called.
+
+use crate::flush;
+use crate::state::State;
+use crate::status;
+use kos_types::NodeId;
+use serde::Deserialize;
+use std::net::SocketAddr;
+use std::thread;
+
+/// A machine that votes, or has a copy.
+#[derive(Debug, Deserialize)]
+struct Copy {
+    id: u16,
+    host: String,
+    addr: Option<SocketAddr>,
+    votes: bool,
+    in_sync: bool,
+}
+
+/// For people; none where somebody could lead.
+pub(super) fn why(state: &State) -> Option<String> {
+    let copies = Vec::<Copy>::deserialize(status::written(state)?.get("copies")?).ok()?;
+    let answers: Vec<bool> = thread::scope(|scope| {
+        let call = |addr: Option<SocketAddr>| {
+            scope.spawn(move || addr.is_some_and(|addr| flush::call(addr).is_ok()))
+        };
+        let calls: Vec<_> = copies.iter().map(|copy| call(copy.addr)).collect();
+        calls.into_iter().map(|call| call.join().unwrap_or(false)).collect()
+    });
+    decide(&copies.iter().zip(answers).collect::<Vec<_>>())
+}
+
+fn decide(copies: &[(&Copy, bool)]) -> Option<String> {
+    let missing = |is_one: fn(&Copy) -> bool| {
+        let away = copies.iter().filter(|(copy, answers)| is_one(copy) && !answers);
+        let names = away.map(|(copy, _)| format!("{} ({})", NodeId(copy.id).name(), copy.host));
+        (names.collect::<Vec<_>>(), copies.iter().filter(|(copy, _)| is_one(copy)).count())
+    };
+    let ((voters, of), (whole, in_sync)) = (missing(|copy| copy.votes), missing(|copy| copy.in_sync));
+    let (away, what) = match () {
+        () if in_sync > 0 && whole.len() == in_sync => {
+            (whole, "no other machine has all of the metadata".to_owned())
+        }
+        () if of > 0 && 2 * voters.len() >= of => {
+            (voters, format!("it takes {} of the {of} that elect the leader", of / 2 + 1))
+        }
+        () => return None,
+    };
+    let away = away.join(", ");
+    Some(format!(
+        "nobody leads: no answer from {away}, and {what}; type kos up there, or where they are gone for good: kos recover"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn those_are_named_without_whom_nobody_can_lead() {
+        let why = |machines: &[(bool, bool, bool)]| {
+            let copy = |(id, &(votes, in_sync, _))| Copy {
+                id,
+                host: format!("box{id}"),
+                addr: None,
+                votes,
+                in_sync,
+            };
+            let copies: Vec<_> = (1..).zip(machines).map(copy).collect();
+            decide(&copies.iter().zip(machines.iter().map(|one| one.2)).collect::<Vec<_>>())
+                .unwrap_or_default()
+        };
+        assert_eq!(why(&[(true, true, true), (true, true, true), (true, true, false)]), "");
+        let two_gone = why(&[(true, true, true), (true, true, false), (true, false, false)]);
+        assert!(
+            two_gone.contains("from node-2 (box2), node-3 (box3), and it takes 2 of the 3"),
+            "{two_gone}"
+        );
+        let last = why(&[(false, false, true), (true, true, false)]);
+        assert!(last.contains("from node-2 (box2), and no other machine has all"), "{last}");
+        assert_eq!(why(&[]), "");
+    }
+}
