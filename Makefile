@@ -141,7 +141,7 @@ test-own:
 test-others:
 	@$(STEP) suites-programs tests/suites/tools.sh
 	@$(STEP) machines $(TEST) --test cli -- --test-threads 2 machines::
-	@$(STEP) chaos $(CHAOS) --pause 2 --faults cut-1,kill-daemon,lossy
+	@$(STEP) chaos $(CHAOS) --pause 2 --faults cut-1,kill-daemon,lossy,upgrade
 	@$(STEP) fuser env KOS_SESSION=fuser $(TEST) --lib tests::
 	@$(STEP) uring env KOS_SESSION=uring $(TEST) --lib tests::
 	@$(STEP) uring-socket env KOS_SESSION=uring $(TEST) --test socket
@@ -161,7 +161,8 @@ soak: build
 	@$(STEP) faults cargo build --release --locked --workspace --features fabricd/faults --bin fabricd-faults
 	@$(STEP) licences tools/deny.sh
 	@$(STEP) fuzz tests/fuzz/run.sh 300
-	@$(STEP) seeds env KOS_SEEDS=10000 $(TEST) --lib --test suite -- metadata::election lease:: cluster::no_seed
+	@$(STEP) seeds env KOS_SEEDS=10000 $(TEST) --lib --test suite -- metadata::election lease::
+	@$(STEP) seeds-record env KOS_SEEDS=20000 $(TEST) --test suite -- cluster::no_seed
 	@$(STEP) cuts env KOS_CUTS=50 $(TEST) --test power
 	@$(STEP) kills env KOS_KILLS=50 $(TEST) --test power kills
 	@tests/suites/tools.sh
@@ -172,6 +173,8 @@ soak: build
 	@$(STEP) changes env KOS_STEPS=20000 $(TEST) --test socket random
 	@$(STEP) million env KOS_ENTRIES=1000000 $(TEST) --test node limits::
 	@$(STEP) chaos $(CHAOS) --minutes 30
+	@$(STEP) before tests/chaos/before.sh "$(CARGO_TARGET_DIR)/before"
+	@$(STEP) versions $(CHAOS) --before "$(CARGO_TARGET_DIR)/before/release" --faults upgrade,kill-daemon --minutes 4
 	@$(STEP) workflows $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" tests/slurm/workflows.py
 	@$(STEP) package tools/package.sh
 	@$(STEP) boot tests/boot/run.sh kosfs_*.deb

@@ -149,15 +149,19 @@ def down(machines: Machines, machine: int) -> None:
 
 def drain(machines: Machines, machine: int) -> None:
     """What it has goes to the others, and comes back."""
-    first = machines.leading()
-    its = {f"machine{machine}"} if machine == first else set()
-    its |= {f"node-{node['id']}" for node in machines.status(first)["nodes"] if node["host"] == f"machine{machine}"}
     for word in ("drain", "undrain"):
-        machines.on(
-            first,
-            f"{{ cd {STATE}/first/mnt/nodes || cd /kos/nodes; }} 2>/dev/null; for name in {' '.join(its)}; do [ ! -e $name ] || echo {word} >$name/ctl; done",
-        )
+        done = machines.on(machine, f"echo {word} >/kos/nodes/machine{machine}/ctl")
+        if done.returncode:
+            raise RuntimeError(f"machine {machine} does not {word}: {done.stderr}")
         time.sleep(12)
+
+
+def upgrade(machines: Machines, machine: int) -> None:
+    """To the other build, or back."""
+    machines.exchange(machine)
+    done = machines.on(machine, "kos upgrade", 100)
+    if done.returncode:
+        raise RuntimeError(f"machine {machine} is not upgraded: {done.stderr}")
 
 
 FAULTS: dict[str, Fault] = {
@@ -183,4 +187,5 @@ FAULTS: dict[str, Fault] = {
     "all-halt": all_power,
     "down": down,
     "drain": drain,
+    "upgrade": upgrade,
 }

@@ -30,7 +30,8 @@ class Fault(NamedTuple):
     end: float
 
     def hits(self, machine: int) -> bool:
-        return self.machine in (machine, 0)
+        """Whether programs there may see errors."""
+        return self.machine in (machine, 0) and self.name not in ("drain", "upgrade")
 
 
 def body(tag: str) -> bytes:

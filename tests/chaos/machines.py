@@ -24,9 +24,11 @@ Status = dict[str, Any]
 class Machines:
     """Numbers 1 to `count`. Each has its state on a disk of its own, ext4 on a loop device, so that a power cut is one."""
 
-    def __init__(self, directory: Path, count: int) -> None:
+    def __init__(self, directory: Path, count: int, before: Path | None = None) -> None:
         self.directory, self.all = directory, list(range(1, count + 1))
         self.environment = os.environ | {"CLUSTER": str(directory)}
+        # Programs of an earlier build, and the machines that have them.
+        self.before, self.old = before, set[int]()
 
     def run(self, *words: object, limit: float = 60) -> subprocess.CompletedProcess[str]:
         """Call a function of the script."""
@@ -92,6 +94,13 @@ class Machines:
         for machine in machines:
             self.run("halt", machine)
 
+    def exchange(self, machine: int) -> None:
+        """Install the build that it does not have; without an earlier one, the same again."""
+        self.old ^= {machine}
+        done = self.run("programs", machine, self.before if self.before and machine in self.old else "")
+        if done.returncode:
+            raise RuntimeError(f"machine {machine} gets no programs: {done.stderr}")
+
     def up(self, machine: int) -> str:
         """Answers why it does not start."""
         done = self.on(machine, f"kos up --tier-ram {MEMORY}", 100)
@@ -101,13 +110,12 @@ class Machines:
     def join(self) -> None:
         """Have them be one cluster, which has copies of its metadata."""
         first, *others = self.all
-        done = self.on(first, f"kos init --joins {max(1, len(others))} --tier-ram {MEMORY}", 100)
-        line = done.stdout.split("sudo ")[-1].strip()
         for machine in others:
+            done = self.on(first, f"kos init --tier-ram {MEMORY}", 100)
             if not done.returncode:
-                done = self.on(machine, f"{line} --tier-ram {MEMORY}", 100)
-        if done.returncode:
-            raise RuntimeError(f"they do not come together: {done.stderr}")
+                done = self.on(machine, f"{done.stdout.split('sudo ')[-1].strip()} --tier-ram {MEMORY}", 100)
+            if done.returncode:
+                raise RuntimeError(f"they do not come together: {done.stderr}")
         copies = "has a copy of it now"
         self.wait(lambda: self.on(first, "cat /kos/sys/events").stdout.count(copies) >= len(others[:2]), 60)
 
@@ -129,7 +137,8 @@ class Machines:
     def is_well(self, machine: int) -> bool:
         status = self.status(machine)
         up = [node for node in status.get("nodes", []) if node["state"] == "up"]
-        return status.get("health") == "ok" and len(up) >= len(self.all)
+        is_behind = any(node.get("copy") == "behind" for node in up)
+        return status.get("health") == "ok" and len(up) >= len(self.all) and not is_behind
 
     def are_well(self) -> bool:
         return all(map(self.is_well, self.all))
@@ -150,4 +159,9 @@ class Machines:
         return next((machine for machine, _, leads in self.nodes() if leads), self.all[0])
 
     def end(self) -> None:
+        """Their logs stay in the directory."""
+        for machine in self.all:
+            for log in ("log/fabricd.log", "log/mount.log", "first/log/events"):
+                said = self.on(machine, f"cat {STATE}/{log}", 10).stdout
+                (self.directory / f"{machine}.{Path(log).name}").write_text(said)
         self.run("end")

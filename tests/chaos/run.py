@@ -45,12 +45,14 @@ class Run:
         self.stuck = list[str]()
 
     def note(self, *words: object) -> None:
-        print(f"{time.monotonic() - self.began:6.1f}", *words, flush=True)
+        print(f"{time.monotonic() - self.began:6.1f}", time.strftime("%T", time.gmtime()), *words, flush=True)
 
     def set_up(self) -> None:
         self.machines.run("machines", 0)
         for machine in self.machines.all:
             self.machines.boot(machine)
+        if self.machines.before:
+            self.machines.exchange(self.machines.all[-1])
         self.machines.join()
         first = self.machines.all[0]
         # What is there when programs begin: values that were written at time 0.
@@ -138,21 +140,24 @@ class Run:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--machines", type=int, default=3)
-    parser.add_argument(
-        "--minutes", type=float, default=0.0, help="go on for so long; each fault comes once at least"
-    )
+    parser.add_argument("--minutes", type=float, default=0.0, help="go on for so long; each fault comes once at least")
     parser.add_argument("--pause", type=float, default=4.0, help="seconds between two faults")
     parser.add_argument("--seed", type=int, default=int(time.time()))
     parser.add_argument(
         "--faults", default="", help="their names, or what those begin with, with commas: " + ", ".join(FAULTS)
     )
     parser.add_argument("--loads", default="", help="the same of what programs do: " + ", ".join(LOADS))
+    parser.add_argument(
+        "--before",
+        type=Path,
+        help="programs of an earlier build: the last machine begins with them, and upgrade changes between both",
+    )
     parser.add_argument("--keep", action="store_true", help="leave the machines as they are")
     args = parser.parse_args()
     names, loads = chosen(list(FAULTS), args.faults), chosen(list(LOADS), args.loads)
     random.seed(args.seed)
     directory = Path(tempfile.mkdtemp(prefix="kos-chaos."))
-    machines = Machines(directory, args.machines)
+    machines = Machines(directory, args.machines, args.before)
     bad = ["it did not come to an end"]
     try:
         run = Run(machines, args.seed, loads)
