@@ -24,6 +24,8 @@ pub(crate) struct Config {
     entrypoint: Vec<String>,
     cmd: Vec<String>,
     dir: String,
+    /// What starts a program that a task names, with the image's variables.
+    starter: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -32,6 +34,7 @@ struct Written {
     architecture: String,
     config: Option<OfImage>,
     process: Option<OfBundle>,
+    starter: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -54,7 +57,7 @@ struct OfBundle {
 impl Config {
     pub(crate) fn read(from: impl io::Read) -> io::Result<Self> {
         let wrong = |e| io::Error::other(format!("{}: {e}", super::CONFIG));
-        let Written { architecture, config, process } =
+        let Written { architecture, config, process, starter } =
             serde_json::from_slice(&super::text(from)?).map_err(wrong)?;
         if !["", machine()].contains(&&*architecture) {
             return Err(io::Error::other(format!(
@@ -64,7 +67,7 @@ impl Config {
         }
         if let Some(OfBundle { args, env, cwd }) = process {
             let (env, entrypoint) = (env.unwrap_or_default(), args.unwrap_or_default());
-            return Ok(Self { env, entrypoint, cmd: Vec::new(), dir: cwd });
+            return Ok(Self { env, entrypoint, cmd: Vec::new(), dir: cwd, starter });
         }
         let OfImage { env, entrypoint, cmd, working_dir } = config.unwrap_or_default();
         Ok(Self {
@@ -72,6 +75,7 @@ impl Config {
             entrypoint: entrypoint.unwrap_or_default(),
             cmd: cmd.unwrap_or_default(),
             dir: working_dir.unwrap_or_default(),
+            starter,
         })
     }
 
@@ -85,6 +89,8 @@ impl Config {
                 return Err(io::Error::other("the image names no program: say one with command"));
             }
             task.argv.splice(at..at, own);
+        } else if let Some(starter) = &self.starter {
+            task.argv.insert(0, starter.clone());
         }
         if image.begins_there && !self.dir.trim_matches('/').is_empty() {
             task.cwd = Path::new("/").join(&self.dir);

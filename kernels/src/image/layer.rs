@@ -35,8 +35,14 @@ pub(super) struct Room {
 }
 
 impl Room {
-    fn take(&mut self, bytes: u64) -> io::Result<()> {
-        (self.bytes, self.names) = (self.bytes.saturating_add(bytes), self.names + 1);
+    /// For a name, with so many bytes.
+    pub(super) fn take(&mut self, bytes: u64) -> io::Result<()> {
+        self.names += 1;
+        self.take_bytes(bytes)
+    }
+
+    pub(super) fn take_bytes(&mut self, bytes: u64) -> io::Result<()> {
+        self.bytes = self.bytes.saturating_add(bytes);
         if self.bytes > BYTES_MAX {
             return Err(io::Error::other(format!("its files have more than {} GiB", BYTES_MAX >> 30)));
         }
@@ -47,7 +53,17 @@ impl Room {
     }
 }
 
-struct Layer {
+/// A file of any kind, as an image has it.
+pub(super) struct New {
+    pub(super) kind: EntryType,
+    pub(super) mode: u32,
+    /// Seconds since 1970.
+    pub(super) mtime: u64,
+    /// Where it leads, if it is a link.
+    pub(super) link: Option<Vec<u8>>,
+}
+
+pub(super) struct Layer {
     root: OwnedFd,
     /// What this layer has: whiteouts are for those below.
     own: HashSet<PathBuf>,
@@ -58,7 +74,6 @@ struct Layer {
 
 pub(super) fn lay(from: impl Read, root: &Path, room: &mut Room) -> io::Result<()> {
     let mut layer = Layer::new(root)?;
-    layer.buffer = vec![0; WRITE_BYTES];
     let mut archive = tar::Archive::new(from);
     for entry in archive.entries()? {
         let mut entry = entry?;
@@ -113,8 +128,8 @@ fn above(path: &Path) -> &Path {
 }
 
 impl Layer {
-    fn new(root: &Path) -> io::Result<Self> {
-        Ok(Self { root: open_dir(root)?, own: HashSet::new(), last: None, buffer: Vec::new() })
+    pub(super) fn new(root: &Path) -> io::Result<Self> {
+        Ok(Self { root: open_dir(root)?, own: HashSet::new(), last: None, buffer: vec![0; WRITE_BYTES] })
     }
 
     fn open(&self, path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
@@ -156,8 +171,18 @@ impl Layer {
             return if is_own { Ok(()) } else { remove(self.dir(at)?, gone, 0) };
         }
         let kind = entry.header().entry_type();
-        let mode = Mode::from_raw_mode(entry.header().mode()? & 0o777);
+        let is_file = matches!(kind, EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse);
+        let mtime = if is_file { entry.header().mtime()? } else { 0 };
         let link = entry.link_name_bytes().map(|name| name.into_owned());
+        self.make(path, New { kind, mode: entry.header().mode()?, mtime, link }, entry)
+    }
+
+    /// In the place of whatever has that name, but for a directory in that of another one.
+    pub(super) fn make(&mut self, path: &Path, new: New, mut data: impl Read) -> io::Result<()> {
+        // The root is there.
+        let Some(name) = path.file_name() else { return Ok(()) };
+        let New { kind, mode, mtime, link } = new;
+        let (at, mode) = (above(path), Mode::from_raw_mode(mode & 0o777));
         match kind {
             EntryType::Directory => {
                 let dir = self.dir(at)?;
@@ -182,13 +207,13 @@ impl Layer {
                     OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
                 let mut file = File::from(openat(dir, name, flags, mode | Mode::RUSR | Mode::WUSR)?);
                 loop {
-                    match entry.read(&mut self.buffer)? {
+                    match data.read(&mut self.buffer)? {
                         0 => break,
                         read => file.write_all(&self.buffer[..read])?,
                     }
                 }
                 // Python compiles again what is newer than it was.
-                let time = Timespec { tv_sec: entry.header().mtime()?.cast_signed(), tv_nsec: 0 };
+                let time = Timespec { tv_sec: mtime.cast_signed(), tv_nsec: 0 };
                 futimens(&file, &Timestamps { last_access: time, last_modification: time })?;
             }
             EntryType::Symlink => {

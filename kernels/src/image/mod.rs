@@ -4,6 +4,8 @@
 mod archive;
 mod config;
 mod layer;
+mod sif;
+mod squash;
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -19,13 +21,19 @@ const TEXT_BYTES_MAX: u64 = 4 << 20;
 
 /// Unpack an archive into a new directory.
 pub(crate) fn unpack(archive: &File, dir: &Path) -> io::Result<()> {
-    let archive = archive::Archive::read(archive)?;
     let root = dir.join(ROOT);
     fs::create_dir(&root)?;
     let mut room = layer::Room::default();
-    for &layer in archive.layers() {
-        layer::lay(archive.open(layer)?, &root, &mut room)?;
-    }
+    let config = if let Some(begin) = sif::root(archive)? {
+        squash::lay(archive, begin, &root, &mut room)?;
+        serde_json::json!({ "config": { "Entrypoint": [sif::RUN] }, "starter": sif::EXEC }).to_string().into()
+    } else {
+        let archive = archive::Archive::read(archive)?;
+        for &layer in archive.layers() {
+            layer::lay(archive.open(layer)?, &root, &mut room)?;
+        }
+        archive.config()?
+    };
     // Every container has them, and its engine writes them. Here they are mounted.
     for name in ["proc", "dev", "sys", "tmp", "run", "var/tmp", "etc"] {
         layer::make_dir(&root, name)?;
@@ -33,7 +41,7 @@ pub(crate) fn unpack(archive: &File, dir: &Path) -> io::Result<()> {
     for name in ["etc/hosts", "etc/resolv.conf"] {
         layer::make_file(&root, name)?;
     }
-    fs::write(dir.join(CONFIG), archive.config()?)
+    fs::write(dir.join(CONFIG), config)
 }
 
 fn text(from: impl io::Read) -> io::Result<Vec<u8>> {

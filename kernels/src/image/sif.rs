@@ -1,0 +1,48 @@
+//! An image of Apptainer or Singularity: a list of parts, one of which is its root, as a SquashFS.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+
+use super::config::machine;
+use super::squash::number;
+
+/// Behind a line that makes it a program.
+const MAGIC: &[u8] = b"SIF_MAGIC";
+const HEAD_BYTES: usize = 128;
+const PART_BYTES: usize = 585;
+/// Parts that are looked at; Apptainer leaves room for 48.
+const PARTS_MAX: u64 = 4096;
+/// Of a part: that it is a filesystem, which kind of those, and that it is the root.
+const PARTITION: u64 = 0x4004;
+const SQUASH: u64 = 1;
+const PRIMARY: u64 = 2;
+/// Machines by their numbers there.
+const MACHINES: [(&[u8], &str); 5] =
+    [(b"01", "386"), (b"02", "amd64"), (b"03", "arm"), (b"04", "arm64"), (b"06", "ppc64le")];
+/// Where such an image has the scripts that set its variables and start a program: its own, or any.
+pub(super) const RUN: &str = "/.singularity.d/actions/run";
+pub(super) const EXEC: &str = "/.singularity.d/actions/exec";
+
+/// Where its root begins; none for a file of another kind.
+pub(super) fn root(file: &File) -> io::Result<Option<u64>> {
+    let mut head = [0; HEAD_BYTES];
+    if file.read_at(&mut head, 0)? < HEAD_BYTES || !head[32..].starts_with(MAGIC) {
+        return Ok(None);
+    }
+    if let Some((_, its)) = MACHINES.iter().find(|(code, its)| *code == &head[45..47] && *its != machine()) {
+        return Err(io::Error::other(format!("it is for {its}, and this machine is {}", machine())));
+    }
+    let (count, first) = (number(&head[88..96]), number(&head[96..104]));
+    for at in 0..count.min(PARTS_MAX) {
+        let mut part = [0; PART_BYTES];
+        file.read_exact_at(&mut part, first.saturating_add(at * PART_BYTES as u64))?;
+        let (kind, is_used, form, role) = (&part[..4], part[4] != 0, &part[201..205], &part[205..209]);
+        if is_used && [kind, form, role].map(number) == [PARTITION, SQUASH, PRIMARY] {
+            return Ok(Some(number(&part[17..25])));
+        }
+    }
+    Err(io::Error::other(
+        "its root is encrypted, or no SquashFS: apptainer build --sandbox DIR FILE makes a directory",
+    ))
+}

@@ -1,0 +1,275 @@
+//! Reads the files of a SquashFS 4 that is compressed by gzip, as Apptainer makes it. To mount one takes root and a loop device, and
+//! has the kernel read what anybody has made.
+
+use std::collections::{HashMap, HashSet};
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Cursor, Read};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use flate2::bufread::ZlibDecoder;
+use tar::EntryType;
+
+use super::layer::{Layer, New, Room};
+
+const GZIP: u64 = 1;
+/// Of a block of a table, and of the largest one of a file.
+const TABLE_BLOCK_BYTES: u64 = 8192;
+const BLOCK_BYTES_MAX: u64 = 1 << 20;
+/// In the sizes of such blocks: it is not compressed.
+const TABLE_PLAIN: u64 = 1 << 15;
+const PLAIN: u64 = 1 << 24;
+/// Ends of files lie together in fragments, each with so many bytes in their table.
+const FRAGMENT_BYTES: u64 = 16;
+const NO_FRAGMENT: u64 = u32::MAX as u64;
+const PATH_BYTES_MAX: u64 = 4095;
+
+/// Of up to eight bytes, the lowest first.
+pub(super) fn number(bytes: &[u8]) -> u64 {
+    bytes.iter().rev().fold(0, |number, &byte| number << 8 | u64::from(byte))
+}
+
+fn damaged(what: &str) -> io::Error {
+    io::Error::other(format!("its SquashFS is damaged: {what}"))
+}
+
+/// The next numbers, of so many bytes each.
+fn numbers<const N: usize>(from: &mut impl Read, sizes: [usize; N]) -> io::Result<[u64; N]> {
+    let mut all = [0; N];
+    for (one, size) in all.iter_mut().zip(sizes) {
+        let mut bytes = [0; 8];
+        from.read_exact(&mut bytes[..size])?;
+        *one = number(&bytes);
+    }
+    Ok(all)
+}
+
+fn name(from: &mut impl Read, len: u64) -> io::Result<Vec<u8>> {
+    if len > PATH_BYTES_MAX {
+        return Err(damaged("a name is too long"));
+    }
+    let mut name = vec![0; len as usize];
+    from.read_exact(&mut name).map(|()| name)
+}
+
+struct Squash<'a> {
+    file: &'a File,
+    begin: u64,
+    block_bytes: u64,
+    /// Where its tables begin.
+    inodes: u64,
+    dirs: u64,
+    fragments: u64,
+}
+
+/// A table from some place on.
+struct Table<'a> {
+    of: &'a Squash<'a>,
+    block: Cursor<Vec<u8>>,
+    next: u64,
+}
+
+/// The bytes of a file.
+struct Data<'a> {
+    /// Goes on with the sizes of its blocks.
+    sizes: Table<'a>,
+    block: Cursor<Vec<u8>>,
+    next: u64,
+    left: u64,
+    /// Which one has its end, and where.
+    fragment: (u64, u64),
+}
+
+/// Lay all its files into a directory. It begins at that byte of the file.
+pub(super) fn lay(file: &File, begin: u64, root: &Path, room: &mut Room) -> io::Result<()> {
+    let mut head = [0; 96];
+    file.read_exact_at(&mut head, begin)?;
+    let block_bytes = number(&head[12..16]);
+    if !head.starts_with(b"hsqs")
+        || number(&head[28..30]) != 4
+        || !(1..=BLOCK_BYTES_MAX).contains(&block_bytes)
+    {
+        return Err(damaged("it does not begin as one"));
+    }
+    if number(&head[20..22]) != GZIP {
+        let instead = "build it without --mksquashfs-args, or by apptainer build --sandbox DIR FILE";
+        return Err(io::Error::other(format!("it is not compressed by gzip: {instead}")));
+    }
+    let [top, inodes, dirs, fragments] = [32, 64, 72, 80].map(|at| number(&head[at..at + 8]));
+    let squash = Squash { file, begin, block_bytes, inodes, dirs, fragments };
+    let mut walk = Walk { layer: Layer::new(root)?, room, dirs: HashSet::new(), linked: HashMap::new() };
+    let mut todo = vec![(PathBuf::new(), top)];
+    while let Some((path, inode)) = todo.pop() {
+        let inner = walk.put(&squash, &path, inode);
+        let inner = inner.map_err(|e| io::Error::new(e.kind(), format!("/{}: {e}", path.display())))?;
+        todo.extend(inner.into_iter().rev());
+    }
+    Ok(())
+}
+
+struct Walk<'a> {
+    layer: Layer,
+    room: &'a mut Room,
+    /// Those that were seen: none has two names.
+    dirs: HashSet<u64>,
+    /// The first name of each file that has several.
+    linked: HashMap<u64, PathBuf>,
+}
+
+impl Walk<'_> {
+    /// Answers what is in it, if it is a directory.
+    fn put(&mut self, squash: &Squash<'_>, path: &Path, inode: u64) -> io::Result<Vec<(PathBuf, u64)>> {
+        let mut table = squash.table(squash.inodes.saturating_add(inode >> 16), inode & 0xffff)?;
+        let [kind, mode, _, mtime, _] = numbers(&mut table, [2, 2, 4, 4, 4])?;
+        // Of two bytes.
+        let new = |kind, link| New { kind, mode: mode as u32, mtime, link };
+        if let Some(first) = self.linked.get(&inode) {
+            let link = new(EntryType::Link, Some(first.as_os_str().as_bytes().to_vec()));
+            return self.layer.make(path, link, io::empty()).map(|()| Vec::new());
+        }
+        // Each kind has a short form and a long one.
+        match kind {
+            1 | 8 => {
+                let [block, len, at] = if kind == 1 {
+                    numbers(&mut table, [4, 4, 2, 2]).map(|[block, _, len, at]| [block, len, at])?
+                } else {
+                    numbers(&mut table, [4, 4, 4, 6, 2]).map(|[_, len, block, _, at]| [block, len, at])?
+                };
+                if !self.dirs.insert(inode) {
+                    return Err(damaged("a directory is there twice"));
+                }
+                self.layer.make(path, new(EntryType::Directory, None), io::empty())?;
+                // It counts three bytes for . and ..
+                if len > 3 {
+                    return self
+                        .list(path, squash.table(squash.dirs.saturating_add(block), at)?.take(len - 3));
+                }
+            }
+            2 | 9 => {
+                let [next, left, links, index, at] = if kind == 2 {
+                    numbers(&mut table, [4; 4]).map(|[next, index, at, len]| [next, len, 1, index, at])?
+                } else {
+                    let long = numbers(&mut table, [8, 8, 8, 4, 4, 4, 4]);
+                    long.map(|[next, len, _, links, index, at, _]| [next, len, links, index, at])?
+                };
+                self.room.take_bytes(left)?;
+                let data = Data { sizes: table, block: Cursor::default(), next, left, fragment: (index, at) };
+                self.layer.make(path, new(EntryType::Regular, None), data)?;
+                self.linked.extend((links > 1).then(|| (inode, path.to_owned())));
+            }
+            3 | 10 => {
+                let [_, len] = numbers(&mut table, [4, 4])?;
+                self.layer.make(path, new(EntryType::Symlink, Some(name(&mut table, len)?)), io::empty())?;
+            }
+            // Devices and pipes: a job has the machine's own.
+            _ => {}
+        }
+        Ok(Vec::new())
+    }
+
+    fn list(&mut self, dir: &Path, mut listing: io::Take<Table<'_>>) -> io::Result<Vec<(PathBuf, u64)>> {
+        let mut entries = Vec::new();
+        while listing.limit() > 0 {
+            let [more, block, _] = numbers(&mut listing, [4; 3])?;
+            for _ in 0..=more {
+                let [at, _, len] = numbers(&mut listing, [2, 4, 2])?;
+                let name = name(&mut listing, len + 1)?;
+                if name.contains(&b'/') || matches!(&name[..], b"." | b"..") {
+                    return Err(damaged("a name leads out of its directory"));
+                }
+                self.room.take(0)?;
+                entries.push((dir.join(OsStr::from_bytes(&name)), block << 16 | at));
+            }
+        }
+        Ok(entries)
+    }
+}
+
+impl Squash<'_> {
+    fn bytes(&self, at: u64, len: u64) -> io::Result<Vec<u8>> {
+        // Callers ask for a block at most.
+        let mut bytes = vec![0; len as usize];
+        self.file.read_exact_at(&mut bytes, self.begin.saturating_add(at)).map(|()| bytes)
+    }
+
+    /// The block there, which has from 1 to `max` bytes, and where the next one is. `plain` is the bit of its size that says so.
+    fn block(&self, at: u64, (size, plain): (u64, u64), max: u64) -> io::Result<(Vec<u8>, u64)> {
+        let len = size & !plain;
+        if len > max {
+            return Err(damaged("a block is too large"));
+        }
+        let mut block = self.bytes(at, len)?;
+        if size & plain == 0 {
+            let packed = std::mem::take(&mut block);
+            ZlibDecoder::new(&packed[..]).take(max + 1).read_to_end(&mut block)?;
+        }
+        if block.is_empty() || block.len() as u64 > max {
+            return Err(damaged("a block is empty or too large"));
+        }
+        Ok((block, at.saturating_add(len)))
+    }
+
+    fn table(&self, block: u64, at: u64) -> io::Result<Table<'_>> {
+        let mut table = Table { of: self, block: Cursor::default(), next: block };
+        io::copy(&mut table.by_ref().take(at), &mut io::sink())?;
+        Ok(table)
+    }
+
+    fn fragment(&self, index: u64) -> io::Result<Vec<u8>> {
+        let at = index * FRAGMENT_BYTES;
+        let block = number(&self.bytes(self.fragments.saturating_add(at / TABLE_BLOCK_BYTES * 8), 8)?);
+        let [begin, size] = numbers(&mut self.table(block, at % TABLE_BLOCK_BYTES)?, [8, 4])?;
+        Ok(self.block(begin, (size, PLAIN), self.block_bytes)?.0)
+    }
+}
+
+fn is_read(block: &Cursor<Vec<u8>>) -> bool {
+    block.position() >= block.get_ref().len() as u64
+}
+
+impl Read for Table<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if is_read(&self.block) {
+            let size = number(&self.of.bytes(self.next, 2)?);
+            let (block, next) =
+                self.of.block(self.next.saturating_add(2), (size, TABLE_PLAIN), TABLE_BLOCK_BYTES)?;
+            (self.block, self.next) = (Cursor::new(block), next);
+        }
+        self.block.read(into)
+    }
+}
+
+impl Data<'_> {
+    /// The next block, which has so many bytes.
+    fn more(&mut self, len: usize) -> io::Result<Vec<u8>> {
+        let (squash, (index, at)) = (self.sizes.of, self.fragment);
+        if self.left < squash.block_bytes && index != NO_FRAGMENT {
+            return Ok(squash.fragment(index)?.get(at as usize..).unwrap_or_default().to_vec());
+        }
+        let [size] = numbers(&mut self.sizes, [4])?;
+        if size == 0 {
+            return Ok(vec![0; len]);
+        }
+        let (block, next) = squash.block(self.next, (size, PLAIN), squash.block_bytes)?;
+        self.next = next;
+        Ok(block)
+    }
+}
+
+impl Read for Data<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if is_read(&self.block) && self.left > 0 {
+            // A block at most.
+            let len = self.left.min(self.sizes.of.block_bytes) as usize;
+            let mut block = self.more(len)?;
+            if block.len() < len {
+                return Err(damaged("a file ends early"));
+            }
+            block.truncate(len);
+            (self.block, self.left) = (Cursor::new(block), self.left - len as u64);
+        }
+        self.block.read(into)
+    }
+}
