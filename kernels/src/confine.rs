@@ -6,6 +6,7 @@
 )]
 
 mod cgroups;
+mod door;
 mod hosts;
 mod image;
 mod init;
@@ -208,6 +209,11 @@ impl Means {
                 "an image takes the full sandbox, and this machine refuses namespaces",
             ));
         }
+        if task.service.is_some() {
+            return Err(io::Error::other(
+                "a service takes the full sandbox, and this machine refuses namespaces",
+            ));
+        }
         self.refresh_common(task)?;
         self.fork_leader(task, Cell::Light, None)
     }
@@ -320,6 +326,7 @@ impl Means {
             Cell::Light => Ok(program::run(task, self, false, &mut tell_why)),
             Cell::Full { group, network } => {
                 group.enter()?;
+                let door = step("its door", task.service.as_ref().map(door::open).transpose())?;
                 network.as_ref().map_or(Ok(()), |network| step("network", network.enter()))?;
                 // Before anything holds it back: it may have to be unpacked.
                 let image =
@@ -332,7 +339,10 @@ impl Means {
                 // To look something up as somebody else takes it back.
                 end_with_launcher(&tell_why)?;
                 match fork(0)? {
-                    Some(program) => init::serve(program, &mut tell_why),
+                    Some(program) => {
+                        door.map_or(Ok(()), door::keep)?;
+                        init::serve(program, &mut tell_why)
+                    }
                     None => {
                         let mut given = order.map(spares::receive).transpose()?;
                         if let Some((config, asked)) = config.zip(task.image.as_ref()) {

@@ -84,6 +84,20 @@ pub struct Task {
     /// Where it and the other parts of its program run, each as a line of `/etc/hosts`; empty for one that is a program by itself.
     #[serde(default)]
     pub hosts: Vec<String>,
+    /// How it is reached, if it is a copy of a service.
+    #[serde(default)]
+    pub service: Option<Service>,
+}
+
+/// How a copy of a service is reached.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    /// Where its program listens, in its own network.
+    pub port: u16,
+    /// What a healthy one answers by HTTP; without, it is healthy when it takes connections.
+    pub health: Option<String>,
+    /// A name for the way there that nobody can guess, which its agent makes up.
+    pub door: String,
 }
 
 /// The image of a container, as a task is to have it.

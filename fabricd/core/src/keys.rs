@@ -262,6 +262,15 @@ pub fn job_need(id: JobId) -> Vec<u8> {
     key(b'Y', &[], &[&b"n"[..], &id.0.to_be_bytes()].concat())
 }
 
+/// All of `Yp`.
+pub const PORTS: &[u8] = b"Yp";
+
+/// `Yp|job`: the port of a service's address.
+#[must_use]
+pub fn job_port(id: JobId) -> Vec<u8> {
+    [PORTS, &id.0.to_be_bytes()].concat()
+}
+
 /// When snapshots are taken by themselves, and how many of them are kept.
 pub const SNAPSHOT_RULES: &[u8] = b"Yv";
 

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use kos_core::Tables;
 use kos_core::job::sched::{Memory, NodeView, Quotas, Request, Resources, USER, Wishes, least_nodes};
 use kos_core::job::spec::{Device, Spec, on_machines};
-use kos_core::job::{active, find_image, job, lacks_image, over, quotas, spec_of, task, tasks};
+use kos_core::job::{active, find_image, job, lacks_image, over, port, quotas, spec_of, task, tasks};
 use kos_kernels::KERNEL;
 use kos_types::{Error, Job, JobId, JobState, JobTask, Kind, Result, Time, limits};
 
 use super::changes::Record;
-use super::workers::{IMAGES, RANKS};
+use super::workers::{IMAGES, RANKS, SERVICES};
 
 /// Records taken from the tables at once.
 const SCAN: usize = 256;
@@ -24,6 +24,8 @@ pub(super) struct Entry {
     /// Why it cannot be read, where another version accepted it: its tasks say so when they are to begin.
     pub(super) refused: Option<Error>,
     pub(super) request: Arc<Request>,
+    /// That of its address, if it is a service.
+    pub(super) port: Option<u16>,
     /// Tasks to be started again, and when.
     again: BTreeMap<u32, u64>,
     /// Tasks that run, and somebody asked for their end alone.
@@ -151,7 +153,8 @@ impl ActiveJobs {
             kernel.workload(device)
         });
         let request = Arc::new(request(&job, &spec, workload, &self.quotas));
-        self.jobs.insert(job.id, Entry { job, spec, refused, request, again, cancelled });
+        let port = if spec.service.is_some() { port(tables, job.id)? } else { None };
+        self.jobs.insert(job.id, Entry { job, spec, refused, request, port, again, cancelled });
         Ok(())
     }
 }
@@ -216,7 +219,14 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
     if spec.ranks.is_some() {
         labels.push(RANKS.to_owned());
     }
+    let is_service = spec.service.is_some();
+    if is_service {
+        labels.push(SERVICES.to_owned());
+    }
     let name = String::from_utf8_lossy(&job.name).into_owned();
+    // In a machine's network one program has a port.
+    let apart =
+        spec.apart.iter().chain(Some(&name).filter(|_| is_service && spec.network)).cloned().collect();
     // Parts of one program are beside each other where there is room.
     let is_beside = spec.ranks.as_ref().is_some_and(|ranks| !ranks.has_steps);
     let together = spec.with.iter().chain(Some(&name).filter(|_| is_beside)).cloned().collect();
@@ -229,8 +239,8 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
         gid: job.submitter.gid,
         of_type: of_type.to_owned(),
         need: Resources {
-            // An actor waits for messages most of the time.
-            cpus: spec.cores().unwrap_or_else(|| u32::from(spec.actor.is_none())),
+            // What stays waits for others most of the time.
+            cpus: spec.cores().unwrap_or_else(|| u32::from(!spec.stays())),
             mem_bytes: asked.and_then(|asked| asked.mem_bytes).or(spec.mem_bytes).unwrap_or(0),
             gpus: spec.gpus,
         },
@@ -243,8 +253,9 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
             labels,
             avoid: avoid.iter().map(|label| label[1..].to_owned()).collect(),
             together,
-            apart: spec.apart.clone(),
+            apart,
             spread: spec.ranks.is_some() && !is_beside,
+            scatter: is_service,
         },
     }
 }

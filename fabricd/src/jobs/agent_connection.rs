@@ -9,8 +9,8 @@ use kos_kernels::{Attempt, Event, Executor, Stop, Task};
 use kos_rpc::{Line, Outbox};
 use kos_types::{Error, Kind, Result};
 
-use super::agent_protocol::{About, Answer, Json, Said, Told, lease, silence};
-use super::workers::Workers;
+use super::agent_protocol::{About, Answer, Json, Routes, Said, Told, lease, silence};
+use super::workers::{Remote, Workers};
 
 /// Serve an agent's connection until it ends; the first that it says is its [`About`]. `leads_for` says for how long no other
 /// machine can lead.
@@ -41,6 +41,7 @@ pub fn serve(workers: &Workers, line: &Line, leads_for: &dyn Fn() -> Duration) -
             }
             Said::Ended(ended) => workers.report(id, Event::Ended(ended)),
             Said::Gone => workers.report(id, Event::Gone),
+            Said::Serving(serving) => workers.serves(id, serving),
         }
     });
     // Before others are given its attempts: it is told nothing more.
@@ -95,6 +96,12 @@ impl Executor for Agent {
 
     fn recorded(&self, attempt: Attempt) {
         self.tell(Told::Recorded(attempt));
+    }
+}
+
+impl Remote for Agent {
+    fn route(&self, routes: Routes) {
+        self.tell(Told::Services(routes));
     }
 }
 

@@ -4,6 +4,7 @@
 //! knows: fields are only added, with a default, and the other end is told nothing that it may not understand.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -86,6 +87,9 @@ pub struct About {
     /// Whether it tells the parts of a program of each other.
     #[serde(default)]
     pub has_ranks: bool,
+    /// Whether it runs services and leads to them: only then is it told of any.
+    #[serde(default)]
+    pub has_services: bool,
     /// Attempts that it runs, or whose ends may not be on record, and how long each stood still.
     pub running: Vec<(Attempt, Duration)>,
 }
@@ -112,7 +116,58 @@ pub enum Said {
     Ended(Ended),
     /// It runs no more, and all that it ran has ended.
     Gone,
+    /// How its copies of services are now. Only a daemon that has told of services hears this.
+    Serving(Serving),
 }
+
+/// What an agent has of services.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Serving {
+    /// The port at which other agents reach its copies, while it has any.
+    pub gate: Option<u16>,
+    /// Those copies, each with the word that its gate asks for.
+    pub copies: Vec<(Attempt, Health, String)>,
+    /// Ports of addresses at which it cannot listen, and why.
+    pub deaf: Vec<(u16, String)>,
+}
+
+/// How a copy of a service is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Health {
+    /// It has never answered.
+    Starting,
+    /// It answers.
+    Healthy,
+    /// It has stopped to.
+    Failing,
+    /// It leaves, and its last connection has ended.
+    Idle,
+}
+
+/// A copy of a service, as agents lead to it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Route {
+    /// Which one.
+    pub attempt: Attempt,
+    /// Whether it gets connections.
+    pub way: Way,
+}
+
+/// Whether a copy gets connections.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Way {
+    /// By the gate of its agent, with this word.
+    Open(SocketAddr, String),
+    /// No new ones for now.
+    Closed,
+    /// No new ones ever: its agent says when the last one has ended.
+    Leaving,
+    /// As before: its agent is yet to be heard.
+    Unknown,
+}
+
+/// The port of each address, and the copies behind it.
+pub type Routes = Vec<(u16, Vec<Route>)>;
 
 /// What it is told; an error is why it is not let in.
 pub type Answer = kos_rpc::Told<Told>;
@@ -132,6 +187,8 @@ pub enum Told {
     Recorded(Attempt),
     /// End all, and yourself.
     Leave,
+    /// All services that there are now.
+    Services(Routes),
 }
 
 #[cfg(test)]

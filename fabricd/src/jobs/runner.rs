@@ -15,6 +15,7 @@ use super::active_jobs::{ActiveJobs, Entry, millis, or_default};
 use super::inputs::Inputs;
 use super::ranks::Ranks;
 use super::schedule::ScheduledTask;
+use super::services::{Instance, Services};
 use super::{PERIOD, RunnerOptions, task::task};
 use crate::committer::NodeState;
 use crate::jobs::agent_protocol::{silence, wait_for};
@@ -65,6 +66,7 @@ pub(super) struct Work {
     options: RunnerOptions,
     active: ActiveJobs,
     inputs: Inputs,
+    services: Services,
     runs: BTreeMap<Id, RunningAttempt>,
     awaited: BTreeMap<Id, Awaited>,
     /// What is to go on record, in order.
@@ -97,7 +99,8 @@ impl Work {
         let began_ms = millis(crate::committer::now());
         let (runs, over) = (BTreeMap::new(), VecDeque::new());
         let inputs = Inputs::new(Arc::clone(&node), options.mount.to_string_lossy().into_owned());
-        Ok(Self { node, options, active, inputs, runs, awaited, over, began: Instant::now(), began_ms })
+        let (services, began) = (Services::default(), Instant::now());
+        Ok(Self { node, options, active, inputs, services, runs, awaited, over, began, began_ms })
     }
 
     fn workers(&self) -> &Workers {
@@ -138,6 +141,7 @@ impl Work {
         let look_ms = self.look_for_awaited();
         self.record()?;
         self.look()?;
+        self.serve()?;
         self.end_late()?;
         self.steer();
         self.divide()?;
@@ -230,9 +234,28 @@ impl Work {
         self.over.extend(its.into_iter().map(|attempt| Outcome::Lost(attempt, "its worker ended")));
     }
 
+    /// Have services answer by their healthy copies, and end those that newer ones have replaced.
+    fn serve(&mut self) -> Result<()> {
+        let copies = |job| {
+            let all = (job, 0)..=(job, u32::MAX);
+            let known =
+                self.runs.range(all.clone()).map(|(_, given)| Instance::of(&given.run, Some(given.worker)));
+            known
+                .chain(self.awaited.range(all).map(|(_, awaited)| Instance::of(&awaited.run, None)))
+                .collect()
+        };
+        let workers = self.options.workers.with_services();
+        let replaced = self.services.round(&self.active, copies, &workers, &mut self.node.schedule());
+        self.cancel(replaced)
+    }
+
     /// End jobs that are over as a whole.
     fn end_late(&mut self) -> Result<()> {
-        for id in self.active.over(crate::committer::now()) {
+        self.cancel(self.active.over(crate::committer::now()))
+    }
+
+    fn cancel(&mut self, jobs: Vec<JobId>) -> Result<()> {
+        for id in jobs {
             let job = self.propose(JobOp::Cancel(id))?;
             if let (Some(job), Some(entry)) = (job, self.active.jobs.get_mut(&id)) {
                 entry.job = job;
@@ -246,8 +269,9 @@ impl Work {
         let now_ms = self.now_ms();
         for (id, given) in &mut self.runs {
             let (entry, run) = (self.active.jobs.get(&id.0), &mut given.run);
+            let is_cancelled = entry.is_some_and(|entry| entry.cancelled.contains(&id.1));
             let ends_alone =
-                entry.is_some_and(|entry| entry.cancelled.contains(&id.1)) && run.asked_ms.is_none();
+                (is_cancelled || self.services.ends(attempt(run)).is_some()) && run.asked_ms.is_none();
             let step =
                 if ends_alone { Some(Step::Ask) } else { run.step(now_ms, entry.map(|entry| &entry.job)) };
             let Some(step) = step else { continue };
@@ -342,7 +366,8 @@ impl Work {
                 };
                 tasks.push(task(index, state, run.ran_ms));
             }
-            let (queued, at_ms) = entry.queued(now_ms, cores as usize + AHEAD);
+            let max = self.services.may_start(job).unwrap_or(cores as usize + AHEAD);
+            let (queued, at_ms) = entry.queued(now_ms, max);
             again_ms = again_ms.into_iter().chain(at_ms).min();
             if let Some(at_ms) = at_ms.filter(|_| queued.is_empty() && entry.job.state == JobState::Ready) {
                 later.insert(job, (Arc::clone(&entry.request), at_ms));
@@ -369,7 +394,9 @@ impl Work {
 
     /// What these workers have beside them of a job's data.
     fn data_of(&self, request: &Request, workers: &[u64]) -> Vec<Held> {
-        let data = self.active.jobs.get(&request.job).map(|entry| self.inputs.of(&entry.job, &entry.spec));
+        // Copies of a service stay long enough to draw it.
+        let entry = self.active.jobs.get(&request.job).filter(|entry| entry.spec.service.is_none());
+        let data = entry.map(|entry| self.inputs.of(&entry.job, &entry.spec));
         let Some(data) = data.filter(|data| data.size() > 0) else { return Vec::new() };
         let machine = |id| Some(self.inputs.machine(self.workers().get(id)?.node()?));
         let held = |machine| self.inputs.held(&data, machine);
@@ -540,7 +567,11 @@ impl Work {
                 }
                 // However it ended: one that saves what it has and exits with 0 is not done.
                 Ok(()) if run.gives_way => (exit, Cause::Preempted, "it gave way to others".to_owned()),
-                Ok(()) => (exit, Cause::Itself, reason),
+                Ok(()) => {
+                    let entry = self.active.jobs.get(&id(attempt).0);
+                    let (cause, reason) = self.services.why_ended(attempt, entry, (exit, reason));
+                    (exit, cause, reason)
+                }
             };
             if let (true, Some(entry)) = (is_clean, self.active.jobs.get(&id(attempt).0)) {
                 self.node.schedule().memory.learn(&entry.request.workload, run.ran_by(self.now_ms()));

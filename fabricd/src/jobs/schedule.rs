@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use kos_core::job::sched::{self, DataOf, Item, Memory, NodeView, Policy, Request, Round, State};
+use kos_core::job::sched::{self, Act, DataOf, Item, Memory, NodeView, Policy, Request, Round, State};
 use kos_core::job::spec;
-use kos_types::{Job, JobId};
+use kos_types::{Job, JobId, JobState};
 
 use super::active_jobs::{millis, request};
 use crate::committer::now;
@@ -47,6 +47,8 @@ pub(crate) struct Schedule {
     /// Jobs that nobody may begin before this time: an attempt failed.
     later: BTreeMap<JobId, (Arc<Request>, u64)>,
     pub(super) nodes: Vec<NodeView>,
+    /// How each service is, in further lines of its `why`.
+    pub(super) services: BTreeMap<JobId, String>,
     /// Why each of the tasks waits, once somebody has asked since the last round.
     reasons: OnceCell<Vec<Option<String>>>,
 }
@@ -89,6 +91,15 @@ impl Schedule {
         round
     }
 
+    /// Whether a task of this job would have begun in the last round; or without another one, which then is named.
+    pub(super) fn would_start(&self, job: JobId, without: Option<(JobId, u32)>) -> bool {
+        let mut items = self.items();
+        items.retain(|item| Some((item.request.job, item.index)) != without);
+        let round = sched::round(&self.policy, &mut self.memory.clone(), self.now_ms, &items, &self.nodes);
+        let mut starts = round.decisions.iter().filter(|decision| matches!(decision.act, Act::Start { .. }));
+        starts.any(|decision| items[decision.item].request.job == job)
+    }
+
     /// The clock went on by so much while nothing ran.
     pub(super) const fn skip(&mut self, ms: u64) {
         self.now_ms += ms;
@@ -109,6 +120,17 @@ impl Schedule {
     /// Why a job that is ready does not run. `spec` is its text.
     pub(crate) fn why(&self, job: &Job, spec: &[u8]) -> String {
         self.why_known(job.id).unwrap_or_else(|| self.why_new(job, spec).unwrap_or_else(next))
+    }
+
+    /// Further lines on a service: how many of its copies answer, and why the next one waits.
+    pub(crate) fn of_service(&self, job: &Job) -> String {
+        let Some(said) = self.services.get(&job.id).filter(|_| !job.state.is_ended()) else {
+            return String::new();
+        };
+        let waits = |task: &ScheduledTask| task.request.job == job.id && task.state == State::Queued;
+        let next = self.tasks.iter().position(waits).filter(|_| job.state == JobState::Running);
+        let why = next.and_then(|at| self.why_at(at));
+        said.clone() + &why.map(|why| format!("\na copy waits: {why}")).unwrap_or_default()
     }
 
     /// The same of a job that the last round knew.

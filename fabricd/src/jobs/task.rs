@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use kos_core::job::Variables;
 use kos_core::job::spec::{self, Array, Spec, expand};
-use kos_kernels::{Attempt, Image, KERNEL, Task};
+use kos_kernels::{Attempt, Image, KERNEL, Service, Task};
 use kos_types::{Job, Time};
 
 use super::ranks::Ranks;
@@ -102,6 +102,11 @@ pub(super) fn task(
         gpus: worker.machine.gpus.clone(),
         image,
         hosts,
+        service: spec.service.map(|asked| Service {
+            port: asked.port,
+            health: asked.health,
+            door: String::new(),
+        }),
     }
 }
 
@@ -161,6 +166,9 @@ fn environment(
     if let Some(state) = &spec.actor {
         set("KOS_STATE", state.clone());
     }
+    if let Some(service) = spec.service.as_ref().filter(|_| value(&spec.env, "PORT").is_none()) {
+        set("PORT", service.port.to_string());
+    }
     set("KOS_CPUS", spec.cores().unwrap_or(1).to_string());
     if let Some(kernel) = &spec.kernel {
         set("KOS_DEVICE", kernel.device.name().to_owned());
@@ -171,7 +179,7 @@ fn environment(
     if let Some(fuel) = spec.fuel {
         set("KOS_FUEL", fuel.to_string());
     }
-    if spec.array != Array::ONE || spec.kubernetes.is_some() {
+    if spec.array != Array::ONE || spec.kubernetes.is_some() || spec.service.is_some() {
         let number = spec.array.number(attempt.task).to_string();
         if spec.array.batch == 1 {
             set("KOS_TASKS", job.tasks.total.to_string());

@@ -19,19 +19,27 @@ use kos_types::{Error, Kind, NodeId, Result, lock};
 use serde::Serialize;
 
 use crate::jobs::agent_lock;
-use crate::jobs::agent_protocol::About;
+use crate::jobs::agent_protocol::{About, Routes, Serving};
 use crate::sync::change_counter::ChangeCounter;
 
 /// What the scheduler knows those by that give a job its image.
 pub(super) const IMAGES: &str = "images";
 /// And those that tell the parts of a program of each other.
 pub(super) const RANKS: &str = "ranks";
+/// And those that run services.
+pub(super) const SERVICES: &str = "services";
 /// Agents beside the daemon.
 pub const AGENTS_MAX: usize = 32;
 /// Workers at once, one on each other machine too: each has a connection and a thread.
 const WORKERS_MAX: usize = AGENTS_MAX + NODES_MAX;
 /// A program that was not written to for so long is whole.
 const INSTALLED: Duration = Duration::from_secs(2);
+
+/// What a worker is told.
+pub(crate) trait Remote: Executor {
+    /// Where the copies of all services are.
+    fn route(&self, routes: Routes);
+}
 
 /// What happened to a worker.
 pub(crate) enum WorkerEvent {
@@ -55,7 +63,9 @@ pub(crate) struct Worker {
     pub(crate) ends: Option<(IpAddr, IpAddr)>,
     /// Beside this daemon, and of the program that was there before an upgrade.
     is_old: bool,
-    pub(crate) executor: Arc<dyn Executor>,
+    pub(crate) executor: Arc<dyn Remote>,
+    /// What it has last said of services.
+    pub(crate) serving: Option<Arc<Serving>>,
     /// Attempts that it was given and has not ended.
     busy: usize,
 }
@@ -158,7 +168,7 @@ impl Workers {
         about: About,
         is_far: bool,
         ends: Option<(IpAddr, IpAddr)>,
-        make: impl FnOnce() -> Arc<dyn Executor>,
+        make: impl FnOnce() -> Arc<dyn Remote>,
     ) -> Result<u64> {
         if !self.resumes && !is_far && !about.running.is_empty() {
             return Err(Error::new(Kind::Stale, "the mount of what it runs is gone"));
@@ -171,7 +181,8 @@ impl Workers {
         table.last += 1;
         let (id, name, running) = (table.last, about.name.clone(), about.running.clone());
         let is_old = !is_far && is_of_another_program(about.pid);
-        let worker = Worker { id, about: Arc::new(about), is_far, ends, is_old, executor: make(), busy: 0 };
+        let (about, executor) = (Arc::new(about), make());
+        let worker = Worker { id, about, is_far, ends, is_old, executor, serving: None, busy: 0 };
         table.present.insert(name, worker);
         table.news.push(WorkerEvent::Joined(id, running));
         drop(table);
@@ -183,6 +194,19 @@ impl Workers {
     pub(crate) fn report(&self, id: u64, event: Event) {
         self.table().news.push(WorkerEvent::Event(id, event));
         self.jobs_changed.increase();
+    }
+
+    /// A worker says how its copies of services are.
+    pub(crate) fn serves(&self, id: u64, serving: Serving) {
+        if let Some(worker) = self.table().present.values_mut().find(|worker| worker.id == id) {
+            worker.serving = Some(Arc::new(serving));
+        }
+        self.jobs_changed.increase();
+    }
+
+    /// Those that run services and lead to them.
+    pub(crate) fn with_services(&self) -> Vec<Worker> {
+        self.table().present.values().filter(|worker| worker.about.has_services).cloned().collect()
     }
 
     /// The connection of one ended, which was heard last then.
@@ -213,8 +237,12 @@ impl Workers {
             };
             let labels = labels.iter().map(|(key, value)| format!("{key}={value}"));
             let has_kernels = if worker.is_far { worker.about.has_kernels } else { has_kernels };
-            let further =
-                [(has_kernels, KERNEL), (worker.about.has_images, IMAGES), (worker.about.has_ranks, RANKS)];
+            let further = [
+                (has_kernels, KERNEL),
+                (worker.about.has_images, IMAGES),
+                (worker.about.has_ranks, RANKS),
+                (worker.about.has_services, SERVICES),
+            ];
             let further = further.into_iter().filter(|(has, _)| *has).map(|(_, label)| label.to_owned());
             let labels = labels.chain(further).collect();
             let draining = table.drained.contains(name);

@@ -226,7 +226,8 @@ impl fabric::Jobs for Node {
         let job = job::job(&*self.state.db, id)?;
         let text = job::text(&*self.state.db, id)?;
         let why = job::why(&job).unwrap_or_else(|| self.state.schedule().why(&job, &text));
-        Ok(why + &job::unmet(&*self.state.db, id, &text)?)
+        let service = self.state.schedule().of_service(&job);
+        Ok(why + &service + &job::unmet(&*self.state.db, id, &text)?)
     }
 
     fn job_of(&self, dir: Ino) -> Result<Option<JobId>> {

@@ -99,7 +99,7 @@ fn tell_all(signal: Signal) {
 }
 
 /// It has copies of all that the launcher had open, and would keep pipes and mounts in use.
-fn close_others(own: &File) -> io::Result<()> {
+pub(super) fn close_others(own: &impl AsRawFd) -> io::Result<()> {
     let own = own.as_raw_fd().cast_unsigned();
     for (first, last) in [(0, own - 1), (own + 1, libc::c_uint::MAX)] {
         // SAFETY: nothing here uses these descriptors any more, and this process ends without dropping what had them.

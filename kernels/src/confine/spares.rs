@@ -32,8 +32,8 @@ impl Kind {
     /// None for tasks that are like no other: where these name regions, or names are looked up, changes outside.
     pub(super) fn of(task: &Task, site: &Site) -> Option<Self> {
         let Task { uid, cpu_milli, mem_bytes, pids, .. } = *task;
-        let is_common =
-            task.sandbox == Sandbox::Full && !task.network && !task.is_narrowed() && task.image.is_none();
+        let is_plain = task.image.is_none() && task.service.is_none();
+        let is_common = task.sandbox == Sandbox::Full && !task.network && !task.is_narrowed() && is_plain;
         let gpu_memory = || site.gpu_memory().filter(|_| !task.gpus.is_empty());
         is_common.then(|| {
             let (covered, gpu_memory) = (mounts::covered(), gpu_memory());

@@ -1,6 +1,7 @@
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::PathBuf;
+use std::process::Command;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -195,6 +196,8 @@ fn a_program_is_the_images_or_the_tasks() {
     };
     let task = complete(config, &image(Some(1), true), &["printer"]).expect("complete");
     assert_eq!(task.argv, ["printer", "python", "-V"]);
+    let started = complete(r#"{"starter":"/exec"}"#, &image(None, true), &["ls"]).expect("complete");
+    assert_eq!(started.argv, ["/exec", "ls"]);
     assert_eq!(task.cwd, Path::new("/app"));
     let env: Vec<_> = task.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
     assert_eq!(env, ["PATH=/opt/bin:/bin", "B=own", "A=1"]);
@@ -239,5 +242,81 @@ fn task(argv: Vec<String>, env: Vec<(String, String)>) -> crate::Task {
         gpus: Vec::new(),
         image: None,
         hosts: Vec::new(),
+        service: None,
     }
+}
+
+/// A directory as Apptainer packs it, by `mksquashfs` with these options.
+fn sif(dir: &Path, options: &[&str]) -> Vec<u8> {
+    const BEGIN: usize = 8192;
+    let packed = dir.with_extension("squash");
+    let mut pack = Command::new("mksquashfs");
+    pack.args([dir, &packed]).args(["-noappend", "-quiet", "-no-progress", "-processors", "1"]).args(options);
+    assert!(pack.status().expect("mksquashfs, of squashfs-tools").success());
+    let mut file = vec![0; BEGIN];
+    let mut put = |at: usize, bytes: &[u8]| file[at..at + bytes.len()].copy_from_slice(bytes);
+    put(32, b"SIF_MAGIC");
+    put(88, &2_u64.to_le_bytes());
+    put(96, &4096_u64.to_le_bytes());
+    // The second part.
+    put(4096 + 585, &[4, 0x40, 0, 0, 1]);
+    put(4096 + 585 + 17, &BEGIN.to_le_bytes());
+    put(4096 + 585 + 201, &[1, 0, 0, 0, 2]);
+    [file, fs::read(packed).expect("its work")].concat()
+}
+
+/// Files that have each form which a SquashFS has.
+fn tree(dir: &Path, many: usize) {
+    let noise = (0..300_000_u32).map(|n| (n.wrapping_mul(n).wrapping_mul(2_654_435_761) >> 24) as u8);
+    for inner in ["empty", "many/inner"] {
+        fs::create_dir_all(dir.join(inner)).expect("directory");
+    }
+    let write = |name: &str, bytes: &[u8]| fs::write(dir.join(name), bytes).expect("written");
+    write("noise", &noise.collect::<Vec<_>>());
+    write("holes", &[&[0; 400_000][..], b"end"].concat());
+    write("whole-blocks", &[7; 256 << 10]);
+    write(".wh.nothing", b"");
+    for n in 0..many {
+        write(&format!("many/a file with the number {n}"), n.to_string().repeat(n).as_bytes());
+    }
+    fs::hard_link(dir.join("noise"), dir.join("many/inner/same")).expect("link");
+    symlink("/etc/passwd", dir.join("link")).expect("link");
+}
+
+#[test]
+fn an_image_of_apptainer_has_the_files_that_were_packed() {
+    let place = Place::new();
+    let dir = place.0.path().join("tree");
+    tree(&dir, 700);
+    // The second one has more fragments than one block of their table.
+    for options in [&[][..], &["-b", "4096", "-always-use-fragments"], &["-noI", "-noD", "-no-fragments"]] {
+        let root = place.unpacked(&sif(&dir, options)).expect("unpacked");
+        let mut diff = Command::new("diff");
+        diff.args(["-r", "--no-dereference"]);
+        diff.args(
+            ["proc", "dev", "sys", "tmp", "run", "var", "etc"].map(|added| format!("--exclude={added}")),
+        );
+        assert!(diff.args([&dir, &root]).status().expect("diff").success(), "{options:?}");
+        assert_eq!(fs::metadata(root.join("noise")).expect("a file").nlink(), 2);
+    }
+    assert!(place.refused(&sif(&dir, &["-comp", "lz4"])).contains("apptainer build --sandbox"));
+}
+
+#[test]
+fn a_damaged_image_of_apptainer_is_refused_or_unpacked() {
+    let place = Place::new();
+    let dir = place.0.path().join("tree");
+    tree(&dir, 2);
+    let whole = sif(&dir, &["-noI", "-nopad"]);
+    let tables = 8192 + squash::number(&whole[8192 + 64..][..8]) as usize;
+    let is_refused = |at: &usize| {
+        let mut damaged = whole.clone();
+        damaged[*at] ^= 0x81;
+        place.unpacked(&damaged).is_err()
+    };
+    assert!((8192..8192 + 96).chain(tables..whole.len()).filter(is_refused).count() > 100);
+    place.refused(&whole[..tables]);
+    let mut other = whole.clone();
+    other[45..47].copy_from_slice(b"06");
+    assert!(place.refused(&other).contains("it is for ppc64le"));
 }

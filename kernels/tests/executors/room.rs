@@ -107,6 +107,7 @@ impl Room {
             gpus: Vec::new(),
             image: None,
             hosts: Vec::new(),
+            service: None,
         }
     }
 

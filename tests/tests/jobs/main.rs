@@ -13,6 +13,7 @@ mod life;
 mod queue;
 mod ranks;
 mod refusals;
+mod services;
 mod slurm;
 mod slurm_clients;
 mod specs;

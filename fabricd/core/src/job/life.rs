@@ -9,15 +9,17 @@ use kos_types::{Cause, Error, JOBS, Job, JobId, JobState, JobTask, Kind, Result,
 
 use super::state::{EXIT_CANCELLED, close, ended, restate};
 use super::submit::put;
-use super::{after, read, record, spec, used, whole};
+use super::{address, after, read, record, spec, used, whole};
 use crate::txn::Txn;
 use crate::{Tables, keys};
 
 /// Exit status of a job whose file was never closed: as after SIGKILL.
 const EXIT_LOST: i32 = 128 + 9;
 
-/// An actor that ran longer than this restarts without backoff.
-const ACTOR_RAN_SECS: i64 = 600;
+/// What stays and ran longer than this restarts without backoff.
+const STAYED_SECS: i64 = 600;
+/// The longest that a service's copy waits for its next attempt: somebody waits for its answers.
+const SERVICE_BACKOFF_SECS_MAX: u64 = 60;
 
 /// The end of an attempt, as the worker reports it.
 pub(super) struct End<'a> {
@@ -235,16 +237,15 @@ fn fail(job: &mut Job, why: &str) {
 
 /// When a task whose attempt failed is retried, if it is.
 fn again(spec: &spec::Spec, task: &mut JobTask, cause: Cause, now: Time) -> Option<Time> {
-    let stays = spec.actor.is_some();
+    let stays = spec.stays();
     match cause {
         Cause::Itself => {
-            if stays && now.secs - task.started.secs > ACTOR_RAN_SECS {
+            if stays && now.secs - task.started.secs > STAYED_SECS {
                 task.failures = 0;
             }
-            let wait = spec
-                .backoff_secs
-                .saturating_mul(1 << task.failures.min(32))
-                .min(limits::JOB_BACKOFF_SECS_MAX);
+            let max =
+                if spec.service.is_some() { SERVICE_BACKOFF_SECS_MAX } else { limits::JOB_BACKOFF_SECS_MAX };
+            let wait = spec.backoff_secs.saturating_mul(1 << task.failures.min(32)).min(max);
             task.failures += 1;
             // An hour at most.
             (stays || task.failures <= spec.retries).then(|| Time { secs: now.secs + wait as i64, ..now })
@@ -275,6 +276,8 @@ pub(super) fn cancel<T: Tables>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> 
     job.cancel = true;
     if job.tasks.running == 0 {
         let why = if job.started.is_none() { "cancelled before it began" } else { "cancelled" };
+        let heir = address::heir(&txn.tables, id)?.map(|heir| format!("job {} has taken its place", heir.0));
+        let why = heir.as_deref().unwrap_or(why);
         let spec = spec::parse(&read::text(&txn.tables, id)?).ok();
         let over = spec.and_then(|spec| whole::over(&spec, &job, txn.now));
         ended(&mut job, JobState::Cancelled, EXIT_CANCELLED, why, txn.now);

@@ -1,6 +1,7 @@
 //! Jobs as records of the state machine: accepted, started, ended, each once. Their bytes (output, work,
 //! result) are ordinary inodes in a directory of the job's own.
 
+mod address;
 mod after;
 mod callback;
 mod environment;
@@ -12,6 +13,7 @@ pub mod plan;
 mod read;
 mod record;
 mod remove;
+pub mod rolling;
 pub mod sched;
 pub mod spec;
 mod state;
@@ -23,6 +25,7 @@ mod why;
 
 use kos_types::{JobId, JobOp, Reply, Result};
 
+pub use address::{SERVICES_MAX, port};
 pub use environment::{Variables, environment};
 pub use image::{find_image, lacks_image};
 pub use inputs::{Finder, Found, NAMES_MAX, part_of_data};

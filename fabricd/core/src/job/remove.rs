@@ -6,7 +6,7 @@ use kos_types::{Attr, Error, JOBS, Job, JobId, JobState, Kind, Result, limits};
 
 use super::read::{self, job, tasks};
 use super::record::Counters;
-use super::submit::{HOSTS, INBOX};
+use super::submit::{ADDRESS, HOSTS, INBOX};
 use super::tree::{self, drop_link, take};
 use super::{after, owners};
 use crate::txn::Txn;
@@ -18,7 +18,7 @@ pub(super) fn withdraw<T: Tables>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job
     if job.state != JobState::New {
         return Err(Error::new(Kind::Invalid, "job: it has begun"));
     }
-    for file in [&b"stdout"[..], b"stderr", INBOX, HOSTS] {
+    for file in [&b"stdout"[..], b"stderr", INBOX, HOSTS, ADDRESS] {
         take(txn, job.dir, file)?;
     }
     for place in ["work", "result"] {

@@ -12,7 +12,8 @@ use kos_types::{
 use super::read::{self, job};
 use super::record::{Counters, decode, encode};
 use super::tree::{self, drop_link, make};
-use super::{after, callback, environment, image, owners, spec, used};
+use super::{address, after, callback, environment, image, owners, spec, used};
+use crate::extents::{self, Puts};
 use crate::txn::Txn;
 use crate::{Tables, keys, namespace};
 
@@ -20,6 +21,8 @@ use crate::{Tables, keys, namespace};
 pub(super) const INBOX: &[u8] = b"inbox";
 /// The one that says where each part of a program runs.
 pub(super) const HOSTS: &[u8] = b"hosts";
+/// The one that says where a service answers.
+pub(super) const ADDRESS: &[u8] = b"address";
 
 /// Store a job's record, and update what depends on its state: views, counts and callbacks.
 pub(super) fn put<T: Tables>(txn: &mut Txn<'_, T>, job: Job) -> Result<Job> {
@@ -133,15 +136,21 @@ fn furnish<T: Tables>(txn: &mut Txn<'_, T>, job: &Job, spec: &spec::Spec) -> Res
     let name = match (&spec.actor, &spec.ranks) {
         (Some(_), _) => INBOX,
         (None, Some(_)) => HOSTS,
+        (None, None) if spec.service.is_some() => ADDRESS,
         (None, None) => return Ok(()),
     };
     if crate::read::dentry(&txn.tables, job.dir, name)?.is_some() {
         return Ok(());
     }
     let cred = Cred { uid: job.submitter.uid, gid: job.submitter.gid };
-    let mode = txn.inode(job.dir)?.attr.mode & 0o666;
+    let mode = txn.inode(job.dir)?.attr.mode & if name == ADDRESS { 0o444 } else { 0o666 };
     let new = namespace::New { kind: FileKind::File, mode, umask: 0, cred, rdev: 0, target: &[] };
-    make(txn, job.dir, name, new).map(drop)
+    let file = make(txn, job.dir, name, new)?;
+    if name == ADDRESS {
+        let inline = &[(0, format!("127.0.0.1:{}\n", address::give(txn, job)?).into_bytes())];
+        extents::commit(txn, file.ino, &Puts { inline, ..Puts::default() }, (0, None))?;
+    }
+    Ok(())
 }
 
 /// Replace the specification: the file was written again before its last close. None when its tasks need numbers behind its own

@@ -25,6 +25,7 @@ mod quotas;
 mod ranks;
 mod rng;
 mod sched;
+mod services;
 mod sessions;
 mod shares;
 mod slurm;

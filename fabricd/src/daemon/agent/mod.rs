@@ -10,6 +10,7 @@ mod far;
 mod keep;
 mod mount_probe;
 mod next;
+mod services;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -21,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use fabricd::agent_lock;
-use fabricd::agent_protocol::{About, Answer, Json, MARGIN, RENEWAL, Said, Told};
+use fabricd::agent_protocol::{About, Answer, Json, MARGIN, RENEWAL, Said, Serving, Told};
 use kos_kernels::{Attempt, Ended, Event, Executor as _, KERNEL, Native, Stop};
 use kos_rpc::{Address, Identity, Line, Refused};
 use kos_types::{Error, Kind, Result};
@@ -34,6 +35,7 @@ pub(crate) use keep::keep;
 use beside::Beside;
 use discover::Part;
 use mount_probe::MountProbe;
+use services::Services;
 
 /// Between tries to be let in.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -105,6 +107,8 @@ enum News {
     Closed,
     Launcher(Event),
     Signal,
+    /// A copy of a service is otherwise than it was.
+    Serving,
 }
 
 /// The connection, and when it was asked for.
@@ -113,6 +117,9 @@ struct Link {
     asked: Duration,
     /// Since when an answer is to come.
     waits: Option<Instant>,
+    /// Its daemon knows of services, and what it was last told of them.
+    has_services: bool,
+    serving: Option<Serving>,
 }
 
 struct Agent {
@@ -121,6 +128,7 @@ struct Agent {
     next: Option<PathBuf>,
     about: About,
     launcher: Native,
+    services: Services,
     news: Sender<News>,
     link: Option<Link>,
     /// Since when no daemon has let it in.
@@ -136,6 +144,13 @@ struct Agent {
 enum Place {
     Beside(Beside),
     Far(Far),
+}
+
+impl Place {
+    /// Whether its cluster has no other machine.
+    fn is_alone(&self) -> bool {
+        matches!(self, Self::Beside(beside) if beside.is_alone())
+    }
 }
 
 /// On another machine, whose cluster this one has joined.
@@ -196,6 +211,10 @@ fn work(args: Args) -> Result<()> {
     };
     // First, so that all threads and programs get the same cores.
     let machine = discover::take(args.part)?;
+    // For connections to services; jobs have a limit of their own.
+    if let Err(e) = super::raise_files() {
+        kos_types::log!("fabricd: agent: {e}");
+    }
     let (news, heard) = mpsc::channel();
     watch_signals(news.clone())?;
     let lock = match &mut place {
@@ -222,8 +241,21 @@ fn work(args: Args) -> Result<()> {
     labels.extend(args.label);
     let (pid, running) = (std::process::id(), Vec::new());
     let has_kernels = std::env::current_exe().is_ok_and(|own| own.with_file_name(KERNEL).exists());
-    let (name, mount, has_images, has_ranks) = (args.agent, args.mount, true, true);
-    let about = About { name, pid, mount, machine, labels, has_kernels, has_images, has_ranks, running };
+    let (name, mount, has_images, has_ranks, has_services) = (args.agent, args.mount, true, true, true);
+    let about = About {
+        name,
+        pid,
+        mount,
+        machine,
+        labels,
+        has_kernels,
+        has_images,
+        has_ranks,
+        has_services,
+        running,
+    };
+    let changes = news.clone();
+    let services = Services::new(move || drop(changes.send(News::Serving)));
     let (away, renewed, until) = (Some(Instant::now()), Instant::now(), Duration::ZERO);
     let attempts = BTreeMap::new();
     let mut agent = Agent {
@@ -232,6 +264,7 @@ fn work(args: Args) -> Result<()> {
         next: args.next,
         about,
         launcher,
+        services,
         news,
         link: None,
         away,
@@ -263,7 +296,9 @@ impl Agent {
             let rest = RENEWAL.saturating_sub(self.renewed.elapsed());
             if rest.is_zero() {
                 self.renew()?;
+                self.services.listen(|| self.place.is_alone());
             }
+            self.tell_of_services();
             match heard.recv_timeout(self.away.map_or(rest, |since| self.pause(since))) {
                 Ok(News::Told(Ok(Told::Leave))) => return Ok(()),
                 Ok(News::Told(told)) => self.told(told)?,
@@ -273,6 +308,7 @@ impl Agent {
                     self.away.get_or_insert_with(Instant::now);
                 }
                 Ok(News::Launcher(Event::Ended(ended))) => {
+                    self.services.ended(ended.attempt);
                     self.say(Said::Ended(ended.clone()));
                     let held = self.attempts.entry(ended.attempt).or_default();
                     held.ended = Some(ended);
@@ -282,6 +318,7 @@ impl Agent {
                 }
                 Ok(News::Signal) if self.is_far() => return Ok(()),
                 Ok(News::Signal) => return Err(Error::new(Kind::Io, "asked to end by a signal")),
+                Ok(News::Serving) => {}
                 // This end of the channel has another one here.
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {}
             }
@@ -339,7 +376,7 @@ impl Agent {
         };
         let thread = thread::Builder::new().name("listen".into()).spawn(listen);
         thread.map_err(|e| Error::io("thread", &e))?;
-        self.link = Some(Link { line, asked, waits });
+        self.link = Some(Link { line, asked, waits, has_services: false, serving: None });
         Ok(())
     }
 
@@ -370,6 +407,16 @@ impl Agent {
             Place::Beside(beside) if beside.is_alone() => self.launcher.lease(None),
             _ if self.until.is_zero() => Ok(()),
             _ => self.launcher.lease(Some(self.until)),
+        }
+    }
+
+    /// Say how its copies are, if that is news.
+    fn tell_of_services(&mut self) {
+        let Some(link) = self.link.as_mut().filter(|link| link.has_services) else { return };
+        let serving = self.services.serving();
+        if link.serving.as_ref() != Some(&serving) {
+            link.serving = Some(serving.clone());
+            self.say(Said::Serving(serving));
         }
     }
 
@@ -406,12 +453,16 @@ impl Agent {
                 self.link.iter_mut().for_each(|link| link.waits = None);
                 self.may_go_on(at + lease)?;
             }
-            Told::Start(task) => {
+            Told::Start(mut task) => {
                 // One that is not begun is given to another worker.
                 if let Place::Far(far) = &mut self.place {
                     far.mount.ask(MOUNT_LIMIT)?;
                 }
                 self.attempts.insert(task.attempt, Held::default());
+                if let Some(service) = &mut task.service {
+                    self.services.start(task.attempt, service)?;
+                    self.services.listen(|| self.place.is_alone());
+                }
                 self.launcher.start(&task)?;
             }
             Told::Stop(attempt, how) => {
@@ -421,6 +472,11 @@ impl Agent {
                 self.launcher.stop(attempt, how)?;
             }
             Told::Recorded(attempt) => drop(self.attempts.remove(&attempt)),
+            Told::Services(routes) => {
+                self.link.iter_mut().for_each(|link| link.has_services = true);
+                self.services.route(routes);
+                self.services.listen(|| self.place.is_alone());
+            }
             // The loop ends with it.
             Told::Leave => {}
         }

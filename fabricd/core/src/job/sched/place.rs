@@ -41,7 +41,7 @@ pub(super) struct Room<'a> {
     /// How many tasks on a node want no task of that job there.
     shuns: BTreeMap<(&'a str, usize), i32>,
     watched: bool,
-    /// Jobs that have a task on a node, of those whose tasks are to be spread.
+    /// Jobs that have a task on a node, of those whose tasks are to be spread or scattered.
     spread: BTreeMap<(JobId, usize), i32>,
 }
 
@@ -106,7 +106,7 @@ impl<'a> Room<'a> {
 
     /// Count tasks that came to a node, or left it.
     pub(super) fn settle(&mut self, request: &'a Request, node: usize, tasks: i32) {
-        if request.wishes.spread {
+        if request.wishes.spread || request.wishes.scatter {
             *self.spread.entry((request.job, node)).or_default() += tasks;
         }
         if self.watched {
@@ -129,6 +129,12 @@ impl<'a> Room<'a> {
             let free = self.free[*node];
             need.fits(&free) && may(*node) && self.admits(request, *node, free)
         };
+        if request.wishes.scatter {
+            let own = |node| self.spread.get(&(request.job, node)).copied().unwrap_or(0);
+            return (0..self.nodes.len())
+                .filter(suits)
+                .min_by_key(|&node| (own(node), Reverse(self.draws(request, data, node)), self.score(node)));
+        }
         if need.0[0] == 0 {
             // Nodes without a free core are not ranked.
             return (0..self.nodes.len())

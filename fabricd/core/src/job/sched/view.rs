@@ -63,6 +63,8 @@ pub struct Wishes {
     pub apart: Vec<String>,
     /// Each of its tasks on another node.
     pub spread: bool,
+    /// Each of its tasks on a node that has the fewest of them.
+    pub scatter: bool,
 }
 
 /// One task that has not ended.

@@ -9,6 +9,7 @@ use super::array::Array;
 use super::kernel::Kernel;
 use super::kubernetes::Kubernetes;
 use super::ranks::Ranks;
+use super::service::Service;
 use super::slurm::Slurm;
 use crate::job::sched::Preempt;
 
@@ -49,6 +50,8 @@ pub struct Spec {
     pub gang: bool,
     /// Its tasks are parts of one program.
     pub ranks: Option<Ranks>,
+    /// It stays, and its tasks are copies of a program that answers at a port.
+    pub service: Option<Service>,
     /// Processes and threads of a task at once.
     pub pids: Option<u32>,
     /// Files and directories that it may read; with `writes`, what it may open of the mount. Without both, what its
@@ -93,6 +96,18 @@ pub struct Spec {
 }
 
 impl Spec {
+    /// Whether its command begins with the path of a module.
+    pub(super) fn names_wasm(&self) -> bool {
+        let program = self.command.as_ref().and_then(|command| command.first());
+        program.is_some_and(|program| program.contains('/') && program.ends_with(".wasm"))
+    }
+
+    /// Whether it is started again whenever it fails or is lost.
+    #[must_use]
+    pub const fn stays(&self) -> bool {
+        self.actor.is_some() || self.service.is_some()
+    }
+
     /// How many numbers of jobs its tasks have: each its own in an array of Slurm's, where scripts name files by them.
     #[must_use]
     pub fn numbers(&self) -> u32 {

@@ -14,6 +14,7 @@ use super::file_pattern;
 use super::kernel::{self, Device};
 use super::ranks::{RANKS_MAX, Ranks};
 use super::refused::{Refused, refused};
+use super::service;
 use super::tree::{Item, Value};
 use crate::job::sched::Preempt;
 use crate::units;
@@ -21,7 +22,7 @@ use crate::units;
 /// All of them, for refusals and for those who ask for a job by options.
 pub const KEYS: &str = "name, command, args, image, env, time, cpus, mem, fuel, gpus, priority, type, array, batch, gang, ranks, after, afterok, \
                                afternotok, retries, backoff, restart, checkpoint, preempt, on, with, apart, reads, writes, network, pids, sandbox, \
-                               actor, output, error, callback, kernel, grid, threads, block, device, parts";
+                               actor, port, health, copies, output, error, callback, kernel, grid, threads, block, device, parts";
 const CPUS_MAX: u32 = 4096;
 const PIDS_MAX: u32 = 1 << 22;
 const URL_BYTES_MAX: usize = 2048;
@@ -49,6 +50,7 @@ impl Default for Spec {
             array: Array::ONE,
             gang: false,
             ranks: None,
+            service: None,
             pids: None,
             reads: Vec::new(),
             writes: Vec::new(),
@@ -86,7 +88,9 @@ pub(super) fn set_all(spec: &mut Spec, table: &[(String, Item)]) -> Result<(), R
         spec.gpus = spec.gpus.max(1);
     }
     let batch = table.iter().find(|(key, _)| key == "batch");
-    batch.map_or(Ok(()), |(_, item)| check_batch(spec, item.line))
+    batch.map_or(Ok(()), |(_, item)| check_batch(spec, item.line))?;
+    let serves = table.iter().find(|(key, _)| service::KEYS.contains(&&**key));
+    serves.map_or(Ok(()), |(_, item)| service::settle(spec, item.line))
 }
 
 /// Whether there is something to be run in batches, which that line asks for.
@@ -168,6 +172,7 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
         "on" => spec.on.extend(item.as_words()?),
         "with" => spec.with.extend(item.as_words()?),
         "apart" => spec.apart.extend(item.as_words()?),
+        _ if service::KEYS.contains(&key) => service::set(spec, key, item)?,
         _ if kernel::KEYS.contains(&key) => {
             return Err(item.refused(format!(
                 "{key}: a script is its own program; say it in a file of TOML, YAML or JSON"

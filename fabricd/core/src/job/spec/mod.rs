@@ -13,6 +13,7 @@ mod ranks;
 mod references;
 mod refused;
 mod script;
+mod service;
 mod slurm;
 mod toml;
 mod tree;
@@ -30,6 +31,7 @@ pub use keys::KEYS;
 pub use kubernetes::Kubernetes;
 pub use ranks::{RANKS_MAX, Ranks, on_machines};
 pub use references::expand;
+pub use service::{COPIES_MAX, Service};
 pub use slurm::{Export, Slurm, Warning};
 
 use refused::{Refused, refused};
@@ -64,8 +66,7 @@ pub fn parse(text: &[u8]) -> Result<Spec> {
     let mut spec = Spec::default();
     if text.starts_with(b"#!") { script::parse(&mut spec, text) } else { document(&mut spec, text) }
         .map_err(|refused| invalid(&refused))?;
-    let program = spec.command.as_ref().and_then(|command| command.first());
-    spec.is_wasm = program.is_some_and(|program| program.contains('/') && program.ends_with(".wasm"));
+    spec.is_wasm = spec.names_wasm();
     let is_plain = spec.kernel.is_none() && !spec.is_wasm;
     if spec.actor.is_some() && !(is_plain && spec.array == Array::ONE) {
         return Err(Error::new(

@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 use super::fields::Spec;
 use super::keys::{self, KEYS};
 use super::refused::{self, Refused, refused};
-use super::slurm;
 use super::tree::Item;
+use super::{service, slurm};
 
 pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), Refused> {
     let mut lines = (1..).zip(text.split(|&byte| byte == b'\n'));
@@ -21,7 +21,7 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), Refused> {
             return Err(refused(number, "#! needs the interpreter's whole path, as #!/bin/sh"));
         }
     }
-    let (mut batch, mut of_slurm) = (None, Vec::new());
+    let (mut batch, mut serves, mut of_slurm) = (None, None, Vec::new());
     for (number, line) in lines {
         let line = line.trim_ascii();
         if !line.is_empty() && !line.starts_with(b"#") {
@@ -40,10 +40,12 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), Refused> {
         }
         // The array may be in a later line.
         batch = words.iter().any(|word| word.starts_with("--batch=")).then_some(number).or(batch);
+        serves = serves.or_else(|| spec.service.as_ref().map(|_| number));
     }
     refused::together(of_slurm)?;
     slurm::warn(spec);
-    batch.map_or(Ok(()), |line| keys::check_batch(spec, line))
+    batch.map_or(Ok(()), |line| keys::check_batch(spec, line))?;
+    serves.map_or(Ok(()), |line| service::settle(spec, line))
 }
 
 fn ours_all(spec: &mut Spec, line: usize, words: &[String]) -> Result<(), Refused> {

@@ -4,6 +4,7 @@ mod copies;
 mod data;
 mod hosts;
 mod rules;
+mod scatter;
 mod world;
 
 use world::{Bug, Stats, World};

@@ -1,0 +1,72 @@
+//! A program that stays and answers at a port: a task for each of its copies.
+
+use alloc::format;
+use alloc::string::String;
+
+use kos_types::Sandbox;
+
+use super::array::Array;
+use super::fields::Spec;
+use super::refused::{Refused, refused};
+use super::tree::Item;
+use crate::job::sched::Preempt;
+
+/// Those that make a job a service.
+pub(super) const KEYS: [&str; 3] = ["port", "health", "copies"];
+/// Copies of one service: every machine is told of each.
+pub const COPIES_MAX: u32 = 64;
+const PATH_BYTES_MAX: usize = 1024;
+
+/// See the module.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Service {
+    /// Where each copy listens, in its own network.
+    pub port: u16,
+    /// What a healthy one answers by HTTP; without, it is healthy when it takes connections.
+    pub health: Option<String>,
+    /// How many there are.
+    pub copies: u32,
+}
+
+/// Put one of [`KEYS`] in force.
+pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused> {
+    let service = spec.service.get_or_insert(Service { port: 0, health: None, copies: 1 });
+    match key {
+        // The range fits.
+        "port" => service.port = item.as_number(1..=u16::MAX.into())? as u16,
+        "copies" => service.copies = item.as_number(1..=COPIES_MAX)?,
+        _ => {
+            let path = item.as_text()?;
+            let is_path = path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
+            if !is_path || path.len() > PATH_BYTES_MAX {
+                let why = format!("health: the path of a URL, as /ready, of {PATH_BYTES_MAX} bytes at most");
+                return Err(item.refused(why));
+            }
+            service.health = Some(path.into());
+        }
+    }
+    Ok(())
+}
+
+/// What it means for the rest of a specification, which has the first of [`KEYS`] in that line.
+pub(super) fn settle(spec: &mut Spec, line: usize) -> Result<(), Refused> {
+    let Some(Service { port, copies, .. }) = spec.service else { return Ok(()) };
+    let is_program = spec.kernel.is_none() && !spec.names_wasm() && spec.actor.is_none();
+    let why = if port == 0 {
+        "health and copies are for a service: say where its program listens, as port = 8000"
+    } else if !is_program || spec.sandbox != Sandbox::Full {
+        "port is for programs in the full sandbox: no kernels, actors and programs in wasm"
+    } else if spec.array != Array::ONE || spec.ranks.is_some() || spec.gang {
+        "a service has no array, ranks or gang: say copies = COUNT"
+    } else if spec.slurm.is_some() {
+        "a service is no job of Slurm's: say its options in #KOS lines"
+    } else {
+        spec.array = Array { count: copies, at_once: copies, ..Array::ONE };
+        // One that stands still answers nobody.
+        if spec.preempt == Preempt::Freeze {
+            spec.preempt = Preempt::Never;
+        }
+        return Ok(());
+    };
+    Err(refused(line, why))
+}

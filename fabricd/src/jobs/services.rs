@@ -1,0 +1,272 @@
+//! Services in the runner's rounds: which copies get connections, which begin, and which end. How versions follow each other is
+//! decided by [`kos_core::job::rolling`]. Nothing here is on record: the next daemon hears it from the agents.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use kos_core::job::plan::Run;
+use kos_core::job::rolling::{Running, Standing, Version, turns};
+use kos_kernels::Attempt;
+use kos_types::{Cause, JobId};
+
+use super::active_jobs::{ActiveJobs, Entry};
+use super::agent_protocol::{Health, Route, Way};
+use super::routes::{Told, gate};
+use super::schedule::Schedule;
+use super::workers::Worker;
+
+/// For a copy to answer for the first time: it may have to unpack an image, and to load a model.
+const STARTS_WITHIN: Duration = Duration::from_secs(30 * 60);
+/// For one that has stopped to answer to do so again.
+const RECOVERS_WITHIN: Duration = Duration::from_secs(10);
+/// For the connections of one that leaves to end.
+const DRAINS_WITHIN: Duration = Duration::from_secs(30);
+/// For room for a new copy, before an old one leaves for it.
+const ROOM_WITHIN: Duration = Duration::from_secs(3);
+
+/// An attempt of a service, as the runner knows it.
+pub(super) struct Instance {
+    attempt: Attempt,
+    /// None while that is awaited.
+    worker: Option<u64>,
+    stands_still: bool,
+    is_ending: bool,
+}
+
+impl Instance {
+    pub(super) const fn of(run: &Run, worker: Option<u64>) -> Self {
+        let attempt = Attempt { job: run.id.0, task: run.task, number: run.attempt };
+        Self { attempt, worker, stands_still: run.since_ms.is_none(), is_ending: run.asked_ms.is_some() }
+    }
+}
+
+/// Why a copy is ended.
+#[derive(Clone, Copy)]
+pub(super) enum End {
+    NeverHealthy,
+    Unhealthy,
+    Replaced,
+}
+
+/// What is kept of a copy from round to round.
+struct Watch {
+    /// How its agent says it is, and since when; none while that is not known, or it stands still.
+    health: Option<Health>,
+    since: Instant,
+    leaves: Option<Instant>,
+    end: Option<End>,
+}
+
+/// What is kept of a version that replaces others.
+struct Update {
+    /// Its copies that old ones have left room for.
+    room_for: usize,
+    /// Since when the next one waits.
+    since: Instant,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Services {
+    watched: BTreeMap<Attempt, Watch>,
+    updates: BTreeMap<JobId, Update>,
+    may_start: BTreeMap<JobId, usize>,
+    told: Told,
+}
+
+/// The jobs that have one address, the oldest first.
+type Line<'a> = Vec<(&'a Entry, Vec<Instance>)>;
+
+/// What its agent says of a copy, and the way there.
+fn said(copy: &Instance, workers: &[Worker]) -> Option<(Health, Way)> {
+    let worker = workers.iter().find(|worker| Some(worker.id) == copy.worker)?;
+    let serving = worker.serving.as_ref()?;
+    let found = serving.copies.iter().find(|(attempt, ..)| *attempt == copy.attempt);
+    Some(match (found, serving.gate) {
+        (Some((_, Health::Healthy, word)), Some(port)) if !copy.stands_still => {
+            (Health::Healthy, Way::Open(gate(worker, port), word.clone()))
+        }
+        (Some(&(_, health, _)), _) => (health, Way::Closed),
+        (None, _) => (Health::Starting, Way::Closed),
+    })
+}
+
+impl Services {
+    /// Look at all, and tell the workers. Answers the jobs that newer ones have replaced.
+    pub(super) fn round(
+        &mut self,
+        active: &ActiveJobs,
+        copies: impl Fn(JobId) -> Vec<Instance>,
+        workers: &[Worker],
+        schedule: &mut Schedule,
+    ) -> Vec<JobId> {
+        let mut lines = BTreeMap::<u16, Line<'_>>::new();
+        for (port, entry) in active.jobs.values().filter_map(|entry| Some((entry.port?, entry))) {
+            lines.entry(port).or_default().push((entry, copies(entry.job.id)));
+        }
+        let mut before = std::mem::take(&mut self.watched);
+        for copy in lines.values().flatten().flat_map(|(_, copies)| copies) {
+            let new = Watch { health: None, since: Instant::now(), leaves: None, end: None };
+            let mut watch = before.remove(&copy.attempt).unwrap_or(new);
+            watch.see(said(copy, workers).map(|(health, _)| health).filter(|_| !copy.stands_still));
+            self.watched.insert(copy.attempt, watch);
+        }
+        self.updates.retain(|id, _| active.jobs.contains_key(id));
+        self.may_start.clear();
+        schedule.services.clear();
+        let (mut replaced, mut routes) = (Vec::new(), Vec::new());
+        for (&port, line) in &lines {
+            replaced.extend(self.roll(line, workers, schedule));
+            self.describe(port, line, workers, schedule);
+            let route = |copy: &Instance| Route { attempt: copy.attempt, way: self.way(copy, workers) };
+            routes.push((port, line.iter().flat_map(|(_, copies)| copies).map(route).collect()));
+        }
+        self.told.tell(routes, workers);
+        replaced
+    }
+
+    fn way(&self, copy: &Instance, workers: &[Worker]) -> Way {
+        let leaves = |watch: &Watch| watch.leaves.is_some() || watch.end.is_some();
+        if copy.is_ending || self.watched.get(&copy.attempt).is_some_and(leaves) {
+            return Way::Leaving;
+        }
+        said(copy, workers).map_or(Way::Unknown, |(_, way)| way)
+    }
+
+    fn version(&self, entry: &Entry, copies: &[Instance], workers: &[Worker]) -> Version {
+        let running = |copy: &Instance| {
+            let standing = match self.way(copy, workers) {
+                Way::Open(..) => Standing::Healthy,
+                Way::Closed => Standing::Silent,
+                Way::Leaving => Standing::Leaving,
+                Way::Unknown => Standing::Unknown,
+            };
+            Running { task: copy.attempt.task, worker: copy.worker.unwrap_or(0), standing }
+        };
+        let tasks = entry.job.tasks;
+        let wanted = (tasks.running + tasks.again + tasks.total.saturating_sub(tasks.begun)) as usize;
+        Version { wanted, copies: copies.iter().map(running).collect() }
+    }
+
+    /// Answers the versions that are over.
+    fn roll(&mut self, line: &Line<'_>, workers: &[Worker], schedule: &Schedule) -> Vec<JobId> {
+        let line: Vec<_> = line.iter().filter(|(entry, _)| !entry.job.cancel).collect();
+        let versions: Vec<_> =
+            line.iter().map(|(entry, copies)| self.version(entry, copies, workers)).collect();
+        let Some(((new, _), old)) = line.split_last() else { return Vec::new() };
+        let room_for = self.updates.get(&new.job.id).map_or(0, |update| update.room_for);
+        let (mut over, mut leave) = (Vec::new(), Vec::new());
+        for ((entry, copies), turn) in line.iter().zip(turns(&versions, room_for)) {
+            self.may_start.insert(entry.job.id, turn.may_start);
+            over.extend(turn.is_over.then_some(entry.job.id));
+            leave.extend(copies.iter().filter(|copy| turn.leave.contains(&copy.attempt.task)));
+        }
+        if !old.is_empty() {
+            let is_settled = |version: &Version| version.count(Standing::Leaving) == 0;
+            let healthy = versions[old.len()].count(Standing::Healthy);
+            let is_next = versions[old.len()].copies.len() == healthy && room_for <= healthy;
+            let waits = is_next && leave.is_empty() && versions.iter().all(is_settled);
+            let old = old.iter().flat_map(|(_, copies)| copies);
+            leave.extend(self.make_room((new.job.id, healthy), waits, old, schedule));
+        }
+        for copy in leave {
+            if let Some(watch) = self.watched.get_mut(&copy.attempt) {
+                watch.leaves.get_or_insert_with(Instant::now);
+            }
+        }
+        over
+    }
+
+    /// The old copy that leaves first, as nothing else keeps the next one of this job from beginning.
+    fn make_room<'a>(
+        &mut self,
+        (job, healthy): (JobId, usize),
+        waits: bool,
+        mut old: impl Iterator<Item = &'a Instance>,
+        schedule: &Schedule,
+    ) -> Option<&'a Instance> {
+        let update = self.updates.entry(job).or_insert_with(|| Update { room_for: 0, since: Instant::now() });
+        let is_due = waits && update.since.elapsed() > ROOM_WITHIN;
+        if is_due || !waits {
+            update.since = Instant::now();
+        }
+        if !is_due || schedule.would_start(job, None) {
+            return None;
+        }
+        let found =
+            old.find(|copy| schedule.would_start(job, Some((JobId(copy.attempt.job), copy.attempt.task))))?;
+        update.room_for = healthy + 1;
+        Some(found)
+    }
+
+    fn describe(&self, port: u16, line: &Line<'_>, workers: &[Worker], schedule: &mut Schedule) {
+        let deaf = |worker: &Worker| {
+            let (_, why) = worker.serving.as_ref()?.deaf.iter().find(|(own, _)| *own == port)?;
+            Some(format!("\nits address leads nowhere on {}: {why}", worker.about.name))
+        };
+        let deaf: String = workers.iter().filter_map(deaf).collect();
+        let ids = || line.iter().filter(|(entry, _)| !entry.job.cancel).map(|(entry, _)| entry.job.id);
+        for (entry, copies) in line {
+            let (id, version) = (entry.job.id, self.version(entry, copies, workers));
+            let others = match (ids().next(), ids().next_back()) {
+                (_, Some(new)) if new > id => format!("; job {} is to take its place", new.0),
+                (Some(old), _) if old < id => format!("; it is to take the place of job {}", old.0),
+                _ => String::new(),
+            };
+            let (healthy, wanted) = (version.count(Standing::Healthy), version.wanted);
+            schedule.services.insert(id, format!("\n{healthy} of {wanted} copies are healthy{others}{deaf}"));
+        }
+    }
+
+    /// How many tasks of a job may begin now, if it is a service.
+    pub(super) fn may_start(&self, job: JobId) -> Option<usize> {
+        self.may_start.get(&job).copied()
+    }
+
+    /// Why an attempt is to end, if it is a copy that is.
+    pub(super) fn ends(&self, attempt: Attempt) -> Option<End> {
+        self.watched.get(&attempt)?.end
+    }
+
+    /// What goes on record of an attempt that ended so by itself, as far as its worker knows.
+    pub(super) fn why_ended(
+        &self,
+        attempt: Attempt,
+        entry: Option<&Entry>,
+        (exit, reason): (i32, String),
+    ) -> (Cause, String) {
+        let stays = entry.is_some_and(|entry| entry.port.is_some() && !entry.job.cancel);
+        match self.ends(attempt) {
+            Some(End::Replaced) => (Cause::Preempted, "it left for a newer version".to_owned()),
+            Some(End::Unhealthy) => (Cause::Itself, "it was not healthy any more".to_owned()),
+            Some(End::NeverHealthy) => {
+                (Cause::Itself, format!("it was not healthy within {} minutes", STARTS_WITHIN.as_secs() / 60))
+            }
+            // With a reason it has failed, and begins again.
+            None if stays && exit == 0 && reason.is_empty() => {
+                (Cause::Itself, "it ended, and a service is to stay".to_owned())
+            }
+            None => (Cause::Itself, reason),
+        }
+    }
+}
+
+impl Watch {
+    fn see(&mut self, health: Option<Health>) {
+        if self.health != health {
+            (self.health, self.since) = (health, Instant::now());
+        }
+        let end = match (self.leaves, health) {
+            (Some(_), Some(Health::Idle)) => Some(End::Replaced),
+            (Some(since), _) => (since.elapsed() > DRAINS_WITHIN).then_some(End::Replaced),
+            (None, Some(Health::Starting)) => {
+                (self.since.elapsed() > STARTS_WITHIN).then_some(End::NeverHealthy)
+            }
+            (None, Some(Health::Failing)) => {
+                (self.since.elapsed() > RECOVERS_WITHIN).then_some(End::Unhealthy)
+            }
+            (None, Some(Health::Healthy | Health::Idle) | None) => None,
+        };
+        self.end = self.end.or(end);
+    }
+}

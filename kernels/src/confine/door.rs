@@ -1,0 +1,102 @@
+//! The way into the network of a service's copy: a process of ours stays there, and hands a socket of that network to whoever of the
+//! launcher's user knocks. Only root could go there himself.
+#![expect(unsafe_code, reason = "the safe wrapper knows no peer outside of this process's namespace")]
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::time::Duration;
+
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType, accept, bind, connect, listen,
+    recvmsg, sendmsg, socket_with,
+};
+
+use super::{fork, init, leave};
+use crate::Service;
+
+/// Those that wait at a door.
+const BACKLOG: i32 = 1024;
+
+fn socket(family: AddressFamily) -> io::Result<OwnedFd> {
+    Ok(socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?)
+}
+
+/// A name without a file has no mode that would keep others out.
+fn check_peer(line: &OwnedFd) -> io::Result<()> {
+    let mut peer = libc::ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
+    let (fd, mut len) = (line.as_raw_fd(), size_of_val(&peer) as libc::socklen_t);
+    // SAFETY: `peer` has the `len` bytes that are written at most, and both live until the call is over.
+    let failed = unsafe {
+        libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_PEERCRED, (&raw mut peer).cast(), &raw mut len)
+    };
+    if failed != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    if peer.uid == rustix::process::geteuid().as_raw() {
+        return Ok(());
+    }
+    Err(io::ErrorKind::PermissionDenied.into())
+}
+
+/// While this process is still in the machine's network.
+pub(super) fn open(service: &Service) -> io::Result<OwnedFd> {
+    let door = socket(AddressFamily::UNIX)?;
+    bind(&door, &SocketAddrUnix::new_abstract_name(service.door.as_bytes())?)?;
+    listen(&door, BACKLOG)?;
+    Ok(door)
+}
+
+/// By a new process, which ends with the job.
+pub(super) fn keep(door: OwnedFd) -> io::Result<()> {
+    if fork(0)?.is_some() {
+        return Ok(());
+    }
+    if init::close_others(&door).is_ok() {
+        while let Ok(line) = accept(&door) {
+            // Who knocked is told by the end of the line.
+            let _ = hand_out(&line);
+        }
+    }
+    // The copy is not reached any more, and so it is replaced.
+    leave(1)
+}
+
+fn hand_out(line: &OwnedFd) -> io::Result<()> {
+    check_peer(line)?;
+    let inner = socket(AddressFamily::INET)?;
+    let (mut space, fds) = ([MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))], [inner.as_fd()]);
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(&fds));
+    sendmsg(line, &[IoSlice::new(b"!")], &mut control, SendFlags::NOSIGNAL | SendFlags::DONTWAIT)?;
+    Ok(())
+}
+
+impl Service {
+    /// Connect to the program of a copy that runs on this machine. Each of three steps may take as long as `patience`.
+    ///
+    /// # Errors
+    /// It does not run or listen, or does not answer in time.
+    pub fn connect(&self, patience: Duration) -> io::Result<TcpStream> {
+        let line = socket(AddressFamily::UNIX)?;
+        for timeout in [Timeout::Send, Timeout::Recv] {
+            set_socket_timeout(&line, timeout, Some(patience))?;
+        }
+        connect(&line, &SocketAddrUnix::new_abstract_name(self.door.as_bytes())?)?;
+        check_peer(&line)?;
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        recvmsg(&line, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+        let inner = control.drain().find_map(|message| match message {
+            RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
+            _ => None,
+        });
+        let inner = inner.ok_or(io::ErrorKind::ConnectionAborted)?;
+        set_socket_timeout(&inner, Timeout::Send, Some(patience))?;
+        connect(&inner, &SocketAddr::from((Ipv4Addr::LOCALHOST, self.port)))?;
+        Ok(inner.into())
+    }
+}

@@ -1,0 +1,189 @@
+//! Jobs that stay and answer at an address.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{Shutdown, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use kos_tests::{Daemon, Rng, wait_for};
+
+use super::{Jobs, sh_as};
+
+/// Answers a line: with its version, copy and attempt; with all that follows; or by its end. Files of the test have it be not
+/// healthy.
+const PROGRAM: &str = r#"#!/usr/bin/python3 -S
+#KOS --port=8000 --health=/ready OPTIONS
+import os, shutil, socketserver
+own = "VERSION-{KOS_TASK}-{KOS_ATTEMPT}".format(**os.environ)
+class Answer(socketserver.StreamRequestHandler):
+    def handle(self):
+        for line in self.rfile:
+            if line.startswith(b"GET /ready "):
+                while self.rfile.readline().strip(): pass
+                is_sick = any(os.path.exists("/kos/mem/sick-" + name) for name in (own, "VERSION"))
+                return self.wfile.write(b"HTTP/1.0 %d\r\n\r\n" % (503 if is_sick else 200))
+            if line == b"echo\n": return shutil.copyfileobj(self.rfile, self.wfile)
+            if line == b"exit\n": os._exit(0)
+            self.wfile.write(own.encode())
+socketserver.ThreadingTCPServer(("127.0.0.1", int(os.environ["PORT"])), Answer).serve_forever()
+"#;
+const USER: u32 = 4321;
+
+/// Answers its job's number, as it is named below `by-name`.
+fn drop_version(jobs: &Jobs, uid: u32, version: &str, options: &str) -> String {
+    let text = PROGRAM.replace("VERSION", version).replace("OPTIONS", options);
+    let dropped = sh_as(uid, &format!("cat > web <<'JOB'\n{text}JOB\n"), &jobs.dir);
+    assert!(dropped.status.success(), "{dropped:?}");
+    format!("../{}", jobs.status("web", "id"))
+}
+
+fn await_why(jobs: &Jobs, job: &str, said: &str) {
+    wait_for(said, || jobs.read(job, "why").contains(said));
+}
+
+fn connect(address: &str) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address.trim())?;
+    stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+    Ok(stream)
+}
+
+fn last_word(mut stream: &TcpStream, line: &str) -> String {
+    stream.write_all(line.as_bytes()).expect("asks");
+    stream.shutdown(Shutdown::Write).expect("no more");
+    io::read_to_string(stream).expect("an answer")
+}
+
+fn who(address: &str) -> String {
+    last_word(&connect(address).expect("connects"), "who\n")
+}
+
+/// Each agent of the machine has its own turns.
+fn await_copies(address: &str, copies: &[&str]) {
+    let heard = || (0..12).map(|_| who(address)).collect::<BTreeSet<_>>();
+    wait_for(&format!("{copies:?}"), || heard().iter().eq(copies));
+}
+
+#[test]
+fn copies_take_turns_at_one_address_and_are_replaced_when_they_end_or_are_not_healthy() {
+    let mut daemon = Daemon::with_agents(2);
+    let jobs = Jobs::of(&daemon);
+    let job = drop_version(&jobs, USER, "a", "--copies=3");
+    let address = jobs.read(&job, "address");
+    assert!(address.starts_with("127.0.0.1:"), "{address}");
+    await_why(&jobs, &job, "3 of 3 copies are healthy");
+    assert_eq!(jobs.read(&job, "nodes").lines().count(), 2);
+    await_copies(&address, &["a-0-1", "a-1-1", "a-2-1"]);
+
+    // More than buffers hold, both ways at once, to each copy.
+    let bytes = Rng::new(1).bytes(16 << 20);
+    for _ in 0..3 {
+        let (stream, mut back) = (connect(&address).expect("connects"), Vec::new());
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                (&stream).write_all(&[b"echo\n", &bytes[..]].concat()).expect("sent");
+                stream.shutdown(Shutdown::Write).expect("no more");
+            });
+            (&stream).read_to_end(&mut back).expect("the echo");
+        });
+        assert!(back == bytes, "{} bytes came back", back.len());
+    }
+
+    let open = connect(&address).expect("connects");
+    daemon.crash();
+    assert!(last_word(&open, "who\n").starts_with("a-"), "connections outlive the daemon");
+    fs::write(daemon.mem().join("sick-a-1-1"), "").expect("write");
+    await_copies(&address, &["a-0-1", "a-1-2", "a-2-1"]);
+    assert!(jobs.read(&job, "tasks").contains("it was not healthy any more"));
+    assert_eq!(last_word(&connect(&address).expect("connects"), "exit\n"), "");
+    wait_for("its end", || jobs.read(&job, "tasks").contains("a service is to stay"));
+    await_why(&jobs, &job, "3 of 3 copies are healthy");
+
+    fs::write(jobs.by_name(&job).join("ctl"), "kill").expect("ctl");
+    assert_eq!(jobs.wait(&job), "143\n");
+    wait_for("no address", || connect(&address).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused));
+    daemon.stop();
+}
+
+/// Set when it is dropped, so that threads of a test that fails end too.
+struct Ends<'a>(&'a AtomicBool);
+
+impl Drop for Ends<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
+
+#[test]
+fn a_file_of_the_same_name_replaces_the_copies_and_no_request_fails() {
+    let mut daemon = Daemon::with_agents(2);
+    let jobs = Jobs::of(&daemon);
+    let old = drop_version(&jobs, USER, "a", "--copies=2");
+    let address = jobs.read(&old, "address");
+    await_why(&jobs, &old, "2 of 2 copies are healthy");
+    let is_over = AtomicBool::new(false);
+    let ask = || {
+        let mut heard = BTreeSet::new();
+        while !is_over.load(Ordering::SeqCst) {
+            heard.insert(who(&address));
+            thread::sleep(Duration::from_millis(10));
+        }
+        heard
+    };
+    let heard = thread::scope(|scope| {
+        let (asks, ends) = (scope.spawn(ask), Ends(&is_over));
+        fs::write(daemon.mem().join("sick-b"), "").expect("write");
+        let broken = drop_version(&jobs, USER, "b", "--copies=2");
+        wait_for("a copy that is never healthy", || jobs.status(&broken, "tasks_running") == "1");
+        await_why(
+            &jobs,
+            &old,
+            &format!("2 of 2 copies are healthy; job {} is to take its place", &broken[3..]),
+        );
+        let of_other = drop_version(&jobs, USER + 1, "other", "");
+        assert_ne!(jobs.read(&of_other, "address"), address);
+
+        let mut open = connect(&address).expect("connects");
+        open.write_all(b"who\n").and_then(|()| open.read_exact(&mut [0; 5])).expect("an answer");
+        let new = drop_version(&jobs, USER, "c", "--copies=2");
+        assert_eq!(jobs.read(&new, "address"), address);
+        await_why(&jobs, &new, "2 of 2 copies are healthy");
+        await_copies(&address, &["c-0-1", "c-1-1"]);
+        assert!(last_word(&open, "who\n").starts_with("a-"), "an old copy stays for its connections");
+        for job in [old.as_str(), &broken] {
+            assert_eq!(jobs.wait(job), "143\n");
+            assert_eq!(jobs.status(job, "reason"), format!("\"job {} has taken its place\"", &new[3..]));
+        }
+        await_why(&jobs, &of_other, "1 of 1 copies are healthy");
+        assert_eq!(who(&jobs.read(&of_other, "address")), "other-0-1");
+        drop(ends);
+        asks.join().expect("every request is answered")
+    });
+    assert!(heard.iter().all(|copy| copy.starts_with(['a', 'c'])) && heard.len() > 1, "{heard:?}");
+    daemon.stop();
+}
+
+#[test]
+fn an_old_copy_leaves_first_where_that_makes_room_and_comes_back_without_the_new_version() {
+    let mut daemon = Daemon::start();
+    let jobs = Jobs::of(&daemon);
+    let all = format!("--cpus={}", thread::available_parallelism().map_or(2, |cores| cores.get().max(2)));
+    let old = drop_version(&jobs, USER, "a", &all);
+    let address = jobs.read(&old, "address");
+    await_why(&jobs, &old, "1 of 1 copies are healthy");
+    let nowhere = drop_version(&jobs, USER, "b", "--on=node=nowhere");
+    await_why(&jobs, &nowhere, "no node has node=nowhere");
+    // Longer than one waits for room.
+    thread::sleep(Duration::from_secs(5));
+    assert_eq!(who(&address), "a-0-1");
+
+    fs::write(daemon.mem().join("sick-c"), "").expect("write");
+    let broken = drop_version(&jobs, USER, "c", &all);
+    wait_for("it in the old one's room", || jobs.status(&broken, "tasks_running") == "1");
+    let waits = connect(&address).expect("connects");
+    fs::write(jobs.by_name(&broken).join("ctl"), "kill").expect("ctl");
+    assert_eq!(last_word(&waits, "who\n"), "a-0-2");
+    daemon.stop();
+}
