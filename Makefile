@@ -42,11 +42,13 @@ TEST_DEPS += git# clone, gc, fsck
 TEST_DEPS += iproute2# machines of a test, each with a network of its own
 TEST_DEPS += nftables# a cable that loses some of what goes over it
 TEST_DEPS += python3-numpy# examples: arrays mapped from regions
+TEST_DEPS += squashfs-tools# packs images as Apptainer does
 TEST_DEPS += googletest# an example: a real C++ project to compile
 # For the long suites only: it is large, and brings a server of its own
 SOAK_DEPS += postgresql# initdb, pgbench, recovery and checksums
 SOAK_DEPS += systemd-container mmdebstrap# a Debian of its own that boots with the package
 SOAK_DEPS += python3-venv# workflow tools that call Slurm's commands
+SOAK_DEPS += openmpi-bin libopenmpi-dev python3-torch# programs over several machines
 # For the benchmark only
 BENCH_DEPS += task-spooler# a queue for programs of one machine
 BENCH_DEPS += slurm-wlm python3-distributed# what clusters start programs with; Ray too, if pip has installed it
@@ -61,13 +63,15 @@ ifneq ($(SUDO),)
 TEST += --config 'target."cfg(unix)".runner = ["sudo", "-E", "env", "PATH=$(PATH)"]'
 endif
 
-CHAOS := $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" tests/chaos/run.py
+MACHINES := $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)"
+CHAOS := $(MACHINES) tests/chaos/run.py
 
-.PHONY: help deps test-deps toolchain rocksdb build install package first-build run cluster stop test test-own test-others test-fuzz soak bench gpu gpu-test gpu-bench clean
+.PHONY: help deps test-deps toolchain rocksdb build install package first-build run cluster demo stop test test-own test-others test-fuzz soak bench gpu gpu-test gpu-bench clean
 
 help:
 	@echo "make run     build, start a node here, mount it at /kos and show what it does"
 	@echo "make cluster six nodes here, two of which are killed under a running job"
+	@echo "make demo    a language model answers on three machines here, and the leader's plug is pulled"
 	@echo "make stop    unmount and stop; the data stays"
 	@echo "make test    everything: format, lints, licences, unit and integration tests, suites"
 	@echo "make package a Debian package of it, in this directory (docs/INSTALL.md)"
@@ -116,6 +120,11 @@ endif
 cluster: build
 	@$(AS_ROOT) KOS="$(BIN)/kos" tools/cluster.sh
 
+# Three machines made of namespaces. MODEL=DIR takes a real model in place of the tiny one (examples/serve).
+demo: build
+	@tools/deps.sh iproute2 python3 $(if $(MODEL),python3-numpy)
+	@$(MACHINES) $(if $(MODEL),MODEL="$(MODEL)") examples/serve/machines.sh
+
 # Exit 3 says that nothing was running: what stop is for.
 stop: toolchain
 	@[ -x "$(BIN)/kos" ] || { echo "make: nothing is built, so nothing of it runs"; exit 0; }; \
@@ -142,6 +151,7 @@ test-others:
 	@$(STEP) suites-programs tests/suites/tools.sh
 	@$(STEP) machines $(TEST) --test cli -- --test-threads 2 machines::
 	@$(STEP) chaos $(CHAOS) --pause 2 --faults cut-1,kill-daemon,lossy,upgrade
+	@$(STEP) demo $(MACHINES) examples/serve/machines.sh
 	@$(STEP) fuser env KOS_SESSION=fuser $(TEST) --lib tests::
 	@$(STEP) uring env KOS_SESSION=uring $(TEST) --lib tests::
 	@$(STEP) uring-socket env KOS_SESSION=uring $(TEST) --test socket
@@ -176,6 +186,7 @@ soak: build
 	@$(STEP) before tests/chaos/before.sh "$(CARGO_TARGET_DIR)/before"
 	@$(STEP) versions $(CHAOS) --before "$(CARGO_TARGET_DIR)/before/release" --faults upgrade,kill-daemon --minutes 4
 	@$(STEP) workflows $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" tests/slurm/workflows.py
+	@$(STEP) parallel $(MACHINES) tests/slurm/parallel.sh
 	@$(STEP) package tools/package.sh
 	@$(STEP) boot tests/boot/run.sh kosfs_*.deb
 	@$(STEP) one-mount tests/suites/run.sh --long one-mount & one=$$!; two=0; \

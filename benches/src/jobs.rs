@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use kos_tests::Daemon;
+use kos_tests::{Daemon, binary};
 
 use crate::work::{SCALE, seal};
 use crate::{RAM_BYTES, is_wanted};
@@ -23,6 +23,8 @@ const NOTHING: &[u8] = b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0\x03\x02\x01\0\x05\x
     \x07\x13\x02\x06memory\x02\0\x06_start\0\0\x0a\x04\x01\x02\0\x0b";
 /// Jobs whose first byte is waited for, one after the other.
 const JOBS: u64 = 100;
+/// Those that `kos ps` lists.
+const LISTED: u64 = 5000;
 const LIGHT: &str = "sandbox = \"light\"";
 /// Between two looks for it.
 const LOOK: Duration = Duration::from_micros(100);
@@ -136,6 +138,24 @@ fn large(daemon: &Daemon) {
     row(&format!("{BATCHED} tasks in wasm that do nothing"), &format!("an array, {BATCH} a process"), rate);
 }
 
+/// How long `kos ps` takes while many jobs wait, on a node of their own.
+fn listed() {
+    let (daemon, count) = (Daemon::start(), (LISTED / *SCALE).max(1));
+    for n in 0..count {
+        let job = daemon.mount().join(format!("jobs/waits-{n}"));
+        fs::write(job, "#!/bin/sh\n#KOS --on=node=nowhere\n").expect("dropped");
+    }
+    let mut took = [(); 5].map(|()| {
+        let (start, mut ps) = (Instant::now(), Command::new(binary("kos")));
+        let said =
+            ps.args(["ps", "-n", &count.to_string(), "--mount"]).arg(daemon.mount()).output().expect("kos");
+        assert!(said.status.success(), "{said:?}");
+        start.elapsed()
+    });
+    took.sort_unstable();
+    println!("| {count} jobs that wait are listed, median | kos ps | {:.2} s | |", took[2].as_secs_f64());
+}
+
 /// One job writes a gigabyte, and the next maps it: how long that takes it, beside the same in /dev/shm.
 fn handed_on(daemon: &Daemon) {
     // In milliseconds, with a byte of its beginning, its middle and its end.
@@ -245,6 +265,7 @@ pub(crate) fn run() {
         }
     }
     large(&daemon);
+    listed();
     handed_on(&daemon);
     tiles(&daemon);
 }

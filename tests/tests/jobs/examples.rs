@@ -32,6 +32,7 @@ fn on_a_mount() {
         "matrix_product",
         "compile",
         "python",
+        "serve",
     ] {
         runs(name, Some(&daemon));
     }
@@ -41,4 +42,31 @@ fn on_a_mount() {
 #[test]
 fn with_agents_one_of_which_is_killed() {
     runs("agents", None);
+}
+
+/// Its `run.sh` computes for a minute, and is in `make soak`.
+#[test]
+fn a_compiler_that_sends_its_work_behaves_as_one_that_does_not() {
+    let mut daemon = Daemon::start();
+    let dir = daemon.mem().join("a project");
+    fs::create_dir(&dir).expect("directory");
+    fs::write(dir.join("good.c"), "int main(void) { return CODE; }\n").expect("write");
+    let cc = |words: &str| {
+        let mut cc = Command::new(repository().join("examples/cc/cc"));
+        cc.env("KOS", binary("kos")).env("KOS_MOUNT", daemon.mount()).current_dir(&dir);
+        cc.args(words.split(' ')).output().expect("cc")
+    };
+    let bad = cc("gcc -c good.c");
+    assert!(bad.status.code() == Some(1) && String::from_utf8_lossy(&bad.stderr).contains("CODE"), "{bad:?}");
+    for words in ["gcc -DCODE=7 -c good.c", "gcc good.o"] {
+        let done = cc(words);
+        assert!(done.status.success() && done.stdout.is_empty() && done.stderr.is_empty(), "{done:?}");
+    }
+    assert_eq!(Command::new(dir.join("a.out")).status().expect("the program").code(), Some(7));
+    let used = fs::read_to_string(daemon.mount().join("sched/usage")).expect("usage");
+    assert_eq!(
+        used.lines().skip(1).filter_map(|line| line.split('\t').nth(3)?.parse::<u32>().ok()).sum::<u32>(),
+        2
+    );
+    daemon.stop();
 }

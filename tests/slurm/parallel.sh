@@ -1,0 +1,77 @@
+#!/usr/bin/env bash
+# Debian's Open MPI and torchrun, as they are, on three machines made of namespaces; and examples/cc there. Takes root.
+set -euo pipefail
+here=$(cd "$(dirname "$0")" && pwd)
+CLUSTER=$(mktemp -d /var/tmp/kosfs-parallel.XXXXXX)
+# shellcheck source-path=SCRIPTDIR source=../chaos/machines.sh
+. "$here/../chaos/machines.sh"
+trap 'end; rm -rf --one-file-system "$CLUSTER"' EXIT
+
+machines 3
+join=$(on 1 timeout 100 kos init --joins 2 --tier-ram 128M | sed -n 's/^ *sudo kos //p')
+for machine in 2 3; do
+    # shellcheck disable=SC2086 # words
+    on $machine timeout 100 kos $join --tier-ram 128M >/dev/null
+done
+put() { on 1 sh -c "cat > /kos/mem/$1"; }
+
+# sums NAME: the job on the standard input has three ranks add their numbers up, each on another machine.
+sums() {
+    local said
+    put "$1"
+    on 1 timeout 300 setpriv --reuid 4321 --regid 4321 --clear-groups env -i PATH=/usr/local/bin:/usr/bin:/bin \
+        kos submit --wait "/kos/mem/$1" >/dev/null || { on 1 cat /kos/jobs/by-name/"$1"/{why,stdout,stderr} >&2; return 1; }
+    said=$(on 1 kos logs "$1" | grep -o 'machine[0-9] has the sum [0-9]*' | sort | xargs)
+    [ "$said" = "$(echo machine{1,2,3}" has the sum 6")" ] || { echo "$1: $said" >&2; return 1; }
+    echo "$1: ok"
+}
+
+put sum.c <<'C'
+#include <mpi.h>
+#include <stdio.h>
+
+int main(void) {
+    char host[MPI_MAX_PROCESSOR_NAME];
+    int number, sum, len;
+    MPI_Init(NULL, NULL);
+    MPI_Comm_rank(MPI_COMM_WORLD, &number);
+    MPI_Get_processor_name(host, &len);
+    number++;
+    MPI_Allreduce(&number, &sum, 1, MPI_INT, MPI_SUM, MPI_COMM_WORLD);
+    printf("%s has the sum %d\n", host, sum);
+    return MPI_Finalize();
+}
+C
+on 1 mpicc -o /kos/mem/sum /kos/mem/sum.c
+sums mpirun <<'JOB'
+#!/bin/sh
+#SBATCH --nodes=3
+mpirun /kos/mem/sum
+JOB
+
+put sum.py <<'PYTHON'
+import os
+import torch
+import torch.distributed
+
+torch.distributed.init_process_group("gloo")
+number = torch.tensor(torch.distributed.get_rank() + 1)
+torch.distributed.all_reduce(number)
+print(f"{os.uname().nodename} has the sum {number.item()}")
+PYTHON
+# Debian's torchrun 1.13 does not start on Python 3.11 with its own defaults for these two.
+sums torchrun <<JOB
+command = ["torchrun", "/kos/mem/sum.py"]
+env = { PET_REDIRECTS = "2", PET_TEE = "1" }
+ranks = 3
+cpus = $(($(nproc) > 2 ? $(nproc) : 2))
+JOB
+sums srun-torchrun <<'JOB'
+#!/bin/sh
+#SBATCH --nodes=3
+PET_REDIRECTS=2 PET_TEE=1 srun torchrun /kos/mem/sum.py
+JOB
+
+tar -C "$here/../.." -c examples/cc | on 1 tar -C /srv -x
+[ "$(on 1 timeout 900 /srv/examples/cc/run.sh | grep -c PASSED)" = 2 ]
+echo "cc: ok"
