@@ -213,6 +213,11 @@ impl<F: Fabric> Files<F> {
         self.table().iter().filter(|(_, file)| eventual(file)).map(|(&ino, _)| ino).collect()
     }
 
+    /// All files that are open, or have something buffered.
+    pub(crate) fn known_files(&self) -> Vec<Ino> {
+        self.table().keys().copied().collect()
+    }
+
     /// All files that are open.
     pub(crate) fn open_files(&self) -> Vec<Ino> {
         let table = self.table();

@@ -34,7 +34,8 @@ fn told(ino: Ino, dropped: io::Result<()>) {
 
 impl<F: Fabric> MountCache<F> {
     fn files(&self, ino: Ino) -> Vec<Ino> {
-        if ino == TREE { self.fs.files.open_files() } else { vec![ino] }
+        // Closed ones may have a buffer still.
+        if ino == TREE { self.fs.files.known_files() } else { vec![ino] }
     }
 
     /// Commit what is buffered of a file, or discard it and tell its users.

@@ -27,3 +27,13 @@ fn a_job_begins_where_a_copy_of_its_data_is() {
         assert_eq!((&*node, &*data), ("\"node-3\"", "\"all of its data, 12 MB\""));
     }
 }
+
+/// The first machine's mount has a lease on the whole tree from when it was alone.
+#[test]
+fn the_first_job_on_another_machine_finds_what_was_just_written() {
+    let (machines, _switch) = cluster(3);
+    machines[0].expect(&["sh", "-c", "echo written > /kos/mem/file"]);
+    machines[0].drop_job("reader", "--on=node=node-2", "cat /kos/mem/file");
+    machines[0].expect(&["timeout", "60", "cat", "/kos/jobs/by-name/reader/wait"]);
+    assert_eq!(machines[0].kos(&["logs", "reader"]), "written\n");
+}
