@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # A language model in sealed files, of which each machine has a copy in its memory, and three copies of its server behind one address.
-# The model is trained from the manual; MODEL=DIR takes one of the GPT-2 family (gpt2.py). It stays until: kos cancel serve. Expected:
+# The model is trained from the manual. MODEL=DIR takes one of the GPT-2 family instead, as
+# `hf download distilbert/distilgpt2 --local-dir DIR` fetches it. It stays until: kos cancel serve. Expected:
 # 3 of 3 copies are healthy
 # an answer of 12 tokens
 set -euo pipefail

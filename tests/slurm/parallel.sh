@@ -5,7 +5,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 CLUSTER=$(mktemp -d /var/tmp/kosfs-parallel.XXXXXX)
 # shellcheck source-path=SCRIPTDIR source=../chaos/machines.sh
 . "$here/../chaos/machines.sh"
-trap 'end; rm -rf --one-file-system "$CLUSTER"' EXIT
+trap 'set +e; end; rm -rf --one-file-system "$CLUSTER"' EXIT
 
 machines 3
 join=$(on 1 timeout 100 kos init --joins 2 --tier-ram 128M | sed -n 's/^ *sudo kos //p')

@@ -91,10 +91,10 @@ impl Schedule {
         round
     }
 
-    /// Whether a task of this job would have begun in the last round; or without another one, which then is named.
-    pub(super) fn would_start(&self, job: JobId, without: Option<(JobId, u32)>) -> bool {
+    /// Whether a task of this job would have begun in the last round, without these tasks of others.
+    pub(super) fn would_start(&self, job: JobId, without: &[(JobId, u32)]) -> bool {
         let mut items = self.items();
-        items.retain(|item| Some((item.request.job, item.index)) != without);
+        items.retain(|item| !without.contains(&(item.request.job, item.index)));
         let round = sched::round(&self.policy, &mut self.memory.clone(), self.now_ms, &items, &self.nodes);
         let mut starts = round.decisions.iter().filter(|decision| matches!(decision.act, Act::Start { .. }));
         starts.any(|decision| items[decision.item].request.job == job)

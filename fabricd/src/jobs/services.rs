@@ -21,7 +21,7 @@ const STARTS_WITHIN: Duration = Duration::from_secs(30 * 60);
 const RECOVERS_WITHIN: Duration = Duration::from_secs(10);
 /// For the connections of one that leaves to end.
 const DRAINS_WITHIN: Duration = Duration::from_secs(30);
-/// For room for a new copy, before an old one leaves for it.
+/// For room for a new copy, before old ones leave for it.
 const ROOM_WITHIN: Duration = Duration::from_secs(3);
 
 /// An attempt of a service, as the runner knows it.
@@ -59,8 +59,10 @@ struct Watch {
 
 /// What is kept of a version that replaces others.
 struct Update {
-    /// Its copies that old ones have left room for.
-    room_for: usize,
+    /// Old copies that stay away at least, as its own need their room.
+    gone: usize,
+    /// How many of its own were healthy when room was last made.
+    made_at: Option<usize>,
     /// Since when the next one waits.
     since: Instant,
 }
@@ -154,9 +156,9 @@ impl Services {
         let versions: Vec<_> =
             line.iter().map(|(entry, copies)| self.version(entry, copies, workers)).collect();
         let Some(((new, _), old)) = line.split_last() else { return Vec::new() };
-        let room_for = self.updates.get(&new.job.id).map_or(0, |update| update.room_for);
+        let gone = self.updates.get(&new.job.id).map_or(0, |update| update.gone);
         let (mut over, mut leave) = (Vec::new(), Vec::new());
-        for ((entry, copies), turn) in line.iter().zip(turns(&versions, room_for)) {
+        for ((entry, copies), turn) in line.iter().zip(turns(&versions, gone)) {
             self.may_start.insert(entry.job.id, turn.may_start);
             over.extend(turn.is_over.then_some(entry.job.id));
             leave.extend(copies.iter().filter(|copy| turn.leave.contains(&copy.attempt.task)));
@@ -164,7 +166,7 @@ impl Services {
         if !old.is_empty() {
             let is_settled = |version: &Version| version.count(Standing::Leaving) == 0;
             let healthy = versions[old.len()].count(Standing::Healthy);
-            let is_next = versions[old.len()].copies.len() == healthy && room_for <= healthy;
+            let is_next = versions[old.len()].copies.len() == healthy;
             let waits = is_next && leave.is_empty() && versions.iter().all(is_settled);
             let old = old.iter().flat_map(|(_, copies)| copies);
             leave.extend(self.make_room((new.job.id, healthy), waits, old, schedule));
@@ -177,26 +179,37 @@ impl Services {
         over
     }
 
-    /// The old copy that leaves first, as nothing else keeps the next one of this job from beginning.
+    /// The fewest old copies of one worker that leave first, as nothing else keeps the next one of this job from beginning.
     fn make_room<'a>(
         &mut self,
         (job, healthy): (JobId, usize),
         waits: bool,
-        mut old: impl Iterator<Item = &'a Instance>,
+        old: impl Iterator<Item = &'a Instance>,
         schedule: &Schedule,
-    ) -> Option<&'a Instance> {
-        let update = self.updates.entry(job).or_insert_with(|| Update { room_for: 0, since: Instant::now() });
+    ) -> Vec<&'a Instance> {
+        let new = || Update { gone: 0, made_at: None, since: Instant::now() };
+        let update = self.updates.entry(job).or_insert_with(new);
+        // Once for each new copy: one that fails must not take all old ones with it.
+        let waits = waits && update.made_at < Some(healthy);
         let is_due = waits && update.since.elapsed() > ROOM_WITHIN;
         if is_due || !waits {
             update.since = Instant::now();
         }
-        if !is_due || schedule.would_start(job, None) {
-            return None;
+        if !is_due || schedule.would_start(job, &[]) {
+            return Vec::new();
         }
-        let found =
-            old.find(|copy| schedule.would_start(job, Some((JobId(copy.attempt.job), copy.attempt.task))))?;
-        update.room_for = healthy + 1;
-        Some(found)
+        let mut by_worker = BTreeMap::<_, Vec<_>>::new();
+        old.for_each(|copy| by_worker.entry(copy.worker).or_default().push(copy));
+        let mut sets: Vec<_> =
+            by_worker.values().flat_map(|all| (1..=all.len()).map(move |len| &all[..len])).collect();
+        sets.sort_by_key(|set| set.len());
+        let makes_room = |set: &&[&Instance]| {
+            let tasks: Vec<_> = set.iter().map(|copy| (JobId(copy.attempt.job), copy.attempt.task)).collect();
+            schedule.would_start(job, &tasks)
+        };
+        let Some(found) = sets.into_iter().find(makes_room) else { return Vec::new() };
+        (update.gone, update.made_at) = (update.gone.max(healthy) + found.len(), Some(healthy));
+        found.to_vec()
     }
 
     fn describe(&self, port: u16, line: &Line<'_>, workers: &[Worker], schedule: &mut Schedule) {

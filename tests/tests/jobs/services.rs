@@ -166,24 +166,25 @@ fn a_file_of_the_same_name_replaces_the_copies_and_no_request_fails() {
 }
 
 #[test]
-fn an_old_copy_leaves_first_where_that_makes_room_and_comes_back_without_the_new_version() {
+fn old_copies_leave_first_where_that_makes_room_and_come_back_without_the_new_version() {
     let mut daemon = Daemon::start();
     let jobs = Jobs::of(&daemon);
-    let all = format!("--cpus={}", thread::available_parallelism().map_or(2, |cores| cores.get().max(2)));
-    let old = drop_version(&jobs, USER, "a", &all);
+    let cores = thread::available_parallelism().map_or(2, |cores| cores.get().max(2));
+    let old = drop_version(&jobs, USER, "a", &format!("--copies=2 --cpus={}", cores / 2));
     let address = jobs.read(&old, "address");
-    await_why(&jobs, &old, "1 of 1 copies are healthy");
+    await_why(&jobs, &old, "2 of 2 copies are healthy");
     let nowhere = drop_version(&jobs, USER, "b", "--on=node=nowhere");
     await_why(&jobs, &nowhere, "no node has node=nowhere");
     // Longer than one waits for room.
     thread::sleep(Duration::from_secs(5));
-    assert_eq!(who(&address), "a-0-1");
+    await_copies(&address, &["a-0-1", "a-1-1"]);
 
     fs::write(daemon.mem().join("sick-c"), "").expect("write");
-    let broken = drop_version(&jobs, USER, "c", &all);
-    wait_for("it in the old one's room", || jobs.status(&broken, "tasks_running") == "1");
+    let broken = drop_version(&jobs, USER, "c", &format!("--cpus={cores}"));
+    wait_for("it in the old ones' room", || jobs.status(&broken, "tasks_running") == "1");
     let waits = connect(&address).expect("connects");
     fs::write(jobs.by_name(&broken).join("ctl"), "kill").expect("ctl");
-    assert_eq!(last_word(&waits, "who\n"), "a-0-2");
+    assert!(last_word(&waits, "who\n").starts_with("a-"), "a connection waits for a healthy copy");
+    await_copies(&address, &["a-0-2", "a-1-2"]);
     daemon.stop();
 }

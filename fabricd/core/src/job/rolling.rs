@@ -56,9 +56,9 @@ impl Version {
     }
 }
 
-/// For each of the versions, which come the oldest first. Old copies have left for `room_for` new ones that had no room beside them.
+/// For each of the versions, which come the oldest first. At least `gone` old copies stay away: new ones need their room.
 #[must_use]
-pub fn turns(versions: &[Version], room_for: usize) -> Vec<Turn> {
+pub fn turns(versions: &[Version], gone: usize) -> Vec<Turn> {
     let mut turns = vec![Turn::default(); versions.len()];
     let Some((new, old)) = versions.split_last() else { return turns };
     if !old.is_empty() && versions.iter().any(|version| version.count(Standing::Unknown) > 0) {
@@ -73,7 +73,7 @@ pub fn turns(versions: &[Version], room_for: usize) -> Vec<Turn> {
     };
     let is_whole = healthy >= new.wanted;
     let had = old.iter().map(|version| version.wanted).max().unwrap_or(0);
-    let mut kept = if is_whole { 0 } else { had.saturating_sub(healthy.max(room_for)) };
+    let mut kept = if is_whole { 0 } else { had.saturating_sub(healthy.max(gone)) };
     for (at, version) in old.iter().enumerate().rev() {
         // Only the first one was ever whole: of those between, no more begins.
         let allowed = kept.min(if at == 0 { version.wanted } else { version.count(Standing::Healthy) });

@@ -145,7 +145,7 @@ fn old_copies_stay_while_new_ones_are_not_healthy_or_not_known() {
     assert_eq!(turns(&[version(3, &[Healthy]), version(3, &[Unknown, Healthy])], 0), [nothing(), nothing()]);
     // One comes back for a new one that has failed, but not into the room that it has left.
     let half = [version(3, &[Healthy; 2]), version(3, &[Silent])];
-    assert_eq!([0, 1].map(|room_for| turns(&half, room_for)[0].may_start), [1, 0]);
+    assert_eq!([0, 1].map(|gone| turns(&half, gone)[0].may_start), [1, 0]);
     // One that does not answer leaves first.
     assert_eq!(turns(&[version(3, &[Healthy, Silent, Healthy]), version(3, &[Healthy])], 0)[0].leave, [1]);
     // A version between that never answered goes at once.
