@@ -20,7 +20,7 @@ fn ends(worker: &Worker) -> Option<(IpAddr, IpAddr)> {
 
 /// Where this machine finds a port of a worker's.
 pub(super) fn gate(worker: &Worker, port: u16) -> SocketAddr {
-    SocketAddr::new(ends(worker).map_or(Ipv4Addr::LOCALHOST.into(), |(_, its)| its), port)
+    SocketAddr::new(ends(worker).map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |(_, its)| its), port)
 }
 
 impl Told {
