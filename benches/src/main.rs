@@ -1,7 +1,8 @@
 //! `make bench`: each path of the mount beside a reference in the same run, as ratios,
 //! CPU-seconds per GiB and the daemon's peak of memory; a cluster beside another; changes of many at once; the sessions
-//! with the kernel beside each other; and jobs. Nothing here passes or fails.
+//! with the kernel beside each other; the ways back; and jobs. Nothing here passes or fails.
 
+mod back;
 mod bindfs;
 mod changes;
 mod cluster;
@@ -222,6 +223,7 @@ fn main() {
     jobs_near::table();
     near::at_once();
     changes::table();
+    back::table();
     jobs::run();
     sessions::table();
 }

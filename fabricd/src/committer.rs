@@ -71,6 +71,8 @@ pub(crate) struct NodeState {
     pub(crate) compact: AtomicBool,
     /// Somebody asked for a pass of scrub.
     pub(crate) scrub: AtomicBool,
+    /// Somebody asked for a backup of the metadata.
+    pub(crate) backup: AtomicBool,
     /// What is known of the metadata.
     pub(crate) metadata: Arc<Watched>,
 }

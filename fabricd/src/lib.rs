@@ -5,6 +5,7 @@
 mod committer;
 mod counters;
 mod events;
+mod go_back;
 pub mod gpus;
 mod jobs;
 pub mod machine;
@@ -20,6 +21,7 @@ mod sync;
 
 pub use counters::Counters;
 pub use events::Events;
+pub use go_back::Bereft;
 pub use jobs::workers::{AGENTS_MAX, WorkerStatus, Workers};
 pub use jobs::{Runner, RunnerOptions, agent_connection, agent_lock, agent_protocol};
 pub use metadata::leading::{
@@ -27,7 +29,7 @@ pub use metadata::leading::{
 };
 pub use metadata::{Watched, unmount};
 pub use node::{AccountUsage, Begins, Node, Options, Other};
-pub use rescue::{Counts, rescue};
+pub use rescue::{Counts, Wanted, rescue};
 pub use sessions::{KEPT, Local, Session, Sessions, Who};
 pub use shard_store::ShardStore;
 pub use status::{Away, DiskStatus, MountStatus, NodeStatus, Space, Status, Upgrade};

@@ -19,7 +19,7 @@ use kos_rpc::disks::{Disk, FIRST};
 use kos_rpc::{Disks, site};
 use kos_types::{Error, Result};
 
-use self::daemon::{agent, control_files, gpu_memory, rescue, run, store};
+use self::daemon::{agent, control_files, go_back, gpu_memory, rescue, run, store};
 
 /// Told to the supervisor: the program that replaces the daemon.
 const UPGRADE: &str = "upgrade";
@@ -81,6 +81,9 @@ pub(crate) fn main() -> ExitCode {
     }
     if args.get(1).is_some_and(|mode| mode == rescue::MODE) {
         return rescue::run(&rescue::Args::parse());
+    }
+    if args.get(1).is_some_and(|mode| mode == go_back::MODE) {
+        return go_back::run(&go_back::Args::parse());
     }
     if args.get(1).is_some_and(|mode| mode == gpu_memory::MODE) {
         leave_session();

@@ -2,7 +2,7 @@
 
 use crate::daemon;
 use crate::mounts::{self, Mount};
-use crate::{config, jobs, rack, slurm};
+use crate::{config, jobs, rack, slurm, snap};
 use clap::{Parser, Subcommand};
 use kos_fuse::SessionKind;
 use kos_rpc::Token;
@@ -57,6 +57,8 @@ pub(crate) enum Command {
     History(History),
     /// Bring a file or directory back from a snapshot; what is there now is kept beside it
     Restore(Restore),
+    /// Send a snapshot elsewhere, or receive one
+    Snap(snap::Snap),
     /// Copy files out of state directories without a node: of one machine or several, as far as their disks are left
     Rescue(Rescue),
     /// Look at scheduling
@@ -144,6 +146,9 @@ pub(crate) struct Rescue {
     /// Copy what this snapshot shows
     #[arg(long, value_name = "NAME")]
     pub(crate) snapshot: Option<String>,
+    /// Copy what the newest backup of the metadata names, also where something newer is left
+    #[arg(long)]
+    pub(crate) from_backup: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -176,6 +181,9 @@ pub(crate) struct Up {
     /// Where metadata is damaged: go on without what is lost
     #[arg(long)]
     pub(crate) accept_loss: bool,
+    /// Where metadata is gone: go on from its newest backup, without what was changed since
+    #[arg(long, conflicts_with = "accept_loss")]
+    pub(crate) from_backup: bool,
     /// How the mount speaks with the kernel: dev, uring or fuser [default: dev]
     #[arg(long, value_name = "NAME", env = SessionKind::VARIABLE)]
     pub(crate) session: Option<SessionKind>,
@@ -235,6 +243,9 @@ pub(crate) struct Join {
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct Recover {
+    /// Where no machine has the metadata: go on from its newest backup here, without what was changed since
+    #[arg(long)]
+    pub(crate) from_backup: bool,
     #[command(flatten)]
     pub(crate) place: Place,
 }

@@ -1,10 +1,11 @@
-//! `kos`, the command a user types: `up`, `init`, `join`, `recover`, `forget`, `down`, `status`, `disk`, `sync`, `upgrade`, `seal`, `unseal`, `near`, `history`, `restore`, `rescue`, `sched`, `serve`, and those about jobs.
+//! `kos`, the command a user types: `up`, `init`, `join`, `recover`, `forget`, `down`, `status`, `disk`, `sync`, `upgrade`, `seal`, `unseal`, `near`, `history`, `restore`, `snap`, `rescue`, `sched`, `serve`, and those about jobs.
 //!
 //! It starts and asks the daemon through files of the state directory and signals, and never links it. It never
 //! touches a mounted directory itself, but where the user names files or jobs in it: a process of its own does (`probe`), so
 //! that a hanging mount cannot hang `kos`.
 
 mod address;
+mod backup;
 mod cli;
 mod config;
 mod daemon;
@@ -36,6 +37,7 @@ mod sched;
 mod seal;
 mod serve;
 mod slurm;
+mod snap;
 mod state;
 mod status;
 mod sync;
@@ -82,6 +84,7 @@ fn run(args: Args) -> Outcome {
         Command::Near(args) => near::run(&args),
         Command::History(args) => history::run(&args),
         Command::Restore(args) => restore::run(&args),
+        Command::Snap(args) => snap::run(&args),
         Command::Rescue(args) => rescue::run(&args),
         Command::Sched(Sched::Compare(args)) => sched::compare(&args),
         Command::Serve(args) => serve::run(&args),

@@ -1,5 +1,6 @@
 //! `kos recover`: has a machine that joined a cluster go on as its first one, where too few others are left to agree to that.
 
+use crate::backup;
 use crate::cli::{self, Exit, Failure, Outcome, say};
 use crate::join::Joined;
 use crate::nodes;
@@ -30,7 +31,14 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
     let _lock = state.lock()?;
     refuse_living(&state, joined.host())?;
     let copy = State::at(&state.path.join(COPY)).map_err(|error| Failure::at("find", &state.path, &error))?;
-    look_at_copy(&state, &copy)?;
+    if args.from_backup {
+        joined.stop_node(&state)?;
+        backup::go_back(&state)?;
+    } else if let Some(backup) = backup::left(&state) {
+        return Err(Failure::new(backup::advice_to_recover(&backup)));
+    } else {
+        look_at_copy(&state, &copy)?;
+    }
     if keeps_record(&state) {
         joined.stop_node(&state)?;
         copy.write(WANTED, b"").map_err(|error| Failure::at("write to", &copy.path, &error))?;

@@ -30,6 +30,7 @@ pub(crate) fn run(args: &cli::Rescue) -> Outcome {
     let mut command = Command::new(&program);
     command.arg(RESCUE).arg("--to").arg(&args.to);
     command.args(args.snapshot.iter().flat_map(|name| ["--snapshot", name]));
+    command.args(args.from_backup.then_some("--from-backup"));
     let status = command.arg("--").args(&args.states).status();
     match status.map_err(|error| Failure::at("start", &program, &error))?.code() {
         Some(0) => Ok(Exit::Done),

@@ -1,5 +1,6 @@
 //! `kos up`: checks that everything may be ours, starts the daemon, and waits until its mount answers.
 
+use crate::backup;
 use crate::cli::{self, Exit, Failure, Outcome, say};
 use crate::daemon::{self, Daemon, Run};
 use crate::disk;
@@ -64,8 +65,12 @@ fn up(args: &cli::Up) -> Outcome {
     let mut states = State::all(&args.place)?;
     rejoin::resume(&states[0])?;
     if Joined::of(&states[0])?.is_some() {
+        if args.from_backup {
+            return Err(Failure::new("this machine is one of several; type: kos recover --from-backup"));
+        }
         rack::put(&states[0], args.rack.as_deref())?;
-        return Joined::resume(&states[0], args.tier_ram);
+        return Joined::resume(&states[0], args.tier_ram)
+            .map_err(|failure| backup::name(&states[0], failure));
     }
     let wanted = args.mount.clone().unwrap_or_else(|| PathBuf::from(cli::MOUNT_DEFAULT));
     let mount =
@@ -103,6 +108,9 @@ fn up(args: &cli::Up) -> Outcome {
         }
     }
     clean_leftovers(node, Some(&mount))?;
+    if args.from_backup {
+        backup::go_back(node)?;
+    }
     let accepted = node.accept_loss(args.accept_loss);
     accepted.map_err(|error| Failure::at("write to", &node.path, &error))?;
     let ground = ground::take(node, &mount)?;
@@ -121,6 +129,7 @@ fn up(args: &cli::Up) -> Outcome {
         if may_join && rejoin::is_replaced(node) {
             return rejoin::run(node, &mount)?.start(node, tier_ram);
         }
+        return started.map_err(|failure| backup::name(node, failure));
     }
     started
 }

@@ -9,6 +9,7 @@
 mod address;
 mod answer;
 mod authority;
+pub mod backups;
 mod buffers;
 mod client;
 pub mod disks;

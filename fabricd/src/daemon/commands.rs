@@ -12,6 +12,7 @@ sync     make everything written so far stable; the write returns when it is
 collect  free the bytes of what was deleted or overwritten now
 compact  begin to join small extents and to apply changed policies now
 scrub    begin to read and check all shards now; sys/events tells when it is done
+backup   begin a backup of the metadata now; sys/events tells when it is done
 ";
 
 /// Of machines with GPUs, by N of /dev/nvidia<N>.
@@ -88,6 +89,10 @@ fn of_all(node: &Node, line: &str, sync: &dyn Fn() -> Result<()>) -> Result<()> 
         }
         "scrub" => {
             node.scrub();
+            Ok(())
+        }
+        "backup" => {
+            node.backup();
             Ok(())
         }
         _ => Err(unknown()),

@@ -6,6 +6,7 @@ mod commands;
 pub(crate) mod control_files;
 mod finish;
 mod first_here;
+pub(crate) mod go_back;
 pub(crate) mod gpu_memory;
 mod leading;
 mod own_status;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
-use fabricd::Counts;
+use fabricd::{Counts, Wanted};
 use kos_types::Kind;
 
 /// Makes this of the program.
@@ -26,6 +26,9 @@ pub(crate) struct Args {
     /// Those that a snapshot shows.
     #[arg(long)]
     snapshot: Option<String>,
+    /// Those that a backup of the metadata names.
+    #[arg(long)]
+    from_backup: bool,
     /// State directories, of any machines.
     #[arg(required = true)]
     states: Vec<PathBuf>,
@@ -37,7 +40,8 @@ fn say(line: &str) {
 }
 
 pub(crate) fn run(args: &Args) -> ExitCode {
-    match fabricd::rescue(&args.states, &args.to, args.snapshot.as_deref(), &say) {
+    let wanted = Wanted { snapshot: args.snapshot.as_deref(), from_backup: args.from_backup };
+    match fabricd::rescue(&args.states, &args.to, wanted, &say) {
         Ok(Counts { whole, damaged, lost, .. }) => {
             let list = args.to.join("rescue.txt");
             say(&format!(

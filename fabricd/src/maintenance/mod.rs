@@ -1,5 +1,6 @@
 //! The background work of a node: a thread each.
 
+pub(crate) mod backups;
 pub(crate) mod balance;
 pub(crate) mod compaction;
 pub(crate) mod copying;

@@ -127,7 +127,7 @@ pub(crate) const ALONE: &str = "metadata: after a crash it takes half of the mac
 /// A copy on another node.
 pub(crate) struct Found {
     pub(crate) client: Arc<ShardClient>,
-    voter: Voter,
+    pub(super) voter: Voter,
     /// Its last change by its own count.
     last: u64,
 }

@@ -2,8 +2,10 @@
 //!
 //! `found` says what lies in a directory, `choose` which copy a start goes on with, `open` does so; `copies` keeps the
 //! others as they are, `watch` makes those that are missing, and `salvage` reads what is left of damaged tables. `far` is
-//! for copies on other nodes, which keep them as `standby`; `election` says whom those hear.
+//! for copies on other nodes, which keep them as `standby`; `election` says whom those hear. `backup` is what
+//! is left when all of them are gone.
 
+pub(crate) mod backup;
 mod catch_up;
 mod choose;
 mod copies;

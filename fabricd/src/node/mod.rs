@@ -142,6 +142,11 @@ impl Node {
         self.state.scrub.store(true, Ordering::Relaxed);
     }
 
+    /// Begin a backup of the metadata now; the events tell of its end.
+    pub fn backup(&self) {
+        self.state.backup.store(true, Ordering::Relaxed);
+    }
+
     /// Put what the metadata has of large files into stripes.
     pub(crate) fn destage(&self) {
         destage::destage(&self.state, true);

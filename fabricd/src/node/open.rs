@@ -19,7 +19,7 @@ use crate::counters::Counters;
 use crate::events::Events;
 use crate::jobs::changes::Changed;
 use crate::maintenance::{
-    balance, compaction, copying, destage, disks, garbage, hung_disks, near, nodes, rebuild, scrub,
+    backups, balance, compaction, copying, destage, disks, garbage, hung_disks, near, nodes, rebuild, scrub,
     sealed_copier, snapshots, spill,
 };
 use crate::metadata::db::Db;
@@ -240,6 +240,7 @@ impl Node {
             partly_deleted: Mutex::default(),
             compact: AtomicBool::new(false),
             scrub: AtomicBool::new(false),
+            backup: AtomicBool::new(false),
             metadata: Arc::clone(&watch.watched),
         };
         let batch = state.open_batch()?;
@@ -275,7 +276,7 @@ impl Node {
         let mut workers = workers.into_iter().chain([watch.start()]).collect::<Result<Vec<_>>>()?;
         workers.extend(nodes::start(&state, options.cluster.listen.map(|listen| listen.port()))?);
         workers.extend(near::start(&state)?);
-        workers.push(disks::start(&state, disks, copied)?);
+        workers.extend([disks::start(&state, disks, copied)?, backups::start(&state, first)?]);
         Ok(Self { state, workers, unnamed, own: leads.map(|leads| leads.own) })
     }
 
@@ -351,6 +352,7 @@ impl Node {
                 format!("open: {what}: is a directory missing or not mounted?"),
             ));
         }
+        backups::refuse_new_tables(first)?;
         watch.db.write(kos_core::initialise_for(now(), owner()))?;
         watch.db.sync_alone()?;
         // Later ones, and those that find no room yet, are made while the node serves.

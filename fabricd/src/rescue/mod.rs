@@ -2,13 +2,14 @@
 //! it takes no index: any machine's directories help, and those that are missing are done without.
 
 mod files;
-mod shards;
-mod tables;
+pub(crate) mod shards;
+pub(crate) mod tables;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use kos_core::{AsOf, read, snapshots};
+use kos_rpc::backups::Backup;
 use kos_types::{Error, HOMES, Ino, JOBS, KERNELS, Kind, ROOT, Result};
 
 use self::files::Copier;
@@ -22,6 +23,15 @@ const PASSED_OVER: [&str; 3] = ["mnt", "log", "tls"];
 /// A state has others in it no deeper than this.
 const DEPTH_MAX: usize = 8;
 
+/// Which files are to be copied.
+#[derive(Debug, Clone, Copy)]
+pub struct Wanted<'a> {
+    /// Only what this snapshot shows.
+    pub snapshot: Option<&'a str>,
+    /// Those that a backup of the metadata names, also where newer tables are left.
+    pub from_backup: bool,
+}
+
 /// What is below the state directories.
 #[derive(Default)]
 struct Found {
@@ -29,6 +39,8 @@ struct Found {
     segments: Vec<PathBuf>,
     /// Directories of tables.
     tables: Vec<PathBuf>,
+    /// Backups of them.
+    backups: Vec<(Backup, PathBuf)>,
 }
 
 impl Found {
@@ -51,31 +63,38 @@ impl Found {
                 self.segments.push(path);
             } else if name == "CURRENT" {
                 self.tables.push(dir.to_owned());
+            } else if let Some(backup) = Backup::of_name(&name) {
+                self.backups.push((backup, path));
             }
         }
     }
 }
 
-/// Copy all files that can be had from these state directories to `to`, which is made, or has what an earlier call has copied. Of a
-/// snapshot, only what that shows. `say` is told how far it is.
+/// Copy all files that can be had from these state directories to `to`, which is made, or has what an earlier call has copied.
+/// `say` is told how far it is.
 ///
 /// # Errors
 /// `NotFound` where none has any metadata, or no such snapshot; `Io` when `to` cannot be written to.
-pub fn rescue(states: &[PathBuf], to: &Path, snapshot: Option<&str>, say: &dyn Fn(&str)) -> Result<Counts> {
+pub fn rescue(states: &[PathBuf], to: &Path, wanted: Wanted<'_>, say: &dyn Fn(&str)) -> Result<Counts> {
     fs::create_dir_all(to).map_err(|e| Error::io(&to.display().to_string(), &e))?;
-    let copied = copy(states, to, snapshot, say);
+    let copied = copy(states, to, wanted, say);
     tables::forget_mended(to);
     copied
 }
 
-fn copy(states: &[PathBuf], to: &Path, snapshot: Option<&str>, say: &dyn Fn(&str)) -> Result<Counts> {
+fn copy(states: &[PathBuf], to: &Path, wanted: Wanted<'_>, say: &dyn Fn(&str)) -> Result<Counts> {
     let mut found = Found::default();
     states.iter().for_each(|state| found.look(state, 0, say));
     found.segments.sort();
-    let tables = tables::newest(&found.tables, to, say)?;
+    let left = if wanted.from_backup { None } else { tables::newest(&found.tables, to, say)? };
+    let tables = tables::or_backup(left, found.backups, to, say)?.ok_or_else(|| {
+        let what = if wanted.from_backup { "no backup of the metadata" } else { "no metadata" };
+        let what = format!("{what} is there: name the state directories of other disks or machines, too");
+        Error::new(Kind::NotFound, what)
+    })?;
     let shards = Shards::find(found.segments, say);
     let mut copier = Copier::new(&tables, &shards, to, say)?;
-    match snapshot {
+    match wanted.snapshot {
         None => {
             let trees = TREES.iter().filter(|(_, ino)| read::inode(&tables, *ino).is_ok());
             trees.into_iter().try_for_each(|(name, ino)| copier.tree(&AsOf::now(&tables), *ino, name))?;

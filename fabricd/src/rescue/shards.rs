@@ -1,5 +1,6 @@
 //! Shards found by their headers, and stripes made of as many as are whole.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -29,7 +30,7 @@ struct Spot {
 }
 
 /// All that were found.
-pub(super) struct Shards {
+pub(crate) struct Shards {
     files: Vec<PathBuf>,
     /// In their order.
     spots: Vec<Spot>,
@@ -38,7 +39,7 @@ pub(super) struct Shards {
 
 impl Shards {
     /// Look through these files.
-    pub(super) fn find(files: Vec<PathBuf>, say: &dyn Fn(&str)) -> Self {
+    pub(crate) fn find(files: Vec<PathBuf>, say: &dyn Fn(&str)) -> Self {
         let mut spots = Vec::new();
         for (number, path) in (0..).zip(&files) {
             if let Err(e) = find_in(path, number, &mut spots) {
@@ -60,20 +61,44 @@ impl Shards {
         made
     }
 
+    /// The stripes of which any was found.
+    pub(crate) fn stripes(&self) -> impl Iterator<Item = StripeId> {
+        self.spots.chunk_by(|one, other| one.stripe == other.stripe).map(|spots| StripeId(spots[0].stripe))
+    }
+
+    /// The file that has a shard, where it begins there and how long it is. Its bytes are read only where there is a choice.
+    pub(crate) fn place(&self, id: StripeId, index: u8, record: &Stripe) -> Option<(&Path, u64, u64)> {
+        let own: Vec<_> = self.spots_of(id).filter(|spot| spot.index == index).collect();
+        own.iter().find_map(|spot| {
+            let path = &self.files[spot.file as usize];
+            let header = header_at(&File::open(path).ok()?, spot.offset).ok()?;
+            let is_sure = own.len() == 1 && !spot.is_doubtful;
+            let is_whole =
+                || self.read(spot).is_ok_and(|(header, payload)| shard::verify_whole(&header, &payload));
+            let len = shard::stored_len(header.payload_len as usize) as u64;
+            (is_of(&header, spot, record) && (is_sure || is_whole())).then_some((
+                path.as_path(),
+                spot.offset,
+                len,
+            ))
+        })
+    }
+
+    fn spots_of(&self, id: StripeId) -> impl Iterator<Item = &Spot> {
+        let begin = self.spots.partition_point(|spot| spot.stripe < id.0);
+        self.spots[begin..].iter().take_while(move |spot| spot.stripe == id.0)
+    }
+
     fn make(&self, id: StripeId, record: &Stripe) -> Option<Vec<u8>> {
         let geometry = record.policy.geometry;
-        let begin = self.spots.partition_point(|spot| spot.stripe < id.0);
-        let own = self.spots[begin..].iter().take_while(|spot| spot.stripe == id.0);
         let (mut shards, mut found, mut layout) = (vec![None; geometry.n()], 0, None);
-        for spot in own {
+        for spot in self.spots_of(id) {
             if found == geometry.k() {
                 break;
             }
             let Some(place @ None) = shards.get_mut(usize::from(spot.index)) else { continue };
             let Ok((header, payload)) = self.read(spot) else { continue };
-            let is_it = (header.stripe, header.index, header.geometry, header.layout.user_len as u64)
-                == (id, spot.index, geometry, record.len);
-            if is_it && shard::verify_whole(&header, &payload) {
+            if is_of(&header, spot, record) && shard::verify_whole(&header, &payload) {
                 *place = Some(payload);
                 layout = Some(header.layout);
                 found += 1;
@@ -99,6 +124,17 @@ impl Shards {
         file.read_exact_at(&mut payload, spot.offset + HEADER_BYTES as u64)?;
         Ok((header, payload))
     }
+}
+
+/// The number of a file with shards, by its name.
+pub(crate) fn segment_number(name: &OsStr) -> Option<u64> {
+    u64::from_str_radix(name.to_str()?.strip_prefix("seg-")?.strip_suffix(".kos")?, 16).ok()
+}
+
+/// Whether it is the shard that was found there, of a stripe with this record.
+fn is_of(header: &ShardHeader, spot: &Spot, record: &Stripe) -> bool {
+    (header.stripe.0, header.index, header.geometry, header.layout.user_len as u64)
+        == (spot.stripe, spot.index, record.policy.geometry, record.len)
 }
 
 fn header_at(file: &File, at: u64) -> io::Result<ShardHeader> {

@@ -7,20 +7,24 @@ use std::path::{Path, PathBuf};
 use kos_copies::SyncedNote;
 use kos_core::record::State;
 use kos_core::{Pair, Tables, keys};
+use kos_rpc::backups::Backup;
 use kos_types::{Error, Kind, Result};
-use rocksdb::{DB, Options, ReadOptions};
+use rocksdb::{DB, Options, ReadOptions, WriteBatch};
 use serde_json::Value;
 
-use crate::metadata::salvage;
+use crate::metadata::recent::Change;
+use crate::metadata::{backup, salvage};
 
 /// Says of a copy whether it is all there.
 const EPOCHS: &str = "KOSFS-EPOCHS";
 /// Where damaged tables are mended, in the directory that files are copied to.
 const MENDED: &str = ".kos-rescue-meta";
+/// The same for a backup.
+const UNPACKED: &str = ".kos-rescue-backup";
 const FILES_MAX: i32 = 256;
 
-/// Tables that nobody changes.
-pub(super) struct Frozen(DB);
+/// Tables that no node changes.
+pub(crate) struct Frozen(DB);
 
 fn failed(e: rocksdb::Error) -> Error {
     Error::new(Kind::Io, format!("metadata: {e}"))
@@ -31,6 +35,28 @@ impl Frozen {
         let mut options = Options::default();
         options.set_max_open_files(FILES_MAX);
         DB::open_for_read_only(&options, dir, false).map(Self).map_err(failed)
+    }
+
+    /// Those that were just made of a backup.
+    pub(crate) const fn of(tables: DB) -> Self {
+        Self(tables)
+    }
+
+    /// Change such ones.
+    pub(crate) fn write(&self, changes: impl IntoIterator<Item = Change>) -> Result<()> {
+        let mut batch = WriteBatch::default();
+        for (key, value) in changes {
+            match value {
+                Some(value) => batch.put(key, value),
+                None => batch.delete(key),
+            }
+        }
+        self.0.write(batch).map_err(failed)
+    }
+
+    /// They are on stable storage when this returns.
+    pub(crate) fn close(self) -> Result<()> {
+        self.0.flush().map_err(failed)
     }
 
     /// None where they are no filesystem's: nodes that only keep shards have some too.
@@ -48,7 +74,7 @@ fn is_unfinished(dir: &Path) -> bool {
 }
 
 /// Open the newest of them. Where none can be opened, what is left of them is gathered in `scratch`.
-pub(super) fn newest(dirs: &[PathBuf], scratch: &Path, say: &dyn Fn(&str)) -> Result<Frozen> {
+pub(super) fn newest(dirs: &[PathBuf], scratch: &Path, say: &dyn Fn(&str)) -> Result<Option<Frozen>> {
     let (mut best, mut damaged) = (None::<((bool, u64), &Path, Frozen)>, Vec::new());
     for dir in dirs {
         let opened = Frozen::open(dir).and_then(|tables| Ok((tables.state()?, tables)));
@@ -72,25 +98,48 @@ pub(super) fn newest(dirs: &[PathBuf], scratch: &Path, say: &dyn Fn(&str)) -> Re
             say(&format!("{}: its last {} changes are lost", dir.display(), synced - last));
         }
         say(&format!("the names of files are those in {}", dir.display()));
-        return Ok(tables);
+        return Ok(Some(tables));
     }
     for dir in damaged {
         match mend(dir, &scratch.join(MENDED), say) {
-            Ok(Some(tables)) => return Ok(tables),
+            Ok(Some(tables)) => return Ok(Some(tables)),
             Ok(None) => {}
             Err(e) => say(&format!("{}: {e}", dir.display())),
         }
     }
-    Err(Error::new(
-        Kind::NotFound,
-        "no metadata is there: name the state directories of other disks or machines, too",
-    ))
+    Ok(None)
+}
+
+/// The tables that are left, or those of the newest backup that has more and is whole, which are made in `scratch`.
+pub(super) fn or_backup(
+    left: Option<Frozen>,
+    mut backups: Vec<(Backup, PathBuf)>,
+    scratch: &Path,
+    say: &dyn Fn(&str),
+) -> Result<Option<Frozen>> {
+    let last = left.as_ref().map(Frozen::state).transpose()?.flatten().map(|state| state.seq.0);
+    backups.retain(|(backup, _)| Some(backup.seq) > last);
+    backups.sort();
+    for (backup, path) in backups.iter().rev() {
+        match backup::unpack(path, &scratch.join(UNPACKED)) {
+            Ok((tables, _)) => {
+                say(&format!(
+                    "files are as they were at {}, by the backup {}",
+                    backup.time(),
+                    path.display()
+                ));
+                return Ok(Some(Frozen(tables)));
+            }
+            Err(e) => say(&format!("{e}: it is done without")),
+        }
+    }
+    Ok(left)
 }
 
 /// They were made for one call.
 pub(super) fn forget_mended(scratch: &Path) {
     let mended = scratch.join(MENDED);
-    for dir in [mended.with_extension("damaged"), mended] {
+    for dir in [mended.with_extension("damaged"), mended, scratch.join(UNPACKED)] {
         if dir.exists()
             && let Err(e) = fs::remove_dir_all(&dir)
         {

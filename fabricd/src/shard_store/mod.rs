@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use kos_code::shard::{self, HEADER_BYTES};
 use kos_copies::{Member as Copy, Role};
 use kos_core::Tables;
+use kos_rpc::backups::{self, BackupPiece};
 use kos_rpc::{
     Here, Identity, Lobby, MachinePart, Member, NearFile, NearStatus, ShardHost, ShardName, ShardServer,
     ShardStatus, Shelf, TablesRequest, TablesState, follow, followed, rack, serve_shards,
@@ -513,6 +514,10 @@ impl ShardHost for Inner {
     fn piece(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32> {
         let near = self.near.as_ref();
         near.ok_or_else(|| Error::new(Kind::NotFound, "piece: there is no memory tier"))?.piece(seal, at, out)
+    }
+
+    fn backup(&self, piece: BackupPiece, bytes: &[u8]) -> Result<()> {
+        backups::put(&self.state, piece, bytes)
     }
 }
 

@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::place::*;
 
 /// What somebody sees of everything below a directory, but how kosfs keeps it.
-fn tree(top: &Path) -> BTreeMap<PathBuf, String> {
+pub(crate) fn tree(top: &Path) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
     let mut dirs = vec![top.to_owned()];
     while let Some(dir) = dirs.pop() {
@@ -62,7 +62,7 @@ fn tree(top: &Path) -> BTreeMap<PathBuf, String> {
 }
 
 /// Files of all kinds, in a directory of a mount.
-fn fill(dir: &Path) {
+pub(crate) fn fill(dir: &Path) {
     fs::create_dir_all(dir.join("deep/er")).expect("mkdir");
     fs::write(dir.join("large"), Rng::new(31).bytes(LEN)).expect("write");
     fs::write(dir.join("text"), "the same line again and again\n".repeat(20_000)).expect("write");
@@ -162,7 +162,7 @@ fn changes(top: &Path) -> Vec<String> {
     lines
 }
 
-fn rescue(place: &Place, states: &[&Path], to: &Path, more: &[&str], code: i32) -> String {
+pub(crate) fn rescue(place: &Place, states: &[&Path], to: &Path, more: &[&str], code: i32) -> String {
     let mut command = place.command();
     command.arg("rescue").args(states).arg("--to").arg(to).args(more);
     expect(command, code)

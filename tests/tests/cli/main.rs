@@ -1,6 +1,7 @@
 //! `kos` as a user types it, each test on a state and a mount of its own.
 
 mod back;
+mod backups;
 mod cluster;
 mod config;
 mod disk;
@@ -17,5 +18,6 @@ mod redundancy;
 mod refusals;
 mod service;
 mod session;
+mod snap;
 mod supervisor;
 mod users;

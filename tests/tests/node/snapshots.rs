@@ -194,3 +194,24 @@ fn a_full_pool_gets_back_what_only_such_a_one_holds() {
     assert_eq!(errno(put("newer", 200, &mut rng)), libc::ENOSPC);
     assert_eq!(fs::metadata(daemon.mount().join("snap/own/new")).expect("stat").len(), 200 * MIB as u64);
 }
+
+#[test]
+fn a_full_memory_tier_gets_back_what_only_such_a_one_holds() {
+    let daemon = Daemon::with_ram(64 * MIB as u64);
+    let (mem, data) = (daemon.mem(), Rng::new(6).bytes(28 * MIB));
+    for (name, value) in [("user.kos.durability", "memory"), ("user.kos.pin", "ram")] {
+        rustix::fs::setxattr(&mem, name, value.as_bytes(), rustix::fs::XattrFlags::empty()).expect("sets");
+    }
+    let put = |name: &str| {
+        let mut file = fs::File::create(mem.join(name))?;
+        file.write_all(&data).and_then(|()| file.sync_all())
+    };
+    put("old").expect("room");
+    begin_hourly(&daemon);
+    let inodes = || rustix::fs::statvfs(&mem).map(|found| found.f_files - found.f_ffree).expect("statfs");
+    let before = inodes();
+    fs::remove_file(mem.join("old")).expect("unlink");
+    wait_for("its inode to go", || inodes() < before);
+    put("new").expect("its room");
+    assert_eq!(names(&daemon), [""; 0]);
+}

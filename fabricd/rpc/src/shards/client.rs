@@ -15,6 +15,7 @@ use super::message::{
     Here, MOUNT_PROTOCOL, MachinePart, NearFile, NearStatus, PROTOCOL, ShardAnswer, ShardName, ShardOutcome,
     ShardRequest, ShardStatus, TablesRequest, TablesState,
 };
+use crate::backups::BackupPiece;
 use crate::frame::{self, is_late};
 use crate::hosts::is_host;
 use crate::limits::{FRAME_DEADLINE, SHARD_CONNECTIONS_IDLE, SHARDS_NAMED_MAX};
@@ -376,6 +377,14 @@ impl ShardClient {
     /// `TimedOut` when it does not hear.
     pub fn pieces(&self, patience: Duration) -> Result<Pieces<'_>> {
         Ok(Pieces { client: self, stream: self.stream(patience)? })
+    }
+
+    /// Have it keep the next bytes of a backup of the metadata.
+    ///
+    /// # Errors
+    /// `TimedOut`; `Exists` where it has that one; as the node says, also where it is of an earlier build.
+    pub fn backup(&self, piece: BackupPiece, bytes: &[u8], patience: Duration) -> Result<()> {
+        self.ask(&ShardRequest::Backup(piece), &[bytes], patience)?.done()
     }
 
     /// Forget connections: the node was away.

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use kos_types::{Class, Kind, NodeId, Pin, Seal, StripeId};
 use serde::{Deserialize, Serialize};
 
+use crate::backups::BackupPiece;
+
 /// The protocol and its version, which both ends must name.
 pub(crate) const PROTOCOL: &[u8] = b"kosfs-shards/1";
 /// The part of it that mounts speak, and its version: they bring and read shards, and nothing more.
@@ -53,6 +55,8 @@ pub(crate) enum ShardRequest {
     Member(Vec<u8>),
     /// Whoever asks is there.
     Meet(Here),
+    /// Keep a backup of the metadata. Some of its bytes follow.
+    Backup(BackupPiece),
 }
 
 /// What machines with copies of the metadata tell each other when they meet.

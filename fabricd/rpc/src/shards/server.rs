@@ -17,6 +17,7 @@ use super::message::{
     Here, MOUNT_PROTOCOL, MachinePart, NearFile, NearStatus, PROTOCOL, ShardAnswer, ShardName, ShardOutcome,
     ShardRequest, ShardStatus, TablesRequest, TablesState,
 };
+use crate::backups::BackupPiece;
 use crate::frame::{self, is_late};
 use crate::hosts::own_host;
 use crate::limits::{
@@ -133,6 +134,12 @@ pub trait ShardHost: Shelf {
     /// # Errors
     /// `NotFound` when they are not there; `Io` when they are damaged.
     fn piece(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32>;
+
+    /// Keep the next bytes of a backup of the metadata.
+    ///
+    /// # Errors
+    /// `Exists` where it is there; `NoSpace`; `Io`.
+    fn backup(&self, piece: BackupPiece, bytes: &[u8]) -> Result<()>;
 }
 
 struct Shared<H> {
@@ -429,6 +436,10 @@ fn answer_node<H: ShardHost>(
             return Ok((ShardAnswer::Member(answer), with.len()));
         }
         ShardRequest::Meet(there) => ShardAnswer::Met(host.meet(&there)?),
+        ShardRequest::Backup(piece) => {
+            host.backup(piece, data.head(len))?;
+            ShardAnswer::Done
+        }
         ShardRequest::Near(files) => ShardAnswer::Near(host.near(files)?),
         ShardRequest::Piece { seal, at, len } => {
             let len = len as usize;

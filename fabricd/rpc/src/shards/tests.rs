@@ -109,6 +109,10 @@ impl ShardHost for Map {
         out.fill(at as u8);
         Ok(seal.since.0 as u32)
     }
+
+    fn backup(&self, _: crate::backups::BackupPiece, _: &[u8]) -> Result<()> {
+        Err(Error::new(Kind::NoSpace, "it has no disk"))
+    }
 }
 
 /// A cluster's authority, and what it has signed.

@@ -79,11 +79,28 @@ impl Db {
     }
 
     /// Every pair whose key begins with `prefix`, in order.
-    pub(crate) fn each(&self, prefix: &[u8], mut f: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
+    pub(crate) fn each(&self, prefix: &[u8], f: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(keys::end_of(prefix));
+        self.walk(prefix, options, f)
+    }
+
+    /// Every pair that there is now, whatever is changed meanwhile.
+    pub(crate) fn each_at_once(&self, f: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
+        let mut options = ReadOptions::default();
+        // What programs use stays there.
+        options.fill_cache(false);
+        self.walk(&[], options, f)
+    }
+
+    fn walk(
+        &self,
+        from: &[u8],
+        options: ReadOptions,
+        mut f: impl FnMut(&[u8], &[u8]) -> Result<()>,
+    ) -> Result<()> {
         let mut iter = self.own.db.raw_iterator_opt(options);
-        iter.seek(prefix);
+        iter.seek(from);
         while let Some((key, value)) = iter.item() {
             f(key, value)?;
             iter.next();

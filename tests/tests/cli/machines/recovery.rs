@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::process::Command;
 
 use kos_tests::{Rng, binary, repository, wait_for};
 
-use super::{Machine, cluster};
-use crate::place::LEN;
+use super::{Machine, cluster, join};
+use crate::place::{LEN, expect};
 
 /// Lines to type of each section.
 fn page() -> BTreeMap<String, Vec<String>> {
@@ -27,6 +28,12 @@ impl Machine {
         self.expect(&["ln", "-sf", program.to_str().expect("a path"), "/usr/local/bin/kos"]);
         let disks = "for disk in 1 2 3 4; do mkdir /disk$disk; mount -t tmpfs disk$disk /disk$disk; done";
         self.expect(&["sh", "-ec", disks]);
+    }
+
+    /// Have a backup of the metadata made.
+    fn back_up(&self) {
+        self.expect(&["sh", "-ec", "echo backup > /kos/nodes/$(hostname)/ctl"]);
+        wait_for("a backup", || self.expect(&["cat", "/kos/sys/events"]).contains("the metadata is in"));
     }
 
     /// Type these lines, as root.
@@ -89,6 +96,20 @@ fn each_line_for_one_machine_does_what_it_says() {
     machine.expect(&["sh", "-ec", "cp -a /disk1/kosfs/. /var/lib/kosfs && rm -r /disk[123]/*"]);
     machine.types(&page["Only disks are left"], "/disk4/kosfs");
     is_there();
+
+    machine.back_up();
+    machine.expect(&["sh", "-ec", "KOS_STATE=/disk4/kosfs kos down && rm -r /disk4/kosfs/meta"]);
+    machine.types(&page["The metadata is gone"], "/disk4/kosfs");
+    is_there();
+
+    let lines = &page["Nothing is left"];
+    let days = "mkdir /mnt/far /kos/snap/monday && echo more > /kos/mem/more && mkdir /kos/snap/tuesday";
+    machine.expect(&["sh", "-ec", days]);
+    machine.types(&lines[..2], "/disk4/kosfs");
+    machine.kos(&["down", "--wipe", "--state", "/disk4/kosfs"]);
+    machine.types(&lines[2..], "/disk4/kosfs");
+    is_there();
+    assert_eq!(machine.read("more"), b"more\n");
     machine.kos(&["down", "--state", "/disk4/kosfs"]);
 }
 
@@ -107,8 +128,95 @@ fn each_line_for_several_machines_does_what_it_says() {
     left.types(&page["A machine is gone for good"], "/var/lib/kosfs");
     assert!(left.read("file") == data);
     left.kos(&["down"]);
-    // Both tests together have typed all of it.
-    let others =
-        ["Files were deleted or spoilt", "A disk died", "The metadata is damaged", "Only disks are left"];
-    assert_eq!(page.len(), others.len() + 2, "{:?}", page.keys());
+}
+
+#[test]
+fn machines_go_on_from_a_backup_when_none_has_the_metadata() {
+    let (page, (machines, _switch)) = (page(), cluster(3));
+    let data = Rng::new(43).bytes(LEN);
+    wait_for("copies", || machines[1].copies() == 3);
+    wait_for("all to be well", || machines[1].run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0));
+    machines[0].write("file", &data);
+    machines[0].back_up();
+    machines[0].write("later", &data);
+    for machine in machines.iter().rev() {
+        machine.kos(&["down"]);
+        machine.equip();
+    }
+
+    // Without the machine that led, by the copies and without them.
+    let root = tempfile::tempdir().expect("a directory");
+    let rescue = |to: &str| {
+        let mut command = Command::new(binary("kos"));
+        command.current_dir(root.path()).args(["rescue", "1", "2", "--to", to]);
+        expect(command, 0);
+        ["file", "later"]
+            .map(|name| fs::read(root.path().join(to).join("mem").join(name)).is_ok_and(|all| all == data))
+    };
+    for nth in [1, 2] {
+        let mut command = Command::new("cp");
+        command
+            .arg("-a")
+            .arg(machines[nth].root().join("var/lib/kosfs"))
+            .arg(root.path().join(nth.to_string()));
+        expect(command, 0);
+    }
+    assert_eq!(rescue("by-copies"), [true, true]);
+    ["1/first", "2/first"].iter().for_each(|dir| fs::remove_dir_all(root.path().join(dir)).expect("lose it"));
+    assert_eq!(rescue("by-backups"), [true, false]);
+
+    // The one that goes on is as one that never had a copy.
+    let losses = ["echo damaged > first/meta/CURRENT", "rm -r first", "rm -r first/meta"];
+    for (machine, loss) in machines.iter().zip(losses) {
+        machine.expect(&["sh", "-ec", &format!("cd /var/lib/kosfs; {loss}")]);
+    }
+    for (nth, word) in [(0, "up"), (1, "recover")] {
+        let (code, said) = machines[nth].try_kos(&[word]);
+        let is_named =
+            said.contains("/var/lib/kosfs/backups/tables-") && said.contains("kos recover --from-backup");
+        assert!(code == Some(1) && is_named, "{said}");
+    }
+    let lines = &page["No machine has the metadata"];
+    machines[1].types(&lines[..2], "/var/lib/kosfs");
+    machines[0].types(&lines[2..], "/var/lib/kosfs");
+    machines[2].kos(&["up"]);
+    wait_for("copies", || machines[1].copies() == 3);
+    machines[2].write("new", &data);
+    assert!(machines[0].read("file") == data && machines[0].read("new") == data);
+    assert_eq!(machines[2].expect(&["ls", "/kos/mem"]), "file\nnew\n");
+}
+
+#[test]
+fn a_backup_also_outlives_a_first_machine_that_is_not_alike_the_others() {
+    let first = Machine::boot();
+    first.kos(&["up", "--state", "/var/lib/kosfs", "--state", "/var/lib/second", "--tier-ram", "64M"]);
+    let (mut machines, _switch) = join(vec![first, Machine::boot()]);
+    let data = Rng::new(44).bytes(LEN);
+    wait_for("all to be well", || machines[1].run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0));
+    machines[0].write("file", &data);
+    machines[0].back_up();
+    machines[1].kos(&["down"]);
+    drop(machines.remove(0));
+    let left = &machines[0];
+    left.equip();
+    left.expect(&["rm", "-r", "/var/lib/kosfs/first"]);
+    left.types(&page()["No machine has the metadata"][..2], "/var/lib/kosfs");
+    assert!(left.read("file") == data);
+    left.kos(&["down"]);
+}
+
+#[test]
+fn these_tests_type_all_of_it() {
+    let typed = [
+        "A disk died",
+        "A machine is gone for good",
+        "Files were deleted or spoilt",
+        "Most machines are gone",
+        "No machine has the metadata",
+        "Nothing is left",
+        "Only disks are left",
+        "The metadata is damaged",
+        "The metadata is gone",
+    ];
+    assert_eq!(page().into_keys().collect::<Vec<_>>(), typed);
 }

@@ -1,0 +1,194 @@
+//! Backups of the metadata as a node keeps them: what they are called, how they arrive, and which of them stay. What is in one is
+//! not looked at here.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use kos_types::{Error, Kind, Result, gone, make_dir, utc};
+use rustix::fs::statvfs;
+use serde::{Deserialize, Serialize};
+
+/// Where they are in a state directory.
+const DIR: &str = "backups";
+/// How their names begin, and that of one that is not whole yet.
+const WHOLE: &str = "tables-";
+const DRAFT: &str = "draft-";
+/// Between two of them, in seconds.
+const HOUR: i64 = 3600;
+/// The newest one of each of so many hours stays, and of so many days: six at most.
+const KEPT: [(i64, usize); 2] = [(HOUR, 3), (24 * HOUR, 3)];
+/// What they leave of a disk: with less the tables themselves may find no room.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+
+/// One of them. The greater one has more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Backup {
+    /// It has all commits up to this one.
+    pub seq: u64,
+    /// When it was made, in seconds since 1970.
+    pub taken: i64,
+}
+
+/// Some of its bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupPiece {
+    /// Of which.
+    pub backup: Backup,
+    /// So many came before.
+    pub at: u64,
+    /// No more follow.
+    pub is_last: bool,
+}
+
+impl Backup {
+    /// The one that a file is by its name.
+    #[must_use]
+    pub fn of_name(name: &str) -> Option<Self> {
+        let (taken, seq) = name.strip_prefix(WHOLE)?.split_once('-')?;
+        Some(Self { seq: seq.parse().ok()?, taken: taken.parse().ok()? })
+    }
+
+    /// Its file in a state directory.
+    #[must_use]
+    pub fn path(self, state: &Path) -> PathBuf {
+        self.named(state, WHOLE)
+    }
+
+    /// When it was made, for people.
+    #[must_use]
+    pub fn time(self) -> String {
+        utc(self.taken) + "Z"
+    }
+
+    fn named(self, state: &Path, kind: &str) -> PathBuf {
+        state.join(DIR).join(format!("{kind}{}-{}", self.taken, self.seq))
+    }
+}
+
+/// Those in a state directory, the newest first.
+///
+/// # Errors
+/// When they cannot be listed.
+pub fn list(state: &Path) -> io::Result<Vec<Backup>> {
+    let mut all: Vec<_> = names(state)?.iter().filter_map(|name| Backup::of_name(name)).collect();
+    all.sort_unstable_by(|one, other| other.cmp(one));
+    Ok(all)
+}
+
+fn names(state: &Path) -> io::Result<Vec<String>> {
+    match fs::read_dir(state.join(DIR)) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect(),
+    }
+}
+
+/// Whether this one is to be made beside those: none is of the last hour, and something has changed.
+#[must_use]
+pub fn is_due(all: &[Backup], next: Backup) -> bool {
+    // One of the future is of a clock that was wrong.
+    let is_recent = |backup: &Backup| (0..HOUR).contains(&next.taken.saturating_sub(backup.taken));
+    !all.iter().any(|backup| is_recent(backup) || backup.seq == next.seq)
+}
+
+/// Which of these stay, the newest first, now that one of them has come.
+fn kept(all: &[Backup], new: Backup) -> BTreeSet<Backup> {
+    let mut kept = BTreeSet::from([new]);
+    for (secs, count) in KEPT {
+        let mut newest = all.to_vec();
+        newest.dedup_by_key(|backup| backup.taken.div_euclid(secs));
+        kept.extend(newest.into_iter().take(count));
+    }
+    kept
+}
+
+/// Keep the next bytes of one in a state directory. With the last ones it is on stable storage under its name, and older ones go.
+///
+/// # Errors
+/// `Exists` where it is there; `NoSpace` where it would fill the disk; `Io`. What there was of it is gone then.
+pub fn put(state: &Path, piece: BackupPiece, bytes: &[u8]) -> Result<()> {
+    if piece.backup.path(state).exists() {
+        return Err(Error::new(Kind::Exists, "backup: it is there"));
+    }
+    let put = append(state, piece, bytes)
+        .and_then(|()| if piece.is_last { end(state, piece.backup) } else { Ok(()) });
+    put.map_err(|e| {
+        // Else it goes when the next one begins.
+        drop(fs::remove_file(piece.backup.named(state, DRAFT)));
+        Error::io(&format!("backup: {}", state.join(DIR).display()), &e)
+    })
+}
+
+fn append(state: &Path, piece: BackupPiece, bytes: &[u8]) -> io::Result<()> {
+    let dir = state.join(DIR);
+    if piece.at == 0 {
+        make_dir(&dir)?;
+        for name in names(state)?.iter().filter(|name| name.starts_with(DRAFT)) {
+            gone(fs::remove_file(dir.join(name)))?;
+        }
+    }
+    let disk = statvfs(&dir)?;
+    if disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_BYTES_MIN + bytes.len() as u64 {
+        return Err(rustix::io::Errno::NOSPC.into());
+    }
+    let draft = piece.backup.named(state, DRAFT);
+    let mut file = File::options().append(true).create_new(piece.at == 0).mode(0o600).open(draft)?;
+    if file.metadata()?.len() != piece.at {
+        return Err(io::Error::other("a piece is missing"));
+    }
+    file.write_all(bytes)?;
+    // Each piece, so that the last one takes no longer than the others.
+    file.sync_data()
+}
+
+fn end(state: &Path, new: Backup) -> io::Result<()> {
+    fs::rename(new.named(state, DRAFT), new.path(state))?;
+    File::open(state.join(DIR))?.sync_all()?;
+    let all = list(state)?;
+    let kept = kept(&all, new);
+    all.iter().filter(|old| !kept.contains(old)).try_for_each(|old| gone(fs::remove_file(old.path(state))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn at(hour: i64) -> Backup {
+        Backup { seq: hour as u64, taken: hour * HOUR + 5 }
+    }
+
+    #[test]
+    fn one_is_due_each_hour_in_which_something_has_changed() {
+        let next = |secs, seq| Backup { seq, taken: at(10).taken + secs };
+        assert!(is_due(&[], next(0, 1)));
+        assert!(!is_due(&[at(10), at(9)], next(HOUR - 1, 11)) && is_due(&[at(10), at(9)], next(HOUR, 11)));
+        assert!(!is_due(&[at(10)], next(9 * HOUR, 10)), "nothing has changed");
+        assert!(is_due(&[at(10)], next(-1, 11)), "the clock was set back");
+    }
+
+    #[test]
+    fn the_last_hours_and_days_stay() {
+        let dir = tempfile::tempdir().expect("a directory");
+        for hour in [20, 23, 24, 47, 48, 70, 71, 72, 73, 74, 75] {
+            put(dir.path(), BackupPiece { backup: at(hour), at: 0, is_last: true }, b"tables")
+                .expect("keeps");
+        }
+        assert_eq!(list(dir.path()).expect("lists"), [75, 74, 73, 71, 47].map(at));
+    }
+
+    #[test]
+    fn one_has_its_name_only_with_all_its_pieces() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let put = |hour, at_byte, is_last| {
+            let piece = BackupPiece { backup: at(hour), at: at_byte, is_last };
+            put(dir.path(), piece, b"abc").map_err(|e| e.kind())
+        };
+        assert!(put(1, 0, false).is_ok() && put(1, 6, true).is_err() && put(1, 3, true).is_err());
+        assert_eq!([put(2, 0, false), put(3, 0, false), put(3, 3, true)], [Ok(()); 3]);
+        assert_eq!(put(3, 0, false), Err(Kind::Exists));
+        assert_eq!(names(dir.path()).expect("lists"), ["tables-10805-3"]);
+        assert_eq!(fs::read(at(3).path(dir.path())).expect("reads"), b"abcabc");
+    }
+}

@@ -1,0 +1,45 @@
+//! `fabricd --from-backup`: has a state go on from a backup of its metadata, for `kos up` and `kos recover`.
+
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Parser;
+use fabricd::Bereft;
+
+/// Makes this of the program.
+pub(crate) const MODE: &str = "--from-backup";
+
+/// Puts the newest backup in the place of metadata that is gone.
+#[derive(Debug, Parser)]
+#[command(name = "fabricd --from-backup", version)]
+pub(crate) struct Args {
+    /// Do so.
+    #[arg(long, required = true)]
+    from_backup: bool,
+    /// Only say which one it would be.
+    #[arg(long)]
+    look: bool,
+    /// The first state directory.
+    state: PathBuf,
+}
+
+fn say(line: &str) {
+    // A reader that has gone away is no reason to stop.
+    let _unheard = writeln!(io::stdout(), "{line}");
+}
+
+pub(crate) fn run(args: &Args) -> ExitCode {
+    let done = Bereft::of(&args.state).and_then(|bereft| {
+        if !args.look {
+            return bereft.go_back(&say);
+        }
+        let (backup, path) = bereft.newest();
+        say(&format!("{}, of {}", path.display(), backup.time()));
+        Ok(())
+    });
+    let Err(e) = done else { return ExitCode::SUCCESS };
+    // `kos` says it as its own.
+    let _unheard = writeln!(io::stderr(), "{}", e.step());
+    ExitCode::FAILURE
+}

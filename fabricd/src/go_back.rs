@@ -1,0 +1,223 @@
+//! Going on from a backup of the metadata, where nothing newer is left: its tables are put where the next start looks for some.
+//! Nothing is deleted here.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use kos_core::numbers::{self, Lost};
+use kos_core::record::State;
+use kos_core::{Changes, Pair, Tables as _, keys, read};
+use kos_rpc::backups::{self, Backup};
+use kos_rpc::{Cluster, Disks, site};
+use kos_store::Location;
+use kos_types::{Error, Kind, NodeId, Result, StripeId, gone, whole_file};
+
+use crate::committer::now;
+use crate::maintenance::backups::RECORD;
+use crate::maintenance::copying;
+use crate::metadata::backup;
+use crate::rescue::shards::{Shards, segment_number};
+use crate::rescue::tables::Frozen;
+use crate::storage::location::{ShardLocation, TierId};
+use crate::storage::shards;
+
+/// Where a state directory has its tables, and those of a backup until they are whole.
+const TABLES: &str = "meta";
+const DRAFT: &str = "meta.of-backup";
+/// Records that tell of one machine's tables alone: the terms of their changes, and whose shards they name.
+const OF_ONE_COPY: [&[u8]; 2] = [b"h", b"l"];
+/// Has the node of a machine that joined lead, whatever others say; and says that it did.
+const WANTED: &str = "wanted";
+const LEADS: &str = "leads";
+/// Numbers are skipped for each second since the backup and for so many more, up to twelve days' worth: what was given out
+/// meanwhile is still in shards and in programs. A second has at most one batch of stripes, and 131,072 commits.
+const SECS_MIN: u64 = 1024;
+const SECS_MAX: u64 = 1 << 20;
+const SECS_OF_A_START: u64 = 8;
+/// Records of the index that are changed at once.
+const AT_ONCE: usize = 8192;
+
+/// The state of a machine whose metadata is gone.
+#[derive(Debug)]
+pub struct Bereft {
+    /// Its disks; none where it joined a cluster, and keeps shards apart from the metadata.
+    disks: Option<Disks>,
+    /// Directories with tables, first the one that gets those of the backup.
+    dirs: Vec<PathBuf>,
+    /// The newest first; there is one at least.
+    backups: Vec<(Backup, PathBuf)>,
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |e| Error::io(&path.display().to_string(), &e)
+}
+
+impl Bereft {
+    /// Look at the machine with this first state directory, and change nothing.
+    ///
+    /// # Errors
+    /// `NotFound` where it has no backup; `Exists` where something newer is left; `Io`.
+    pub fn of(state: &Path) -> Result<Self> {
+        let mut homes = vec![state.to_owned()];
+        let (disks, dirs, members) = if state.join(site::JOINED).exists() {
+            (None, vec![state.join(site::COPY)], Vec::new())
+        } else {
+            let listed = Disks::read(state).map_err(at(state))?;
+            let disks = listed.map_or_else(|| Disks::begun(&homes), |list| list.at(state));
+            let dirs = disks.dirs();
+            (Some(disks), dirs, Cluster::of(state)?.members)
+        };
+        homes.extend(members.iter().filter_map(|member| member.state.clone()));
+        let mut all = Vec::new();
+        for home in homes {
+            let found = backups::list(&home).map_err(at(&home))?;
+            all.extend(found.into_iter().map(|backup| (backup, backup.path(&home))));
+        }
+        all.sort_by_key(|(backup, _)| std::cmp::Reverse(*backup));
+        let Some((newest, _)) = all.first() else {
+            let what = "has no backup of the metadata: copy one there from backups/ of another machine";
+            return Err(Error::new(Kind::NotFound, format!("{} {what}", state.display())));
+        };
+        for tables in dirs.iter().map(|dir| dir.join(TABLES)) {
+            if backup::last_of_whole(&tables)?.is_some_and(|seq| seq.0 >= newest.seq) {
+                let what = "is whole, and newer than the backups: leave --from-backup out";
+                return Err(Error::new(Kind::Exists, format!("the metadata in {} {what}", tables.display())));
+            }
+        }
+        if let Some(node) = backup::copy_among(&copying::candidates(state, &members)?) {
+            let what = format!("node {} has a copy of the metadata: on its machine type kos recover", node.0);
+            return Err(Error::new(Kind::Exists, what));
+        }
+        Ok(Self { disks, dirs, backups: all })
+    }
+
+    /// The newest backup that it has, and where.
+    #[must_use]
+    pub fn newest(&self) -> &(Backup, PathBuf) {
+        &self.backups[0]
+    }
+
+    /// Have the next start go on from the newest one that is whole. No node may run there.
+    ///
+    /// # Errors
+    /// `Io`: another call begins again.
+    pub fn go_back(&self, say: &dyn Fn(&str)) -> Result<()> {
+        let (dir, draft) = (&self.dirs[0], self.dirs[0].join(DRAFT));
+        kos_types::make_dir(dir).map_err(at(dir))?;
+        for (backup, path) in &self.backups {
+            let (tables, files) = match backup::unpack(path, &draft) {
+                Ok((tables, files)) => (Frozen::of(tables), files),
+                Err(e) => {
+                    say(&format!("{e}: it is done without"));
+                    continue;
+                }
+            };
+            let age = u64::try_from(now().secs.saturating_sub(backup.taken)).unwrap_or(SECS_MAX);
+            tables.write(skip_numbers(&tables, age)?)?;
+            tables.write(OF_ONE_COPY.map(|key| (key.to_vec(), None)))?;
+            find_shards(&tables, self.disks.as_ref(), say)?;
+            tables.close()?;
+            match self.disks {
+                Some(_) => backup::set_apart(&draft)?,
+                None => take_files(dir, &files, *backup).map_err(at(dir))?,
+            }
+            self.exchange(&draft, say).map_err(at(dir))?;
+            say(&format!("the metadata is as it was at {}, by {}", backup.time(), path.display()));
+            return Ok(());
+        }
+        gone(fs::remove_dir_all(&draft)).map_err(at(&draft))?;
+        Err(Error::new(Kind::Io, "no backup here can be used: copy one from backups/ of another machine"))
+    }
+
+    /// Put all other tables aside, and these in their place.
+    fn exchange(&self, draft: &Path, say: &dyn Fn(&str)) -> io::Result<()> {
+        for dir in self.dirs.iter().filter(|dir| dir.join(TABLES).exists()) {
+            let aside = dir.join(format!("{TABLES}.before-{}", now().secs));
+            fs::rename(dir.join(TABLES), &aside)?;
+            File::open(dir)?.sync_all()?;
+            say(&format!("what was left of the metadata is now {}", aside.display()));
+        }
+        let dir = &self.dirs[0];
+        if self.disks.is_none() {
+            gone(fs::remove_file(dir.join(LEADS)))?;
+        }
+        fs::rename(draft, dir.join(TABLES))?;
+        File::open(dir)?.sync_all()?;
+        if self.disks.is_none() { whole_file::write(dir, WANTED, b"") } else { Ok(()) }
+    }
+}
+
+/// What keeps the numbers from being given out again that were in so many seconds.
+fn skip_numbers(tables: &Frozen, age: u64) -> Result<Changes> {
+    let secs = age.saturating_add(SECS_MIN).min(SECS_MAX);
+    let state = read::state(tables)?;
+    tables.write([(keys::STATE.to_vec(), Some(State { batch: state.batch + secs, ..state }.encode()))])?;
+    numbers::begin(tables, Lost::Any, secs / SECS_OF_A_START)
+}
+
+/// Have the index say where the shards on these disks are now: a start deletes what it does not name, and they may have moved.
+fn find_shards(tables: &Frozen, disks: Option<&Disks>, say: &dyn Fn(&str)) -> Result<()> {
+    let (mut segments, mut unread) = (BTreeMap::new(), Vec::new());
+    for (place, dir) in disks.iter().flat_map(|disks| disks.all()).flat_map(kos_rpc::disks::Disk::places) {
+        let Ok(entries) = fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) else {
+            say(&format!("{} cannot be read: its shards are taken to be where they were", dir.display()));
+            unread.push(place);
+            continue;
+        };
+        let numbered =
+            |entry: &fs::DirEntry| Some((entry.path(), (place, segment_number(&entry.file_name())?)));
+        segments.extend(entries.iter().filter_map(numbered));
+    }
+    let (mut from, end) = (shards::key(StripeId(0), 0), shards::key(StripeId(u64::MAX), u8::MAX));
+    loop {
+        let page = tables.scan(&from, &end, AT_ONCE)?;
+        let Some((last, _)) = page.last() else { break };
+        from = [last.as_slice(), &[0]].concat();
+        let may_be_there = |spot: ShardLocation| match spot.tier {
+            TierId::Disk => unread.contains(&spot.place),
+            TierId::Memory | TierId::Nodes => disks.is_some(),
+        };
+        let old = page.into_iter().filter(|(_, value)| !ShardLocation::decode(value).is_ok_and(may_be_there));
+        tables.write(old.map(|(key, _)| (key, None)))?;
+    }
+    if segments.is_empty() {
+        return Ok(());
+    }
+    let found = Shards::find(segments.keys().cloned().collect(), say);
+    for id in found.stripes() {
+        let Some(stripe) = read::stripe(tables, id)? else { continue };
+        let own = (0..).take(stripe.policy.geometry.n());
+        let record = |index| {
+            let (path, offset, len) = found.place(id, index, &stripe)?;
+            let &(place, segment) = segments.get(path)?;
+            let spot =
+                ShardLocation { tier: TierId::Disk, place, location: Location { segment, offset, len } };
+            Some((shards::key(id, index), spot.encode()))
+        };
+        tables
+            .write(own.filter(|&index| stripe.placement.node(index) == NodeId::FIRST).filter_map(record))?;
+    }
+    Ok(())
+}
+
+/// Give the directory of a copy what belongs to the tables, where it has nothing newer: who was forgotten since is to stay out.
+fn take_files(dir: &Path, files: &[Pair], backup: Backup) -> io::Result<()> {
+    let is_newer = |name: &&str| {
+        let changed = fs::metadata(dir.join(name)).and_then(|about| about.modified()).ok();
+        let secs = changed.and_then(|changed| changed.duration_since(UNIX_EPOCH).ok());
+        secs.is_some_and(|secs| secs.as_secs().cast_signed() > backup.taken)
+    };
+    // One that led has them each by itself.
+    let has_led = dir.join(RECORD).exists() && !dir.join(site::SITE).exists();
+    let has_site = is_newer(&site::SITE) || has_led && site::CHANGES.iter().any(is_newer);
+    let has_record = kos_copies::kept_record(dir).is_ok_and(|kept| kept.is_some());
+    for (name, is_there) in [(site::SITE, has_site), (RECORD, has_record)] {
+        if let Some((_, bytes)) = files.iter().find(|(known, _)| known == name.as_bytes() && !is_there) {
+            whole_file::write(dir, name, bytes)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,206 @@
+//! What is in a backup of the tables: a line that says so, then parts of LZ4, each with its lengths and checksum. The first part has
+//! the files that belong to the tables, the others their records, and an empty one is the end.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read};
+use std::path::Path;
+use std::sync::Arc;
+
+use kos_code::checksum;
+use kos_core::record::State;
+use kos_core::{Pair, keys};
+use kos_rpc::ShardClient;
+use kos_types::{Error, Kind, NodeId, Result, Seq, gone};
+use lz4_flex::block;
+use rocksdb::{DB, WriteBatch, WriteOptions};
+use rustix::rand::{GetRandomFlags, getrandom};
+
+use super::db::{self, Db};
+use super::epochs::Epochs;
+use super::options::options;
+use super::{far, found};
+
+/// Counts up whenever the layout changes.
+const BEGIN: &[u8] = b"kosfs tables, format 1\n";
+/// Bytes of records that are compressed together, and then one more record.
+const PART_BYTES: usize = 1 << 20;
+/// Far more than that and the longest record.
+const PART_BYTES_MAX: usize = 64 << 20;
+/// What is handed on at once.
+const PIECE_BYTES: usize = 4 << 20;
+
+/// Make one of the tables as they are now, and of these files by their names. `hand` gets its pieces, and whether each is the last.
+pub(crate) fn write(db: &Db, files: &[Pair], mut hand: impl FnMut(&[u8], bool) -> Result<()>) -> Result<()> {
+    let (mut piece, mut part) = (BEGIN.to_vec(), Vec::new());
+    files.iter().for_each(|(name, bytes)| add(&mut part, name, bytes));
+    pack(&mut part, &mut piece);
+    db.each_at_once(|key, value| {
+        add(&mut part, key, value);
+        if part.len() >= PART_BYTES {
+            pack(&mut part, &mut piece);
+        }
+        if piece.len() >= PIECE_BYTES {
+            hand(&std::mem::take(&mut piece), false)?;
+        }
+        Ok(())
+    })?;
+    if !part.is_empty() {
+        pack(&mut part, &mut piece);
+    }
+    pack(&mut part, &mut piece);
+    hand(&piece, true)
+}
+
+fn add(part: &mut Vec<u8>, key: &[u8], value: &[u8]) {
+    for bytes in [key, value] {
+        part.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
+        part.extend_from_slice(bytes);
+    }
+}
+
+/// Move a part to the end of a piece.
+fn pack(part: &mut Vec<u8>, piece: &mut Vec<u8>) {
+    let packed = block::compress(part);
+    for number in [part.len() as u32, packed.len() as u32, checksum(&packed)] {
+        piece.extend_from_slice(&number.to_le_bytes());
+    }
+    piece.extend_from_slice(&packed);
+    part.clear();
+}
+
+fn damaged() -> io::Error {
+    io::Error::other("it is damaged")
+}
+
+/// The pairs of the next part.
+fn next_part(from: &mut impl Read) -> io::Result<Vec<Pair>> {
+    let mut number = || {
+        let mut bytes = [0; 4];
+        from.read_exact(&mut bytes).map(|()| u32::from_le_bytes(bytes))
+    };
+    let (len, packed_len, sum) = (number()? as usize, number()? as usize, number()?);
+    if len.max(packed_len) > PART_BYTES_MAX {
+        return Err(damaged());
+    }
+    let mut packed = vec![0; packed_len];
+    from.read_exact(&mut packed)?;
+    if checksum(&packed) != sum {
+        return Err(damaged());
+    }
+    let part = block::decompress(&packed, len).ok().filter(|part| part.len() == len).ok_or_else(damaged)?;
+    let (mut rest, mut pairs) = (part.as_slice(), Vec::new());
+    while !rest.is_empty() {
+        let mut field = || {
+            let (len, after) = rest.split_first_chunk()?;
+            let (bytes, after) = after.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+            rest = after;
+            Some(bytes.to_vec())
+        };
+        pairs.push(field().zip(field()).ok_or_else(damaged)?);
+    }
+    Ok(pairs)
+}
+
+/// Make tables of a backup in `dir`, in the place of what is there. Answers them, not flushed yet, and the files that belong to them.
+pub(crate) fn unpack(backup: &Path, dir: &Path) -> Result<(DB, Vec<Pair>)> {
+    let failed = |e: io::Error| Error::io(&backup.display().to_string(), &e);
+    let mut from = BufReader::new(File::open(backup).map_err(failed)?);
+    let mut begin = [0; BEGIN.len()];
+    from.read_exact(&mut begin).map_err(failed)?;
+    if begin != BEGIN {
+        return Err(failed(io::Error::other("it is damaged, or of a later version of kosfs")));
+    }
+    let files = next_part(&mut from).map_err(failed)?;
+    gone(fs::remove_dir_all(dir)).map_err(|e| Error::io(&dir.display().to_string(), &e))?;
+    let tables = DB::open(&options(), dir).map_err(db::io("metadata: of a backup"))?;
+    let mut unlogged = WriteOptions::default();
+    unlogged.disable_wal(true);
+    loop {
+        let pairs = next_part(&mut from).map_err(failed)?;
+        if pairs.is_empty() {
+            break;
+        }
+        let mut batch = WriteBatch::default();
+        pairs.iter().for_each(|(key, value)| batch.put(key, value));
+        tables.write_opt(batch, &unlogged).map_err(db::io("metadata: of a backup"))?;
+    }
+    // Zeros in the place of a part must not pass for the end.
+    if from.read(&mut [0]).map_err(failed)? > 0 {
+        return Err(failed(damaged()));
+    }
+    Ok((tables, files))
+}
+
+/// Give such tables an epoch that no others have: a copy on a disk that comes back is refused then, and does not replace them.
+pub(crate) fn set_apart(dir: &Path) -> Result<()> {
+    let mut epoch = [0; 8];
+    getrandom(&mut epoch, GetRandomFlags::empty()).map_err(|e| Error::io("metadata: epoch", &e.into()))?;
+    Epochs::default().next(u64::from_le_bytes(epoch)).write(dir)
+}
+
+/// The last commit of the tables in `dir`, where they are a filesystem's and all of them can be read.
+pub(crate) fn last_of_whole(dir: &Path) -> Result<Option<Seq>> {
+    let found = found::look(dir.to_owned()).filter(|found| !found.copy.epochs.unfinished);
+    let Some(tables) = found.and_then(|found| found.tables) else { return Ok(None) };
+    let Ok(Some(state)) = tables.get(keys::STATE) else { return Ok(None) };
+    let seq = match State::decode(&state) {
+        // Another version of kosfs reads them.
+        Err(e) if e.kind() == Kind::Unsupported => return Err(e),
+        state => state.ok().map(|state| state.seq),
+    };
+    let mut iter = tables.raw_iterator();
+    iter.seek_to_first();
+    while iter.valid() {
+        iter.next();
+    }
+    Ok(seq.filter(|_| iter.status().is_ok()))
+}
+
+/// One of these nodes that has a whole copy of a first node's tables.
+pub(crate) fn copy_among(others: &[Arc<ShardClient>]) -> Option<NodeId> {
+    let whole = far::look(others).into_iter().find(|found| !found.voter.epochs.unfinished);
+    whole.map(|found| found.client.node())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metadata::copies::Copies;
+    use crate::metadata::rng::Rng;
+
+    #[test]
+    fn it_has_the_tables_of_one_moment_and_is_whole_or_refused() {
+        let root = tempfile::tempdir().expect("a directory");
+        let [dir, path, to] = ["meta", "backup", "to"].map(|name| root.path().join(name));
+        let copies = Copies::new(dir.clone(), Epochs::default(), Vec::new(), (Vec::new(), true));
+        let db = Db::open(&dir, copies).expect("opens");
+        // Half of each record compresses.
+        let mut rng = Rng(7);
+        let mut value = || (0..2000).map(|at| if at < 1000 { rng.below(256) as u8 } else { 0 }).collect();
+        let pairs: Vec<Pair> = (0..5000_u32).map(|key| (key.to_be_bytes().to_vec(), value())).collect();
+        db.write(pairs.iter().cloned().map(|(key, value)| (key, Some(value)))).expect("writes");
+        let (files, mut bytes, mut ends) =
+            (vec![(b"site".to_vec(), b"all".to_vec())], Vec::new(), Vec::new());
+        let hand = |piece: &[u8], is_last| {
+            bytes.extend_from_slice(piece);
+            ends.push(is_last);
+            db.write([(pairs[4999].0.clone(), None), (b"later".to_vec(), Some(Vec::new()))])
+        };
+        write(&db, &files, hand).expect("a backup");
+        assert!(ends == [false, true] && bytes.len() < 6_000_000, "{ends:?}, {} bytes", bytes.len());
+
+        let unpacked = |bytes: &[u8]| {
+            fs::write(&path, bytes).expect("writes");
+            let (tables, files) = unpack(&path, &to).ok()?;
+            let all = tables.iterator(rocksdb::IteratorMode::Start).map(|pair| pair.expect("reads"));
+            let all: Vec<Pair> = all.map(|(key, value)| (key.into(), value.into())).collect();
+            Some((all, files))
+        };
+        assert!(unpacked(&bytes) == Some((pairs, files)));
+        for at in [3, BEGIN.len() + 1, BEGIN.len() + 14, 5000, bytes.len() - 2] {
+            let mut flipped = bytes.clone();
+            flipped[at] ^= 4;
+            assert!(unpacked(&flipped).is_none() && unpacked(&bytes[..at]).is_none(), "byte {at}");
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Backups of the metadata, for `kos up` and `kos recover`: naming one where nothing newer is left, and going on from it. The program
+//! that wrote them reads them.
+
+use crate::cli::{Failure, Outcome};
+use crate::join::Joined;
+use crate::nodes;
+use crate::state::State;
+use crate::up::program;
+use kos_rpc::backups;
+use std::io::{self, Read as _};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// Makes this of the daemon's program.
+const MODE: &str = "--from-backup";
+/// For it to read what is left of the metadata: a failure is told without the backup then.
+const LOOK_LIMIT: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(20);
+
+/// Have the next start here go on from the newest backup. No node runs.
+pub(crate) fn go_back(state: &State) -> Outcome<()> {
+    let program = program()?;
+    let ended = Command::new(&program).args([MODE, "--"]).arg(&state.path).stdout(Stdio::inherit()).output();
+    let ended = ended.map_err(|error| Failure::at("start", &program, &error))?;
+    if ended.status.success() {
+        return Ok(());
+    }
+    let why = String::from_utf8_lossy(&ended.stderr).trim_end().to_owned();
+    Err(Failure::new(if why.is_empty() { format!("{}: {}", program.display(), ended.status) } else { why }))
+}
+
+/// The newest backup here, for people, where no tables are left that have more.
+pub(crate) fn left(state: &State) -> Option<String> {
+    let has_any = |state: &State| backups::list(&state.path).is_ok_and(|all| !all.is_empty());
+    if !has_any(state) && !nodes::here(state).ok()?.iter().any(|(_, other)| has_any(other)) {
+        return None;
+    }
+    let program = program().ok()?;
+    let look = || -> io::Result<Option<String>> {
+        let mut command = Command::new(program);
+        command.args([MODE, "--look", "--"]).arg(&state.path);
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+        let began = Instant::now();
+        while child.try_wait()?.is_none() {
+            if began.elapsed() > LOOK_LIMIT {
+                return child.kill().map(|()| None);
+            }
+            std::thread::sleep(POLL);
+        }
+        let mut said = String::new();
+        child.stdout.take().map(|mut out| out.read_to_string(&mut said)).transpose()?;
+        Ok(child.wait()?.success().then(|| said.trim_end().to_owned()))
+    };
+    // It is asked beside a failure, which is told all the same.
+    look().ok().flatten()
+}
+
+/// What to type where this one is all that is left on a machine that joined a cluster.
+pub(crate) fn advice_to_recover(backup: &str) -> String {
+    format!(
+        "the newest metadata on this machine is a backup: {backup}. Where no other machine has a copy of the \
+         metadata, go on without what was changed since: kos recover --from-backup"
+    )
+}
+
+/// The same failure of a start, with the backup where that is all that is left.
+pub(crate) fn name(state: &State, mut failure: Failure) -> Failure {
+    let Some(backup) = left(state) else { return failure };
+    failure.line.push_str("\nkos: ");
+    failure.line.push_str(&if matches!(Joined::of(state), Ok(Some(_))) {
+        advice_to_recover(&backup)
+    } else {
+        format!(
+            "the newest metadata that is whole is a backup: {backup}. To go on without what was changed since: \
+             kos up --from-backup"
+        )
+    });
+    failure
+}

@@ -1,0 +1,251 @@
+//! Does what a stream says, below one directory and nowhere else: no link is followed on the way to a name.
+
+use super::attributes::{self, by_descriptor, let_owner_in};
+use super::bytes;
+use super::stream::Op;
+use kos_types::gone;
+use rustix::fs::{CWD, FallocateFlags, FileType, Mode, OFlags, fallocate, mknodat, open, openat};
+use std::ffi::OsStr;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, symlink};
+use std::path::{Path, PathBuf};
+
+/// Files that were written and wait for their sync together; a process may have 1024 open.
+const UNSYNCED_MAX: usize = 256;
+
+/// A name in a directory that is held open.
+struct Name {
+    _dir: File,
+    dir: PathBuf,
+    path: PathBuf,
+}
+
+/// The file that bytes are for.
+struct Current {
+    name: Name,
+    /// Only once something is to be changed: a file that was merely renamed keeps its seal.
+    writer: Option<File>,
+}
+
+pub(super) struct Target {
+    top: File,
+    /// The directory in it that has what is held.
+    held: PathBuf,
+    current: Option<Current>,
+    /// Open for reading: a file that is open for writing cannot be sealed.
+    unsynced: Vec<File>,
+    /// A sync has failed: the next one may not tell.
+    has_failed: bool,
+}
+
+fn refused(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
+}
+
+/// Make a directory for its owner alone, unless it was made before.
+fn make_dir(path: &Path) -> io::Result<()> {
+    match DirBuilder::new().mode(0o700).create(path) {
+        Err(error)
+            if error.kind() == io::ErrorKind::AlreadyExists && fs::symlink_metadata(path)?.is_dir() =>
+        {
+            Ok(())
+        }
+        made => made,
+    }
+}
+
+/// Make something under a name, in the place of what was made there before a break.
+fn make(path: &Path, make: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
+    match make(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            fs::remove_file(path).and_then(|()| make(path))
+        }
+        made => made,
+    }
+}
+
+fn open_file(path: &Path, how: OFlags) -> io::Result<File> {
+    // A pipe in its place would wait.
+    let how = how | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(open(path, how, Mode::RUSR | Mode::WUSR)?);
+    if file.metadata()?.is_file() { Ok(file) } else { Err(refused("it is no file")) }
+}
+
+impl Target {
+    /// In `top`, where nothing else has the name `held`.
+    pub(super) fn new(top: File, held: &str) -> Self {
+        Self {
+            held: by_descriptor(&top).join(held),
+            top,
+            current: None,
+            unsynced: Vec::new(),
+            has_failed: false,
+        }
+    }
+
+    fn name(&self, below: &[u8]) -> io::Result<Name> {
+        let mut dir = self.top.try_clone()?;
+        let mut names: Vec<&[u8]> = below.split(|byte| *byte == b'/').collect();
+        if !below.is_empty() && names.iter().any(|name| matches!(*name, b"" | b"." | b"..")) {
+            return Err(refused("the stream names something outside of the directory"));
+        }
+        let last = names.pop().filter(|last| !last.is_empty()).unwrap_or(b".");
+        for name in names {
+            let how = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            dir = openat(&dir, name, how, Mode::empty())?.into();
+        }
+        let path = by_descriptor(&dir);
+        Ok(Name { path: path.join(OsStr::from_bytes(last)), dir: path.join("."), _dir: dir })
+    }
+
+    /// The same of one that is to come or go.
+    fn changing(&self, below: &[u8]) -> io::Result<Name> {
+        let name = self.name(below)?;
+        let_owner_in(&name.dir).map(|()| name)
+    }
+
+    /// Do it; `data` came with it. Of the file that it is about, so many bytes `came` before a break.
+    pub(super) fn apply(&mut self, op: &Op, data: &[u8], came: u64) -> io::Result<()> {
+        match op {
+            Op::Hold(path, number) => self.hold(path, *number),
+            Op::Remove(path) => {
+                gone(self.changing(path).and_then(|name| match fs::remove_file(&name.path) {
+                    Err(error) if error.kind() == io::ErrorKind::IsADirectory => fs::remove_dir(&name.path),
+                    removed => removed,
+                }))
+            }
+            Op::Place(path, number) => self.place(path, *number),
+            Op::Link(path, first) => {
+                let first = self.name(first)?;
+                make(&self.changing(path)?.path, |path| fs::hard_link(&first.path, path))
+            }
+            Op::Directory(path) => make_dir(&self.changing(path)?.path),
+            Op::Symlink(path, to) => {
+                make(&self.changing(path)?.path, |path| symlink(OsStr::from_bytes(to), path))
+            }
+            Op::Special(path, mode, device) => make(&self.changing(path)?.path, |path| {
+                Ok(mknodat(CWD, path, FileType::from_raw_mode(*mode), Mode::RUSR | Mode::WUSR, *device)?)
+            }),
+            Op::File { path, size, is_new } => self.begin_file(path, *size, *is_new && came == 0),
+            Op::Write(at) if at.saturating_add(data.len() as u64) <= came => Ok(()),
+            Op::Write(at) => self.writer()?.write_all_at(data, *at),
+            Op::Hole(at, len) => Ok(fallocate(
+                self.writer()?,
+                FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+                *at,
+                *len,
+            )?),
+            Op::Sum(sum) if bytes::sum(&open_file(&self.current()?.name.path, OFlags::RDONLY)?)? == *sum => {
+                Ok(())
+            }
+            Op::Sum(_) => {
+                Err(refused("somebody has changed it here: put it back as it was, or as it is to be"))
+            }
+            Op::Attributes(path, wanted) => {
+                self.current = None;
+                attributes::give(&self.name(path)?.path, wanted)
+            }
+            Op::Tidy => gone(fs::remove_dir_all(&self.held)),
+            Op::Turn | Op::End => Ok(()),
+        }
+    }
+
+    fn hold(&self, path: &[u8], number: u64) -> io::Result<()> {
+        let held = self.held.join(number.to_string());
+        if fs::symlink_metadata(&held).is_ok() {
+            return Ok(());
+        }
+        let_owner_in(&self.name(b"")?.path)?;
+        make_dir(&self.held)?;
+        let name = self.name(path)?;
+        if !fs::symlink_metadata(&name.path)?.is_dir() {
+            return fs::hard_link(&name.path, held);
+        }
+        let_owner_in(&name.dir).and_then(|()| let_owner_in(&name.path))?;
+        fs::rename(&name.path, held)
+    }
+
+    fn place(&self, path: &[u8], number: u64) -> io::Result<()> {
+        let (held, name) = (self.held.join(number.to_string()), self.changing(path)?);
+        match fs::symlink_metadata(&held) {
+            Ok(found) if found.is_dir() => fs::rename(held, &name.path),
+            Ok(_) => make(&name.path, |path| fs::hard_link(&held, path)),
+            // A directory that has its name already.
+            Err(_) if fs::symlink_metadata(&name.path).is_ok_and(|found| found.is_dir()) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn begin_file(&mut self, path: &[u8], size: u64, is_empty: bool) -> io::Result<()> {
+        let name = if is_empty { self.changing(path)? } else { self.name(path)? };
+        if is_empty {
+            make(&name.path, |path| {
+                Ok(mknodat(CWD, path, FileType::RegularFile, Mode::RUSR | Mode::WUSR, 0)?)
+            })?;
+        }
+        let_owner_in(&name.path)?;
+        let has = fs::symlink_metadata(&name.path)?.len();
+        self.current = Some(Current { name, writer: None });
+        if has == size { Ok(()) } else { self.writer()?.set_len(size) }
+    }
+
+    fn current(&mut self) -> io::Result<&mut Current> {
+        self.current.as_mut().ok_or_else(|| refused("the stream has bytes of no file"))
+    }
+
+    fn writer(&mut self) -> io::Result<&File> {
+        let current = self.current()?;
+        let writer = match current.writer.take() {
+            Some(writer) => writer,
+            None => {
+                attributes::unseal(&current.name.path)?;
+                let [writer, reader] =
+                    [OFlags::WRONLY, OFlags::RDONLY].map(|how| open_file(&current.name.path, how));
+                if self.unsynced.len() >= UNSYNCED_MAX {
+                    self.sync()?;
+                }
+                self.unsynced.push(reader?);
+                writer?
+            }
+        };
+        Ok(self.current()?.writer.insert(writer))
+    }
+
+    /// All that was done is on stable storage when this returns.
+    pub(super) fn sync(&mut self) -> io::Result<()> {
+        let writer = self.current.as_ref().and_then(|current| current.writer.as_ref());
+        if std::mem::replace(&mut self.has_failed, true) {
+            return Err(io::Error::other("a sync has failed"));
+        }
+        self.unsynced.iter().chain([&self.top]).try_for_each(File::sync_all)?;
+        self.has_failed = false;
+        // The one that is being written is the last.
+        let done = self.unsynced.len().saturating_sub(usize::from(writer.is_some()));
+        self.unsynced.drain(..done);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_is_done_outside_of_the_directory() {
+        let root = tempfile::tempdir().expect("a directory");
+        let [top, outside] = ["top", "outside"].map(|name| root.path().join(name));
+        fs::create_dir(&top).and_then(|()| fs::write(&outside, "mine")).expect("makes");
+        let mut target = Target::new(File::open(&top).expect("opens"), "held");
+        for (link, to) in [("up", ".."), ("file", "../outside")] {
+            target.apply(&Op::Symlink(link.into(), to.into()), &[], 0).expect("a link");
+        }
+        for path in ["../outside", "up/outside", outside.to_str().expect("text")] {
+            assert!(target.apply(&Op::Remove(path.into()), &[], 0).is_err(), "{path}");
+        }
+        let file = Op::File { path: "file".into(), size: 0, is_new: false };
+        assert!(target.apply(&file, &[], 0).is_err());
+        assert_eq!(fs::read(outside).expect("it is there"), b"mine");
+    }
+}

@@ -1,0 +1,93 @@
+//! The bytes of files with holes: where they are, where two files differ, and their hash.
+
+use super::stream::{DATA_BYTES_MAX, Hash};
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+
+/// Bytes are compared and hashed by so many.
+const BLOCK: usize = 4096;
+
+/// The next bytes from `at` on that are no hole, up to `end`.
+pub(super) fn data(file: &File, at: u64, end: u64) -> io::Result<Option<Range<u64>>> {
+    if at >= end {
+        return Ok(None);
+    }
+    match seek(file, SeekFrom::Data(at)) {
+        Ok(start) if start < end => Ok(Some(start..seek(file, SeekFrom::Hole(start))?.min(end))),
+        Ok(_) | Err(Errno::NXIO) => Ok(None),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+/// A range in pieces that fit into a frame, each with its length.
+pub(super) fn pieces(range: Range<u64>) -> impl Iterator<Item = (u64, usize)> {
+    let end = range.end;
+    range.step_by(DATA_BYTES_MAX).map(move |at| (at, (end - at).min(DATA_BYTES_MAX as u64) as usize))
+}
+
+/// So many bytes from `at` on, of a file of this size: zeros behind its end.
+pub(super) fn read(file: &File, size: u64, (at, len): (u64, usize)) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; len];
+    let there = size.saturating_sub(at).min(len as u64) as usize;
+    file.read_exact_at(&mut bytes[..there], at).map(|()| bytes)
+}
+
+/// Where two pieces of the same length differ.
+pub(super) fn differences(old: &[u8], new: &[u8]) -> Vec<Range<usize>> {
+    let mut found: Vec<Range<usize>> = Vec::new();
+    for (at, (old, new)) in (0..).step_by(BLOCK).zip(old.chunks(BLOCK).zip(new.chunks(BLOCK))) {
+        match found.last_mut() {
+            _ if old == new => {}
+            Some(last) if last.end == at => last.end += new.len(),
+            _ => found.push(at..at + new.len()),
+        }
+    }
+    found
+}
+
+/// Of all its bytes, whichever zeros are holes.
+pub(super) fn sum(file: &File) -> io::Result<Hash> {
+    let (size, block) = (file.metadata()?.len(), BLOCK as u64);
+    let (mut hasher, mut done) = (blake3::Hasher::new(), 0);
+    hasher.update(&size.to_le_bytes());
+    while let Some(range) = data(file, done, size)? {
+        done = range.end.next_multiple_of(block);
+        for piece in pieces(range.start / block * block..done) {
+            let bytes = read(file, size, piece)?;
+            let blocks = (piece.0..).step_by(BLOCK).zip(bytes.chunks(BLOCK));
+            for (at, bytes) in blocks.filter(|(_, bytes)| *bytes != [0; BLOCK]) {
+                hasher.update(&at.to_le_bytes()).update(blake3::hash(bytes).as_bytes());
+            }
+        }
+    }
+    Ok(hasher.finalize().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_that_differ_side_by_side_are_one_range() {
+        let (old, mut new) = (vec![0; 4 * BLOCK + 9], vec![0; 4 * BLOCK + 9]);
+        assert_eq!(differences(&old, &new), []);
+        [5, 3 * BLOCK + 1, 4 * BLOCK + 8].into_iter().for_each(|at| new[at] = 1);
+        assert_eq!(differences(&old, &new), [0..BLOCK, 3 * BLOCK..4 * BLOCK + 9]);
+    }
+
+    #[test]
+    fn the_sum_is_of_bytes_and_not_of_holes() {
+        let sum_of = |zeros: usize, at: u64, size: u64| {
+            let file = tempfile::tempfile().expect("a file");
+            let written = file.write_all_at(&vec![0; zeros], 0).and_then(|()| file.write_all_at(b"x", at));
+            written.and_then(|()| file.set_len(size)).and_then(|()| sum(&file)).expect("a sum")
+        };
+        let sparse = sum_of(0, 3 << 20, 5 << 20);
+        assert_eq!(sparse, sum_of(5 << 20, 3 << 20, 5 << 20));
+        assert!(sparse != sum_of(0, 2 << 20, 5 << 20) && sparse != sum_of(0, 3 << 20, 6 << 20));
+    }
+}

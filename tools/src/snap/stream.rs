@@ -1,0 +1,223 @@
+//! What travels: a line that says what it is, then frames. Each has a message, bytes of a file, and a hash of all that came so far,
+//! which is checked before anything is done by it.
+
+use crate::cli::shell_word;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::ffi::OsStr;
+use std::fmt;
+use std::io::{self, Read, Write};
+use std::os::unix::ffi::OsStrExt as _;
+use std::str::FromStr;
+
+/// Counts up whenever a message changes: streams are kept in files.
+const BEGIN: &[u8] = b"kosfs snapshot, format 1\n";
+/// Bytes of a file in one frame.
+pub(super) const DATA_BYTES_MAX: usize = 1 << 20;
+/// Of a message: an inode has at most 1024 attributes of 64 KiB.
+const MESSAGE_BYTES_MAX: usize = 65 << 20;
+
+pub(super) type Hash = [u8; blake3::OUT_LEN];
+/// Below the top, with slashes; empty for the top itself.
+pub(super) type Below = Vec<u8>;
+/// Seconds and nanoseconds.
+pub(super) type Time = (i64, i64);
+
+/// A snapshot: another one may get its name later.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Snapshot {
+    pub(super) name: Vec<u8>,
+    pub(super) taken: Time,
+}
+
+impl fmt::Display for Snapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&shell_word(OsStr::from_bytes(&self.name)))
+    }
+}
+
+/// All steps before one are done, and of that one's file the bytes before this one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub(super) struct Position {
+    pub(super) step: u64,
+    pub(super) byte: u64,
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.step, self.byte)
+    }
+}
+
+impl FromStr for Position {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let numbers = text.split_once(':').and_then(|(step, byte)| step.parse().ok().zip(byte.parse().ok()));
+        numbers
+            .map(|(step, byte)| Self { step, byte })
+            .ok_or("two numbers, as kos snap receive says them: 12:4096")
+    }
+}
+
+/// The first message.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Head {
+    pub(super) snapshot: Snapshot,
+    pub(super) since: Option<Snapshot>,
+    /// Of all its steps: their numbers mean the same in streams that have the same.
+    pub(super) plan: Hash,
+    /// What came before is left out.
+    pub(super) from: Position,
+}
+
+/// All that an inode has beside its contents.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Attributes {
+    pub(super) mode: u32,
+    pub(super) owner: (u32, u32),
+    pub(super) read: Time,
+    pub(super) written: Time,
+    /// By their names; access lists are among them.
+    pub(super) extended: Vec<(Vec<u8>, Vec<u8>)>,
+    pub(super) is_sealed: bool,
+}
+
+/// Every further message, with the number of its step. What was done once may be done again, as long as no `Turn` lies between.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Op {
+    /// Keep an inode under this number, for the names that it gets. A directory loses its name by that.
+    Hold(Below, u64),
+    Remove(Below),
+    /// What came before is never done again.
+    Turn,
+    /// Give one that is held a name.
+    Place(Below, u64),
+    /// One more name, of the file that has the second.
+    Link(Below, Below),
+    Directory(Below),
+    Symlink(Below, Vec<u8>),
+    /// A pipe, socket or device, by the type in its mode.
+    Special(Below, u32, u64),
+    /// The next three are about this file.
+    File {
+        path: Below,
+        size: u64,
+        is_new: bool,
+    },
+    /// The frame's bytes belong here.
+    Write(u64),
+    /// From here on, so many bytes.
+    Hole(u64, u64),
+    /// Of all its bytes by now.
+    Sum(Hash),
+    Attributes(Below, Attributes),
+    /// Nothing is held any more.
+    Tidy,
+    End,
+}
+
+fn chain(before: &Hash, parts: [&[u8]; 3]) -> Hash {
+    let mut hasher = blake3::Hasher::new();
+    for part in [&before[..]].into_iter().chain(parts) {
+        hasher.update(part);
+    }
+    hasher.finalize().into()
+}
+
+pub(super) struct Writer<W>(W, Hash);
+
+impl<W: Write> Writer<W> {
+    pub(super) fn begin(mut to: W, head: &Head) -> io::Result<Self> {
+        to.write_all(BEGIN)?;
+        let mut writer = Self(to, Hash::default());
+        writer.frame(head, &[]).map(|()| writer)
+    }
+
+    pub(super) fn frame(&mut self, message: &impl Serialize, data: &[u8]) -> io::Result<()> {
+        let message = postcard::to_stdvec(message).map_err(io::Error::other)?;
+        let lengths = [message.len(), data.len()].map(|len| (len as u32).to_le_bytes());
+        let parts = [lengths.as_flattened(), &message, data];
+        self.1 = chain(&self.1, parts);
+        parts.into_iter().chain([&self.1[..]]).try_for_each(|part| self.0.write_all(part))
+    }
+
+    pub(super) fn end(mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+pub(super) struct Reader<R> {
+    from: R,
+    hash: Hash,
+    /// Of the last frame.
+    pub(super) data: Vec<u8>,
+}
+
+fn invalid(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
+}
+
+impl<R: Read> Reader<R> {
+    pub(super) fn begin(from: R) -> io::Result<(Self, Head)> {
+        let mut reader = Self { from, hash: Hash::default(), data: Vec::new() };
+        if reader.bytes(BEGIN.len())? != BEGIN {
+            return Err(invalid("this is nothing that kos snap send wrote, or a later version of it did"));
+        }
+        reader.frame().map(|head| (reader, head))
+    }
+
+    pub(super) fn frame<M: DeserializeOwned>(&mut self) -> io::Result<M> {
+        let damaged = || invalid("the stream is damaged");
+        let lengths = self.bytes(8)?;
+        let len = |nth: usize| u32::from_le_bytes(lengths.as_chunks().0[nth]) as usize;
+        if len(0) > MESSAGE_BYTES_MAX || len(1) > DATA_BYTES_MAX {
+            return Err(damaged());
+        }
+        let message = self.bytes(len(0))?;
+        self.data = self.bytes(len(1))?;
+        self.hash = chain(&self.hash, [&lengths, &message, &self.data]);
+        if self.bytes(self.hash.len())? != self.hash {
+            return Err(damaged());
+        }
+        postcard::from_bytes(&message).map_err(|_unknown| damaged())
+    }
+
+    fn bytes(&mut self, len: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; len];
+        match self.from.read_exact(&mut bytes) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                Err(invalid("the stream ends early"))
+            }
+            read => read.map(|()| bytes),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_byte_is_changed_or_missing_unnoticed() {
+        let snapshot = Snapshot { name: b"monday".to_vec(), taken: (1, 2) };
+        let head = Head { snapshot, since: None, plan: [3; 32], from: Position::default() };
+        let said = [((4, Op::Write(5)), b"bytes".to_vec()), ((5_u64, Op::End), Vec::new())];
+        let mut bytes = Vec::new();
+        let mut writer = Writer::begin(&mut bytes, &head).expect("writes");
+        said.iter().for_each(|(message, data)| writer.frame(message, data).expect("writes"));
+        let read = |bytes: &[u8]| {
+            let (mut reader, head) = Reader::begin(bytes).ok()?;
+            let mut next = || Some((reader.frame::<(u64, Op)>().ok()?, reader.data.clone()));
+            Some((head, [next()?, next()?]))
+        };
+        assert_eq!(read(&bytes), Some((head, said)));
+        // Files that were written once are read by all later versions.
+        assert_eq!(&blake3::hash(&bytes).to_hex()[..16], "010a2d07856e94c1");
+        for at in 0..bytes.len() {
+            let mut flipped = bytes.clone();
+            flipped[at] ^= 1;
+            assert_eq!((read(&flipped), read(&bytes[..at])), (None, None), "byte {at}");
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! All names of a snapshot, in memory.
+
+use super::stream::{Below, Time};
+use crate::cli::{Failure, Outcome};
+use kos_types::Ino;
+use std::ffi::OsStr;
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+/// Some 300 bytes of memory each, with what a plan needs.
+const NAMES_MAX: usize = 50_000_000;
+
+/// A name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Entry {
+    /// The place of its directory among all; the top is its own.
+    pub(super) parent: usize,
+    pub(super) name: Vec<u8>,
+    /// The same in all snapshots, and never another inode's.
+    pub(super) ino: u64,
+    pub(super) is_dir: bool,
+    /// One of them is another one after each change: the times of the last change and write, and the size.
+    pub(super) stamp: (Time, Time, u64),
+}
+
+/// The top first, and each directory before what is in it; in the same order each time. Empty for no snapshot.
+#[derive(Debug, Default)]
+pub(super) struct Tree {
+    pub(super) top: PathBuf,
+    pub(super) entries: Vec<Entry>,
+}
+
+fn entry(parent: usize, name: Vec<u8>, found: &Metadata) -> Entry {
+    let stamp = ((found.ctime(), found.ctime_nsec()), (found.mtime(), found.mtime_nsec()), found.size());
+    Entry { parent, name, ino: Ino(found.ino()).in_view(0).0, is_dir: found.is_dir(), stamp }
+}
+
+impl Tree {
+    pub(super) fn read(top: &Path) -> Outcome<Self> {
+        let found = fs::metadata(top).map_err(|error| Failure::at("look at", top, &error))?;
+        let mut tree = Self { top: top.to_owned(), entries: vec![entry(0, Vec::new(), &found)] };
+        let mut left = vec![0];
+        while let Some(dir) = left.pop() {
+            let (path, first) = (tree.path(dir), tree.entries.len());
+            tree.list(dir, &path).map_err(|error| Failure::at("read", &path, &error))?;
+            tree.entries[first..].sort_unstable_by(|one, other| one.name.cmp(&other.name));
+            left.extend((first..tree.entries.len()).rev().filter(|&nth| tree.entries[nth].is_dir));
+        }
+        Ok(tree)
+    }
+
+    fn list(&mut self, dir: usize, path: &Path) -> io::Result<()> {
+        for found in fs::read_dir(path)? {
+            if self.entries.len() >= NAMES_MAX {
+                return Err(io::Error::other(format!(
+                    "a snapshot that is sent has at most {NAMES_MAX} names"
+                )));
+            }
+            let found = found?;
+            self.entries.push(entry(dir, found.file_name().into_vec(), &found.metadata()?));
+        }
+        Ok(())
+    }
+
+    pub(super) fn below(&self, mut nth: usize) -> Below {
+        let mut names = Vec::new();
+        while nth > 0 {
+            names.push(self.entries[nth].name.as_slice());
+            nth = self.entries[nth].parent;
+        }
+        names.reverse();
+        names.join(&b'/')
+    }
+
+    pub(super) fn path(&self, nth: usize) -> PathBuf {
+        self.top.join(OsStr::from_bytes(&self.below(nth)))
+    }
+}
