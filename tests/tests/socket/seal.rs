@@ -117,7 +117,7 @@ fn pages_stay_in_each_mount_as_long_as_the_seal() {
             let data = Rng::new(seed).bytes(BYTES);
             fs::write(writer, &data).expect("write");
             seal_closed(writer);
-            let caches = caches::kept();
+            let _inodes = [&here, &there].map(|path| caches::pinned(path));
             for reader in [&here, &there] {
                 assert_eq!(kept(reader), 0, "what was there before is not the file");
                 wait_for("all in the page cache", || {
@@ -126,11 +126,14 @@ fn pages_stay_in_each_mount_as_long_as_the_seal() {
                 });
             }
             fs::set_permissions(writer, Permissions::from_mode(0o640)).expect("chmod");
+            if seed == 1 {
+                // As other tests do at any time, and a kernel that is short of memory.
+                caches::forget_unused();
+            }
             for reader in [&here, &there] {
                 assert_eq!(fs::metadata(reader).expect("stat").mode() & 0o777, 0o640);
                 assert_eq!(kept(reader), BYTES, "other modes, and the same bytes");
             }
-            drop(caches);
             wait_for("the last close", || unseal(writer).is_ok());
         }
         second.umount(false);
