@@ -11,7 +11,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 pub use client::{LeaseClient, Link, Opened};
 pub use resident::reside;
-pub use server::{LeaseServer, Log, Outbox};
+pub use server::{Change, LeaseServer, Log, Outbox};
 
 /// Without anything to wait for, look at the time so often.
 const IDLE: Duration = Duration::from_secs(1);

@@ -7,8 +7,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use kos_core::lease::{Action, Commit, Event, Limits, Refusal, Table};
-use kos_types::lease::{Epoch, ToClient, ToLeader};
-use kos_types::{Error, Kind, Result, SessionId, lock};
+use kos_types::lease::{Epoch, RequestId, ToClient, ToLeader};
+use kos_types::{Error, Ino, Kind, Result, SessionId, lock};
 
 use crate::{IDLE, now, rest};
 
@@ -17,6 +17,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Between looks whether recalls are over.
 const LOOK: Duration = Duration::from_millis(1);
+
+/// Between looks whether a change that waits is still wanted.
+const WANTED: Duration = Duration::from_millis(20);
 
 /// Where a session's messages go: called in order, and never waits.
 pub type Outbox = Box<dyn FnMut(Epoch, ToClient) + Send>;
@@ -71,12 +74,16 @@ struct State {
     duties: VecDeque<Action>,
     /// When the thread looks at the time again.
     timer_at: u64,
+    /// Changes that wait for keeps.
+    changes: usize,
     stopping: bool,
 }
 
 struct Shared {
     state: Mutex<State>,
     wake: Condvar,
+    /// Notified after each step while changes wait.
+    stepped: Condvar,
     log: Arc<dyn Log>,
     clock: Mutex<Clock>,
 }
@@ -93,6 +100,33 @@ impl fmt::Debug for LeaseServer {
     }
 }
 
+/// A change of inodes: nobody keeps anything of them until this is dropped.
+pub struct Change {
+    shared: Arc<Shared>,
+    inodes: Vec<Ino>,
+    has_waited: bool,
+}
+
+impl fmt::Debug for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Change").field("inodes", &self.inodes).finish_non_exhaustive()
+    }
+}
+
+impl Change {
+    /// Whether somebody had to be waited for.
+    #[must_use]
+    pub const fn has_waited(&self) -> bool {
+        self.has_waited
+    }
+}
+
+impl Drop for Change {
+    fn drop(&mut self) {
+        self.shared.step(&mut lock(&self.shared.state), Event::Changed(std::mem::take(&mut self.inodes)));
+    }
+}
+
 impl LeaseServer {
     /// Lead in `term`, which no leader had before. `logged` are the sessions in the log, as for [`Table::new`].
     ///
@@ -106,11 +140,18 @@ impl LeaseServer {
     ) -> Result<Self> {
         let seen = now();
         let table = Table::new(seen, term, limits, logged);
-        let state =
-            State { table, outboxes: BTreeMap::new(), duties: VecDeque::new(), timer_at: 0, stopping: false };
+        let state = State {
+            table,
+            outboxes: BTreeMap::new(),
+            duties: VecDeque::new(),
+            timer_at: 0,
+            changes: 0,
+            stopping: false,
+        };
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
             wake: Condvar::new(),
+            stepped: Condvar::new(),
             log,
             clock: Mutex::new(Clock::new(seen)),
         });
@@ -179,6 +220,39 @@ impl LeaseServer {
                 return Err(Error::new(Kind::TimedOut, "leases: somebody does not give them back"));
             }
             thread::sleep(LOOK);
+        }
+    }
+
+    /// Recall all keeps of these inodes, and wait until they are back or their sessions over.
+    ///
+    /// # Errors
+    /// `TimedOut` after `patience`, or once `goes_on` says no.
+    pub fn change(&self, inodes: Vec<Ino>, patience: Duration, goes_on: &dyn Fn() -> bool) -> Result<Change> {
+        let until = Instant::now() + patience;
+        let mut change = Change { shared: Arc::clone(&self.shared), inodes, has_waited: false };
+        let mut state = lock(&self.shared.state);
+        self.shared.step(&mut state, Event::Change(change.inodes.clone()));
+        while !state.table.may_change(&change.inodes) {
+            change.has_waited = true;
+            state.changes += 1;
+            let waits = |state: &mut State| !state.table.may_change(&change.inodes);
+            let waited = self.shared.stepped.wait_timeout_while(state, WANTED, waits);
+            let (mut woken, waited) = waited.unwrap_or_else(PoisonError::into_inner);
+            woken.changes -= 1;
+            drop(woken);
+            if waited.timed_out() && (Instant::now() > until || !goes_on()) {
+                return Err(Error::new(Kind::TimedOut, "leases: a mount does not give back what it keeps"));
+            }
+            state = lock(&self.shared.state);
+        }
+        drop(state);
+        Ok(change)
+    }
+
+    /// Refuse what a session has asked for, in place of [`Self::receive`].
+    pub fn refuse(&self, session: SessionId, epoch: Epoch, request: RequestId) {
+        if let Some(outbox) = lock(&self.shared.state).outboxes.get_mut(&session) {
+            outbox(epoch, ToClient::Refused { request });
         }
     }
 
@@ -256,6 +330,9 @@ impl Shared {
                 }
                 Action::Fence { .. } | Action::Close { .. } => state.duties.push_back(action),
             }
+        }
+        if state.changes > 0 {
+            self.stepped.notify_all();
         }
         let early = state.table.next_deadline().is_some_and(|due| due < state.timer_at);
         if early || !state.duties.is_empty() {

@@ -34,11 +34,20 @@ pub struct Peer {
 
 /// A fabric as one client has it.
 pub trait Numbered: Fabric + 'static {
+    /// Held while a proposal is made.
+    type Prepared;
+
     /// The session whose proposals are numbered.
     fn claim(&self) -> Claim;
 
-    /// [`Fabric::propose`], done once for each number; the client has the answers of all numbers up
-    /// to `answered`.
+    /// Have all clients give back what they keep of that which `op` alters. It is waited for while `goes_on`.
+    ///
+    /// # Errors
+    /// `TimedOut`; as `propose`.
+    fn prepare(&self, op: &Op, goes_on: &dyn Fn() -> bool) -> Result<Self::Prepared>;
+
+    /// [`Fabric::propose`] of what is [prepared](Self::prepare), done once for each number; the client has the answers of all
+    /// numbers up to `answered`.
     ///
     /// # Errors
     /// As `propose`; `Fenced` when the session is no more.

@@ -1,10 +1,12 @@
 //! The conversation with a mount, over each of its connections.
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, TryLockError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -266,7 +268,22 @@ fn serve_mount<H: Host>(
             return leases::serve(&*session, stream, &entered.gate, &|| may_answer(&shared.host, stream));
         }
         let (mut copy, changes) = (None, matches!(request, Ok(Request::Propose { .. })));
+        let is_over = Cell::new(false);
+        let goes_on = || {
+            is_over.set(shared.stopping.load(Ordering::SeqCst) || !may_answer(&shared.host, stream));
+            !is_over.get()
+        };
+        // Not within the gate: it may wait for this very client, whose next connection waits for the gate.
+        let prepared = match &request {
+            Ok(Request::Propose { op, .. }) => session.prepare(op, &goes_on).map(Some),
+            _ => Ok(None),
+        };
+        if is_over.get() {
+            // Without an answer it asks whoever comes next.
+            return Ok(());
+        }
         let answer = request.and_then(|request| {
+            let _prepared = prepared?;
             let acts = request.acts();
             let run = || answer(&shared.host, &*session, request, data, &mut copy);
             if !acts {

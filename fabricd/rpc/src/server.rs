@@ -61,7 +61,7 @@ pub(crate) struct Shared<H: Host> {
     pub(crate) remote: Option<Remote>,
     /// By it guests prove that a session is theirs.
     pub(crate) secret: [u8; 32],
-    stopping: Arc<AtomicBool>,
+    pub(crate) stopping: Arc<AtomicBool>,
     connections: Mutex<Vec<(OwnedFd, JoinHandle<()>)>>,
     connections_max: usize,
     /// Those of other builds that the log has named.

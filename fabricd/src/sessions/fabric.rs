@@ -17,10 +17,11 @@ use super::Session;
 
 impl Fabric for Session {
     fn propose(&self, op: Op) -> Result<Reply> {
-        self.propose_as(self.origin, op)
+        self.propose_once(op, None)
     }
 
     fn propose_once(&self, op: Op, once: Option<Once>) -> Result<Reply> {
+        let _unkept = self.before_own_changes(std::slice::from_ref(&op))?;
         self.propose_as(Origin { once, ..self.origin }, op)
     }
 
@@ -28,6 +29,10 @@ impl Fabric for Session {
         if self.is_remote() || ops.iter().any(|op| op.touches().seal.is_some()) {
             return ops.into_iter().map(|op| self.propose(op)).collect();
         }
+        let _unkept = match self.before_own_changes(&ops) {
+            Ok(changes) => changes,
+            Err(e) => return vec![Err(e); ops.len()],
+        };
         // Held to the end: an open that comes meanwhile finds gone what is dropped here.
         let mut table = lock(&self.sessions.table);
         let (mut now, mut later) = (Vec::with_capacity(ops.len()), Vec::new());

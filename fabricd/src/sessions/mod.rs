@@ -5,6 +5,7 @@
 //! what it has without them.
 
 mod border;
+mod changes;
 mod fabric;
 mod file_locks;
 mod lease_log;
@@ -20,11 +21,11 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_lease::{LeaseClient, LeaseServer};
+use kos_lease::{Change, LeaseClient, LeaseServer};
 use kos_rpc::limits::MOUNTS_MAX;
 use kos_rpc::{Claim, LeaseOutbox, Numbered, Rights, Scattered};
 use kos_types::fabric::{Copies as _, Files as _, Stripes as _};
-use kos_types::lease::{Cache, Epoch, ToLeader};
+use kos_types::lease::{Cache, Epoch, ToLeader, Want};
 use kos_types::xattr;
 use kos_types::{
     Access, Error, Fabric, FileLock, Ino, Kind, NodeId, Op, Origin, Policy, Reply, Result, Seal, SessionId,
@@ -653,6 +654,8 @@ impl Session {
 }
 
 impl Numbered for Session {
+    type Prepared = Vec<Change>;
+
     fn claim(&self) -> Claim {
         Claim { session: self.origin.session, epoch: self.origin.epoch }
     }
@@ -684,6 +687,12 @@ impl Numbered for Session {
     }
 
     fn lease_message(&self, epoch: Epoch, message: ToLeader) {
+        if let ToLeader::Ask { request, wants } = &message
+            && Want::kept_by(wants).is_some()
+            && !self.may_keep()
+        {
+            return self.sessions.leases.refuse(self.origin.session, epoch, *request);
+        }
         if !self.may_say(&message) {
             return kos_types::log!("fabricd: a guest wants leases beyond its border: {message:?}");
         }
@@ -711,6 +720,14 @@ impl Numbered for Session {
         }
         self.sessions.opened_sealed(ino);
         self.sessions.node.seal(ino)
+    }
+
+    fn prepare(&self, op: &Op, goes_on: &dyn Fn() -> bool) -> Result<Vec<Change>> {
+        if self.is_guest() {
+            // Nothing is recalled for what it may not do.
+            self.allowed(op.clone())?;
+        }
+        self.before_changes(std::slice::from_ref(op), goes_on)
     }
 
     fn propose_numbered(&self, seq: u64, answered: u64, op: Op) -> Result<Reply> {

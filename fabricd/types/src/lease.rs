@@ -32,7 +32,7 @@ pub struct GrantId {
 pub enum Lane {
     /// Bytes, by range.
     Data,
-    /// Size, times and mode.
+    /// All that the leader stores of it: see [`Want::keep`].
     Attr,
     /// A directory's entries, also those that are not there.
     Names,
@@ -100,6 +100,12 @@ impl Span {
 /// Stands for every inode: one exclusive lease on it covers all. Only a session that is alone gets it.
 pub const TREE: Ino = Ino(0);
 
+/// Keeps of one mount: the inodes of a large source tree, or of a Python environment's hot part.
+pub const KEEPS_MAX: usize = 16_384;
+
+/// Stands for what inodes inherit from the directories above them, and for quotas. No stored inode has its number.
+pub const POLICIES: Ino = Ino(1);
+
 /// A lease somebody wants or has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -125,6 +131,19 @@ impl Want {
     #[must_use]
     pub const fn attr(ino: Ino, mode: Mode) -> Self {
         Self { ino, lane: Lane::Attr, span: Span::ALL, mode }
+    }
+
+    /// A keep, asked for alone: to answer from memory what the leader has said of an inode. A leader that recalls keeps before
+    /// it changes anything grants [`Self::attr`] for it. An earlier one grants just this, which is good for nothing.
+    #[must_use]
+    pub const fn keep(ino: Ino) -> Self {
+        Self { ino, lane: Lane::Attr, span: Span { start: 0, end: 1 }, mode: Mode::Shared }
+    }
+
+    /// The inode, if these are a [keep](Self::keep).
+    #[must_use]
+    pub fn kept_by(wants: &[Self]) -> Option<Ino> {
+        wants.first().map(|want| want.ino).filter(|&ino| wants == [Self::keep(ino)])
     }
 
     /// A directory's entries.

@@ -6,6 +6,7 @@
 //! order or not at all, and none of an old connection arrives after the first of a new one.
 
 mod client;
+mod keeps;
 mod locks;
 mod loss;
 mod pieces;
@@ -45,6 +46,10 @@ pub struct Limits {
     pub session_requests: usize,
     /// Leases of one request: a listing shows what is true of so many files.
     pub request_wants: usize,
+    /// Keeps of one session; more are refused.
+    pub session_keeps: usize,
+    /// Keeps of all sessions: with a spare open each, some hundred megabytes.
+    pub keeps: usize,
 }
 
 impl Limits {
@@ -60,5 +65,7 @@ impl Limits {
         inode_pieces: 64,
         session_requests: 1024,
         request_wants: 40,
+        session_keeps: kos_types::lease::KEEPS_MAX,
+        keeps: 1 << 19,
     };
 }

@@ -133,6 +133,9 @@ impl Table {
 
     pub(super) fn recall_all(&mut self, now: u64, retire: bool) {
         self.retired |= retire;
+        if retire {
+            self.recall_keeps(now);
+        }
         let mut all: Vec<Blocker> = Vec::new();
         for (&ino, inode) in &self.inodes {
             let due = |p: &&Piece| {

@@ -6,9 +6,10 @@ use alloc::vec::Vec;
 
 use kos_types::{Ino, SessionId};
 
+use super::keeps::Keeps;
 use super::pieces::{Piece, Pieces};
 use super::queue::Request;
-use super::{Epoch, GrantId, Limits, RequestId, Span, TREE, ToClient, ToLeader, Want};
+use super::{Epoch, GrantId, Lane, Limits, RequestId, Span, TREE, ToClient, ToLeader, Want};
 
 /// What happens to a leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,6 +70,10 @@ pub enum Event {
     /// Whether the session of this process, or one beside it, still has what a process before it wrote, and holds no leases for
     /// it: meanwhile nobody else is granted anything.
     Resumes(bool),
+    /// The leader is about to change these inodes: their keeps are recalled, and none is granted. See [`Table::may_change`].
+    Change(Vec<Ino>),
+    /// That change is applied, or given up.
+    Changed(Vec<Ino>),
     /// Time has passed.
     Tick,
 }
@@ -159,11 +164,22 @@ pub(super) struct Session {
     pub(super) settled: u64,
     pub(super) pieces: usize,
     pub(super) waiting: usize,
+    pub(super) keeps: usize,
 }
 
 impl Session {
     const fn new(epoch: Epoch, state: State, expires: u64) -> Self {
-        Self { epoch, state, unknown: false, expires, beside: None, settled: 0, pieces: 0, waiting: 0 }
+        Self {
+            epoch,
+            state,
+            unknown: false,
+            expires,
+            beside: None,
+            settled: 0,
+            pieces: 0,
+            waiting: 0,
+            keeps: 0,
+        }
     }
 }
 
@@ -195,6 +211,7 @@ pub struct Table {
     pub(super) requests: BTreeMap<u64, Request>,
     pub(super) named: BTreeMap<(SessionId, RequestId), u64>,
     pub(super) recalls: BTreeMap<GrantId, Recall>,
+    pub(super) keeps: Keeps,
     /// Requests to look at again.
     pub(super) stale: BTreeSet<u64>,
     /// Only the session of this process is granted anything.
@@ -230,6 +247,7 @@ impl Table {
             requests: BTreeMap::new(),
             named: BTreeMap::new(),
             recalls: BTreeMap::new(),
+            keeps: Keeps::default(),
             stale: BTreeSet::new(),
             retired: false,
             resumes: false,
@@ -263,6 +281,7 @@ impl Table {
             Event::Hold => self.retired = true,
             Event::Message { session, epoch, message } => self.message(now, session, epoch, message),
             Event::Listening => {
+                self.keeps.listens = true;
                 let expires = now + self.limits.ttl + self.limits.margin;
                 let unclaimed = self.sessions.values_mut().filter(|s| s.state == State::Unclaimed);
                 unclaimed.for_each(|session| session.expires = expires);
@@ -281,6 +300,8 @@ impl Table {
                 self.resumes = resumes;
                 self.stale.extend(self.requests.keys());
             }
+            Event::Change(inodes) => self.begin_change(now, &inodes),
+            Event::Changed(inodes) => self.end_change(&inodes),
             Event::Tick => {}
         }
         self.settle(now);
@@ -416,6 +437,7 @@ impl Table {
                     // Two sessions cannot hold the same, so one of them is wrong about itself.
                     return self.fence(session);
                 }
+                self.unkeep(session, TREE);
                 self.renew(now, session, sent);
                 // The recalls went down with the old connection.
                 let again = self.recalls.values().filter(|r| r.session == session);
@@ -424,13 +446,19 @@ impl Table {
                 }
             }
             ToLeader::Renew { sent } => self.renew(now, session, sent),
-            ToLeader::Ask { request, wants } => self.ask(session, request, wants),
+            ToLeader::Ask { request, wants } => match Want::kept_by(&wants) {
+                Some(ino) => self.keep(session, request, ino),
+                None => self.ask(session, request, wants),
+            },
             ToLeader::Cancel { request } => {
                 if let Some(&arrival) = self.named.get(&(session, request)) {
                     self.drop_request(arrival);
                 }
             }
             ToLeader::Release { ino, lane, stamp } => {
+                if lane == Lane::Attr {
+                    self.unkeep(session, ino);
+                }
                 let given = |p: &Piece| p.owner == session && p.id <= stamp;
                 self.change(session, ino, |pieces| pieces.remove(lane, Span::ALL, given));
             }
@@ -495,6 +523,7 @@ impl Table {
     /// It holds nothing any more.
     fn forget(&mut self, session: SessionId) {
         self.silence(session);
+        self.unkeep(session, TREE);
         let held: Vec<_> =
             self.inodes.iter().filter(|(_, i)| i.pieces.of(session) > 0).map(|(&ino, _)| ino).collect();
         for ino in held {

@@ -12,14 +12,14 @@ const FILE: Ino = Ino(9);
 /// Two stripes.
 const BOTH: Span = Span { start: 0, end: 2 * STRIPE_BYTES_MAX as u64 };
 
-struct Leader {
-    table: Table,
-    now: u64,
+pub(super) struct Leader {
+    pub(super) table: Table,
+    pub(super) now: u64,
     requests: u64,
 }
 
 impl Leader {
-    fn new(sessions: u64, limits: Limits) -> Self {
+    pub(super) fn new(sessions: u64, limits: Limits) -> Self {
         let mut leader = Self { table: Table::new(0, 1, limits, None), now: 0, requests: 0 };
         for n in 0..sessions {
             leader.step(Event::Opened { session: SessionId(n), epoch: Epoch(1) });
@@ -27,16 +27,16 @@ impl Leader {
         leader
     }
 
-    fn step(&mut self, event: Event) -> Vec<Action> {
+    pub(super) fn step(&mut self, event: Event) -> Vec<Action> {
         self.now += 10_000;
         self.table.step(self.now, event)
     }
 
-    fn say(&mut self, session: u64, message: ToLeader) -> Vec<Action> {
+    pub(super) fn say(&mut self, session: u64, message: ToLeader) -> Vec<Action> {
         self.step(Event::Message { session: SessionId(session), epoch: Epoch(1), message })
     }
 
-    fn ask(&mut self, session: u64, wants: &[Want]) -> Vec<Action> {
+    pub(super) fn ask(&mut self, session: u64, wants: &[Want]) -> Vec<Action> {
         self.requests += 1;
         self.say(session, ToLeader::Ask { request: RequestId(self.requests), wants: wants.to_vec() })
     }
@@ -48,7 +48,7 @@ impl Leader {
 }
 
 /// The grants in some actions: to whom, and their id.
-fn grants(actions: &[Action]) -> Vec<(u64, GrantId)> {
+pub(super) fn grants(actions: &[Action]) -> Vec<(u64, GrantId)> {
     let grant = |action: &Action| match action {
         Action::Send { session, message: ToClient::Granted { id, .. }, .. } => Some((session.0, *id)),
         _ => None,
@@ -56,7 +56,7 @@ fn grants(actions: &[Action]) -> Vec<(u64, GrantId)> {
     actions.iter().filter_map(grant).collect()
 }
 
-fn recalls(actions: &[Action]) -> Vec<(u64, GrantId, Ino)> {
+pub(super) fn recalls(actions: &[Action]) -> Vec<(u64, GrantId, Ino)> {
     let recall = |action: &Action| match action {
         Action::Send { session, message: ToClient::Recall { id, ino, .. }, .. } => {
             Some((session.0, *id, *ino))

@@ -26,6 +26,7 @@ pub(super) const LIMITS: Limits = Limits {
     inode_pieces: 3,
     session_requests: 64,
     request_wants: 4,
+    ..Limits::DEFAULT
 };
 /// Faults end here; from then on everything must end too.
 const HEAL: u64 = 1500 * MS;

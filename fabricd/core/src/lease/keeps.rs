@@ -1,0 +1,105 @@
+//! Keeps: who answers from memory what the leader has said of an inode. Nobody waits for one, and no mount takes one from
+//! another: the leader recalls them itself before it changes the inode, for whomever. They end with the connection that they
+//! were granted over, so a new leader has none to learn of.
+
+use alloc::collections::BTreeMap;
+use alloc::collections::btree_map::Entry;
+use alloc::vec::Vec;
+
+use kos_types::{Ino, SessionId};
+
+use super::table::{Recall, Table};
+use super::{Lane, Mode, RequestId, Span, TREE, ToClient, Want};
+
+#[derive(Debug, Default)]
+pub(super) struct Keeps {
+    /// Whether each is recalled.
+    held: BTreeMap<(Ino, SessionId), bool>,
+    /// Changes under way.
+    changing: BTreeMap<Ino, usize>,
+    /// Sessions of an earlier leader can come back.
+    pub(super) listens: bool,
+}
+
+impl Keeps {
+    fn of(&self, ino: Ino) -> impl Iterator<Item = (SessionId, bool)> {
+        let all = self.held.range((ino, SessionId(0))..=(ino, SessionId(u64::MAX)));
+        all.map(|(&(_, session), &is_recalled)| (session, is_recalled))
+    }
+}
+
+impl Table {
+    /// Whether changes of these inodes, begun by [`Event::Change`](super::Event::Change), may be applied. Those of a leader's own
+    /// start wait for nobody: no session can come back before they are done.
+    #[must_use]
+    pub fn may_change(&self, inodes: &[Ino]) -> bool {
+        let is_kept = |&ino: &Ino| self.keeps.of(ino).next().is_some();
+        !(self.keeps.listens && self.has_unknown() || inodes.iter().any(is_kept))
+    }
+
+    /// Grant or refuse at once.
+    pub(super) fn keep(&mut self, session: SessionId, request: RequestId, ino: Ino) {
+        let is_free = !self.retired && ino != TREE && !self.keeps.changing.contains_key(&ino);
+        let has_room = self.keeps.held.len() < self.limits.keeps;
+        let Some(known) = self.sessions.get_mut(&session) else { return };
+        if !is_free || !has_room || known.keeps >= self.limits.session_keeps {
+            return self.send(session, ToClient::Refused { request });
+        }
+        known.keeps += usize::from(self.keeps.held.insert((ino, session), false).is_none());
+        let (id, grants) = (self.next_id(), Vec::from([Want::attr(ino, Mode::Shared)]));
+        self.send(session, ToClient::Granted { request, id, grants });
+    }
+
+    /// A session keeps nothing of an inode any more; of any for [`TREE`].
+    pub(super) fn unkeep(&mut self, session: SessionId, ino: Ino) {
+        let Some(known) = self.sessions.get_mut(&session).filter(|known| known.keeps > 0) else { return };
+        if ino == TREE {
+            self.keeps.held.retain(|&(_, whose), _| whose != session);
+            known.keeps = 0;
+        } else if self.keeps.held.remove(&(ino, session)).is_some() {
+            known.keeps -= 1;
+        }
+    }
+
+    pub(super) fn begin_change(&mut self, now: u64, inodes: &[Ino]) {
+        for &ino in inodes {
+            *self.keeps.changing.entry(ino).or_default() += 1;
+            let due = self.keeps.of(ino).filter(|&(_, is_recalled)| !is_recalled);
+            for (session, _) in due.collect::<Vec<_>>() {
+                self.keeps.held.insert((ino, session), true);
+                self.recall_keep(now, session, ino);
+            }
+        }
+    }
+
+    pub(super) fn end_change(&mut self, inodes: &[Ino]) {
+        for &ino in inodes {
+            if let Entry::Occupied(mut changes) = self.keeps.changing.entry(ino) {
+                *changes.get_mut() -= 1;
+                if *changes.get() == 0 {
+                    changes.remove();
+                }
+            }
+        }
+    }
+
+    /// The leader ends, and its last changes come when it hears nobody any more.
+    pub(super) fn recall_keeps(&mut self, now: u64) {
+        let keepers = self.sessions.iter().filter(|(_, known)| known.keeps > 0);
+        for session in keepers.map(|(&session, _)| session).collect::<Vec<_>>() {
+            self.recall_keep(now, session, TREE);
+        }
+    }
+
+    /// The session releases it, and acknowledges. One that is fenced keeps it until its time is over.
+    fn recall_keep(&mut self, now: u64, session: SessionId, ino: Ino) {
+        if !self.is_live(session) {
+            return;
+        }
+        let id = self.next_id();
+        let message = ToClient::Recall { id, ino, lane: Lane::Attr, span: Span::ALL };
+        let deadline = self.recall_deadline(now, session);
+        self.recalls.insert(id, Recall { session, deadline, message: message.clone(), ino });
+        self.send(session, message);
+    }
+}
