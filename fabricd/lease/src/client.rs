@@ -45,6 +45,9 @@ pub trait Link: Send + Sync + 'static {
     /// # Errors
     /// When nobody answers; it is tried again.
     fn open(&self) -> Result<Opened>;
+
+    /// As [`Cache::valid_until`], for what is kept at this end of the connection. Of a new session it is said after its hello.
+    fn valid_until(&self, _micros: u64) {}
 }
 
 /// What gives a lease back.
@@ -305,6 +308,7 @@ impl Shared {
         if valid_until != state.valid_until {
             state.valid_until = valid_until;
             self.cache.valid_until(valid_until);
+            self.link.valid_until(valid_until);
         }
         if state.client.next_deadline().is_some_and(|due| due < state.timer_at) {
             self.timer.notify_one();

@@ -2,6 +2,7 @@
 
 mod copies;
 mod fabric;
+mod opens;
 mod scattered;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -12,15 +13,18 @@ use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_types::{Access, Attr, Error, Ino, Kind, LockAnswer, Result, Seal, Time, lock};
+use kos_types::{Access, Attr, Error, Ino, Kind, LockAnswer, Result, Time, lock};
 use serde::Serialize;
 
 use self::copies::Copies;
+use self::opens::Opens;
 use self::scattered::Nodes;
 use crate::address::Address;
 use crate::frame;
 use crate::greeting::{self, Greeting, Speech};
 use crate::held::Held;
+use crate::keeping::Keeping;
+use crate::kept::Question;
 use crate::leases::refused;
 use crate::limits::{ANSWER_DEADLINE, CLIENT_CONNECTIONS_MAX, FRAME_DEADLINE, LOCKS_TOLD_MAX};
 use crate::loans::Loans;
@@ -71,6 +75,8 @@ pub struct Client {
     proposals: Mutex<Proposals>,
     /// To other machines.
     nodes: Nodes,
+    /// Answers that need not be asked for again.
+    pub(crate) keeping: Keeping,
 }
 
 /// A session that a server gave.
@@ -89,16 +95,6 @@ struct Told {
     /// This client's number there, and the server's term.
     server: Option<(ClientId, u64)>,
     is_telling: bool,
-}
-
-/// How often a file is open.
-#[derive(Default)]
-struct Opens {
-    times: u32,
-    /// The seal that it has.
-    seal: Option<Seal>,
-    /// The server was asked for a copy, by which it knows that one is of use here.
-    asked: bool,
 }
 
 /// Numbers of proposals, from 1.
@@ -251,6 +247,7 @@ impl Client {
             loans: Mutex::default(),
             proposals: Mutex::default(),
             nodes: Nodes::new(),
+            keeping: Keeping::default(),
         };
         client.lend(Instant::now() + wait)?.give_back();
         Ok(client)
@@ -322,8 +319,16 @@ impl Client {
         left.map(drop)
     }
 
+    /// The server's answer, from memory where it is kept.
     fn ask(&self, request: &Request) -> Result<Answer> {
-        self.exchange(request, b"", &mut Gets::default(), self.options.patience)
+        let ask = || self.exchange(request, b"", &mut Gets::default(), self.options.patience);
+        let Some((ino, question)) = Question::of(request) else { return ask() };
+        let (found, asked) = self.keeping.with(|kept, now| (kept.find(now, ino, &question), kept.moment()));
+        found.unwrap_or_else(|| {
+            let answer = ask();
+            self.keeping.with(|kept, now| kept.note(now, asked, (ino, question), &answer));
+            answer
+        })
     }
 
     /// The same, without waiting for a server that is away.
@@ -499,6 +504,8 @@ impl Client {
             }
             if before.is_some_and(|before| before.term != term) {
                 lock(&self.pool).end_before(term);
+                // The connection of leases may not know yet, and this leader may be of a build that does not wait for it.
+                self.keeping.with(|kept, _| kept.give_up());
             }
         }
         if let Some(machine) = self.options.server.as_machine() {
@@ -553,7 +560,12 @@ impl Client {
 
     /// Tell a server that knows nothing of it what is open here.
     fn open_again(&self, stream: &Stream) -> std::result::Result<(), String> {
-        let held: Vec<_> = lock(&self.held).iter().map(|(&of, open)| (of, open.times)).collect();
+        let held: Vec<_> = {
+            let mut held = lock(&self.held);
+            held.values_mut().for_each(|open| open.has_spare = false);
+            held.retain(|_, open| open.times > 0);
+            held.iter().map(|(&of, open)| (of, open.times)).collect()
+        };
         for ((ino, access), times) in held {
             let request = encode(&Request::Open(ino, access, times)).map_err(|e| e.to_string())?;
             match talk(stream, &request, b"", &mut Gets::default()) {

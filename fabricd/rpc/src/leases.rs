@@ -26,6 +26,9 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// over: it answers each renewal.
 const SILENCE: Duration = Duration::from_secs(2);
 
+/// Between looks for spare opens that are to be closed, and after a close that failed.
+const CLOSER_PAUSE: Duration = Duration::from_millis(200);
+
 /// What hears of leases at the client.
 pub trait LeaseEnd: Send + Sync + 'static {
     /// There is a new connection of this session, to the leader of `term`. Without interest in it, it is
@@ -83,7 +86,7 @@ struct Shared {
 /// A client's connection of leases: made again whenever it is lost, until this is dropped.
 pub struct LeaseLink {
     shared: Arc<Shared>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl fmt::Debug for LeaseLink {
@@ -97,7 +100,7 @@ impl LeaseLink {
     #[must_use]
     pub fn new(client: Arc<Client>) -> Self {
         let shared = Shared { client, outgoing: Mutex::default(), stopping: AtomicBool::new(false) };
-        Self { shared: Arc::new(shared), thread: Mutex::default() }
+        Self { shared: Arc::new(shared), threads: Mutex::default() }
     }
 
     /// Connect, and tell `end` what comes.
@@ -105,13 +108,21 @@ impl LeaseLink {
     /// # Errors
     /// `Io` when there is no thread.
     pub fn start(&self, end: Arc<dyn LeaseEnd>) -> Result<()> {
+        self.spawn("lease-link", move |shared| shared.run(&*end))?;
+        self.spawn("spare-opens", Shared::close_spares)
+    }
+
+    fn spawn(&self, name: &str, run: impl FnOnce(&Shared) + Send + 'static) -> Result<()> {
         let shared = Arc::clone(&self.shared);
-        let thread = thread::Builder::new()
-            .name("lease-link".into())
-            .spawn(move || shared.run(&*end))
-            .map_err(|e| Error::io("leases: thread", &e))?;
-        *lock(&self.thread) = Some(thread);
+        let thread = thread::Builder::new().name(name.into()).spawn(move || run(&shared));
+        lock(&self.threads).push(thread.map_err(|e| Error::io("leases: thread", &e))?);
         Ok(())
+    }
+
+    /// When the session is over unless it is renewed, in microseconds of CLOCK_BOOTTIME; 0 without one. So long the client answers
+    /// from what it keeps. A hello ends all keeps, so of a new session this is said after it.
+    pub fn valid_until(&self, micros: u64) {
+        self.shared.client.keeping.with(|kept, _| kept.lasts_until(micros));
     }
 
     /// Say something for a session over the present connection; lost without one of that session.
@@ -134,8 +145,10 @@ impl Drop for LeaseLink {
     fn drop(&mut self) {
         self.shared.stopping.store(true, Ordering::SeqCst);
         self.reconnect();
-        if lock(&self.thread).take().is_some_and(|thread| thread.join().is_err()) {
-            kos_types::log!("kos-rpc: the thread of leases panicked");
+        for thread in lock(&self.threads).drain(..) {
+            if thread.join().is_err() {
+                kos_types::log!("kos-rpc: a thread of leases panicked");
+            }
         }
     }
 }
@@ -162,8 +175,19 @@ impl Shared {
         }
     }
 
+    /// Not by who hears the recall: all connections may be taken by changes that wait for the next one.
+    fn close_spares(&self) {
+        while !self.stopping.load(Ordering::SeqCst) {
+            let Some(ino) = self.client.keeping.next_closable(CLOSER_PAUSE) else { continue };
+            if let Err(e) = self.client.close_spare(ino) {
+                kos_types::log!("kos-rpc: inode {} may count as open until the session ends: {e}", ino.0);
+                thread::sleep(CLOSER_PAUSE);
+            }
+        }
+    }
+
     fn converse(&self, connection: &Connection, end: &dyn LeaseEnd) -> io::Result<()> {
-        let Connection { stream, claim: Claim { session, .. }, term, .. } = connection;
+        let Connection { stream, claim: Claim { session, epoch }, term, .. } = connection;
         let (session, term) = (*session, *term);
         let (outgoing, waiting) = Outgoing::new(stream);
         let outgoing = Arc::new(outgoing);
@@ -176,13 +200,17 @@ impl Shared {
             *lock(&self.outgoing) = Some((session, Arc::clone(&outgoing)));
             let read = if end.connected(session, term) {
                 let silence = if stream.is_remote() { Silence::Deadly } else { Silence::Allowed };
+                self.client.keeping.connected(Some((Arc::clone(&outgoing), Epoch(*epoch))));
                 read_all(stream, silence, |(epoch, message)| {
-                    self.client.tidy();
-                    end.received(session, epoch, message);
+                    if !self.client.keeping.with(|kept, _| kept.hears(&message)) {
+                        self.client.tidy();
+                        end.received(session, epoch, message);
+                    }
                 })
             } else {
                 Ok(())
             };
+            self.client.keeping.connected(None);
             *lock(&self.outgoing) = None;
             outgoing.close();
             drop(writer.join());

@@ -24,6 +24,8 @@ mod host;
 mod hosts;
 mod joined;
 mod joining;
+mod keeping;
+mod kept;
 mod leases;
 pub mod limits;
 mod line;

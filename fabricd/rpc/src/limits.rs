@@ -33,6 +33,10 @@ pub const FRAME_DEADLINE: Duration = Duration::from_secs(10);
 pub const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
 /// Messages that wait to be sent where both ends speak: all leases that one end may wait for, and recalls beside it.
 pub const OUTGOING_MAX: usize = 4096;
+/// Keeps that a client has asked for and has no answer to: two pages of a listing, and far less than may wait to be sent.
+pub const KEEPS_ASKED_MAX: usize = 256;
+/// Bytes of the leader's answers that a client keeps: some kilobytes for each inode, as of a small file.
+pub const KEPT_BYTES_MAX: usize = 64 << 20;
 /// Bytes of the names a client gives of itself.
 pub const ABOUT_BYTES_MAX: usize = 8192;
 /// Files of which a client has copies to read in place; opens of others go on without one. More than a

@@ -2,6 +2,7 @@
 
 mod history;
 mod inplace;
+mod kept;
 mod life;
 mod locks;
 mod loss;

@@ -36,6 +36,10 @@ impl Link for Socket {
         *lock(&self.current) = Some(claim.session);
         Ok(Opened { session: claim.session, epoch: Epoch(claim.epoch), term })
     }
+
+    fn valid_until(&self, micros: u64) {
+        self.link.valid_until(micros);
+    }
 }
 
 /// What hears of the connection.

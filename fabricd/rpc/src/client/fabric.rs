@@ -21,7 +21,11 @@ impl Fabric for Client {
             proposals.waiting.insert(seq);
             (seq, proposals.waiting.first().map_or(0, |first| first - 1))
         };
+        let makes = matches!(op, Op::Create { .. });
         let answer = self.ask(&Request::Propose { seq, answered, op });
+        if let (true, Ok(Answer::Reply(Reply::Attr(made)))) = (makes, &answer) {
+            self.keeping.with(|kept, now| kept.made(now, made.ino));
+        }
         // Answered or given up: it is not asked for again.
         lock(&self.proposals).waiting.remove(&seq);
         answer!(Reply, answer)
@@ -87,36 +91,11 @@ impl fabric::Files for Client {
     }
 
     fn open(&self, ino: Ino, access: Access) -> Result<Attr> {
-        let (attr, seal) = match self.ask(&Request::Open(ino, access, 1))? {
-            Answer::Opened(attr, seal) => (attr, seal),
-            other => return Err(unexpected(&other)),
-        };
-        // Looked at after the answer: whoever gave it has said what it knows.
-        if lock(&self.loans).is_stale(ino) {
-            drop(self.ask_once(&Request::Close(ino, access)));
-            let what = "open: it is open in place from before the session was lost; close that first";
-            return Err(Error::new(Kind::Stale, what));
-        }
-        let mut held = lock(&self.held);
-        let open = held.entry((ino, access)).or_default();
-        open.times += 1;
-        // A later seal is a higher number: the answers to two opens may come in any order.
-        open.seal = open.seal.max(seal);
-        Ok(attr)
+        self.open_file(ino, access)
     }
 
     fn close(&self, ino: Ino, access: Access) {
-        let mut held = lock(&self.held);
-        if let Some(open) = held.get_mut(&(ino, access)) {
-            open.times -= 1;
-            if open.times == 0 {
-                open.seal.into_iter().for_each(|seal| self.copies.close(seal));
-                held.remove(&(ino, access));
-            }
-        }
-        drop(held);
-        // A server that is away has forgotten it anyway, and is told only what is still open.
-        drop(self.ask_once(&Request::Close(ino, access)));
+        self.close_file(ino, access);
     }
 }
 
@@ -152,7 +131,8 @@ impl fabric::Stripes for Client {
         let len = u32::try_from(out.len()).map_err(|_| Error::new(Kind::Invalid, "read: too long"))?;
         let (request, mut out) =
             (Request::ReadStripe { stripe, at, len }, Gets { bytes: out, ..Gets::default() });
-        match self.exchange(&request, b"", &mut out, self.options.patience)? {
+        let read = self.exchange(&request, b"", &mut out, self.options.patience);
+        match read.inspect_err(|_| self.keeping.with(|kept, _| kept.forget_extents()))? {
             Answer::Data => Ok(()),
             other => Err(unexpected(&other)),
         }

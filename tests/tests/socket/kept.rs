@@ -1,0 +1,256 @@
+//! What a mount answers from its memory: it does not ask the daemon, and it is never old.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::Write;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use kos_tests::seal::{SEAL, unseal};
+use kos_tests::{Daemon, Rng, wait_for};
+use rustix::fs::{CWD, RenameFlags, XattrFlags, getxattr, listxattr, removexattr, renameat_with, setxattr};
+use rustix::process::Pid;
+
+use crate::second::*;
+
+/// Looks after which a mount mostly has all.
+const WARM: usize = 6;
+const CONSISTENCY: &str = "user.kos.consistency";
+
+/// Two mounts, the second as from another machine or not.
+fn mounted(far: bool) -> (Daemon, Second) {
+    let mut daemon = Daemon::unstarted(256 << 20);
+    if far {
+        daemon.let_machines_in();
+    }
+    daemon.spawn();
+    in_memory(&daemon);
+    let second = Second::mount(&daemon);
+    (daemon, second)
+}
+
+/// Do something again and again, until it is done while the daemon stands still.
+fn until_unasked(daemon: &Daemon, act: impl Fn() + Sync) {
+    wait_for("an answer without the daemon", || {
+        (0..WARM).for_each(|_| act());
+        let stopped = Stopped::new(Pid::from_raw(daemon.pid().cast_signed()).expect("a pid"));
+        let state = || fs::read_to_string(format!("/proc/{}/status", daemon.pid())).expect("its status");
+        wait_for("the daemon to stand", || state().contains("State:\tT"));
+        let (tell, told) = mpsc::channel();
+        thread::scope(|scope| {
+            // Twice: an open needs the close before it.
+            scope.spawn(|| tell.send([act(), act()]));
+            // Less than a lease lives. A busy machine may miss it at times.
+            let is_done = told.recv_timeout(Duration::from_secs(1)).is_ok();
+            drop(stopped);
+            is_done
+        })
+    });
+}
+
+fn set(path: &Path, name: &str, value: &str) {
+    setxattr(path, name, value.as_bytes(), XattrFlags::empty()).expect("setxattr");
+}
+
+fn get(path: &Path, name: &str) -> Option<String> {
+    let mut value = [0; 64];
+    getxattr(path, name, &mut value).ok().map(|len| String::from_utf8_lossy(&value[..len]).into_owned())
+}
+
+/// All that programs see of a path and below it, a line for each name.
+fn look(root: &Path, path: &Path) -> Vec<String> {
+    let whole = root.join(path);
+    let about = fs::metadata(&whole).expect("stat");
+    let numbers = (about.ino(), about.mode(), about.nlink(), about.uid(), about.len());
+    let times = (about.mtime(), about.mtime_nsec(), about.ctime(), about.ctime_nsec());
+    let mut names = [0; 256];
+    let len = listxattr(&whole, &mut names[..]).expect("listxattr");
+    let xattrs = ["user.note", "security.capability", CONSISTENCY].map(|name| get(&whole, name));
+    let line = format!("{} {numbers:?} {times:?} {xattrs:?} {}", path.display(), names[..len].escape_ascii());
+    if about.is_file() {
+        return vec![format!("{line} {}", fs::read(&whole).expect("read").escape_ascii())];
+    }
+    assert!(!whole.join("none").exists());
+    let below = fs::read_dir(&whole).expect("list").map(|entry| path.join(entry.expect("entry").file_name()));
+    [line].into_iter().chain(below.flat_map(|path| look(root, &path))).collect()
+}
+
+fn append(path: PathBuf) {
+    OpenOptions::new().append(true).open(path).and_then(|mut file| file.write_all(b"more")).expect("append");
+}
+
+/// What it is called, and what it does to a directory.
+type Change = (&'static str, fn(&Path));
+
+/// Changes of a directory with `a/sub/file`, `a/file` and `b`, one after the other.
+const CHANGES: [Change; 19] = [
+    ("overwrite", |dir| fs::write(dir.join("a/file"), b"other").expect("write")),
+    ("append", |dir| append(dir.join("a/file"))),
+    ("cut", |dir| {
+        File::options().write(true).open(dir.join("a/file")).and_then(|file| file.set_len(2)).expect("cut")
+    }),
+    ("chmod", |dir| fs::set_permissions(dir.join("a/file"), Permissions::from_mode(0o600)).expect("chmod")),
+    ("chown", |dir| chown(dir.join("a/sub"), Some(7), None).expect("chown")),
+    ("setxattr", |dir| set(&dir.join("a/file"), "user.note", "one")),
+    ("link", |dir| fs::hard_link(dir.join("a/file"), dir.join("b/link")).expect("link")),
+    ("removexattr", |dir| removexattr(dir.join("b/link"), "user.note").expect("removexattr")),
+    ("link again", |dir| fs::hard_link(dir.join("a/file"), dir.join("b/again")).expect("link")),
+    ("unlink", |dir| fs::remove_file(dir.join("b/again")).expect("unlink")),
+    ("create", |dir| fs::write(dir.join("b/new"), b"new").expect("write")),
+    ("rename over", |dir| fs::rename(dir.join("b/new"), dir.join("b/link")).expect("rename")),
+    ("policy above", |dir| set(&dir.join("a"), CONSISTENCY, "release")),
+    ("write without leases", |dir| append(dir.join("a/sub/file"))),
+    ("exchange", |dir| {
+        renameat_with(CWD, dir.join("a/file"), CWD, dir.join("b/link"), RenameFlags::EXCHANGE)
+            .expect("rename");
+    }),
+    ("move from under a policy", |dir| fs::rename(dir.join("a/sub"), dir.join("b/sub")).expect("rename")),
+    ("no policy above", |dir| removexattr(dir.join("a"), CONSISTENCY).expect("removexattr")),
+    ("mkdir", |dir| fs::create_dir(dir.join("a/empty")).expect("mkdir")),
+    ("rmdir", |dir| fs::remove_dir(dir.join("a/empty")).expect("rmdir")),
+];
+
+#[test]
+fn what_is_kept_needs_no_daemon_and_shows_each_change_at_once() {
+    let (mut daemon, second) = mounted(true);
+    for (name, changer) in [("another", daemon.mem()), ("itself", second.mem())] {
+        let (dir, name) = (changer.join(name), Path::new(name));
+        ["a/sub", "b"].iter().for_each(|path| fs::create_dir_all(dir.join(path)).expect("mkdir"));
+        ["a/sub/file", "a/file"].iter().for_each(|path| fs::write(dir.join(path), path).expect("write"));
+        for (what, change) in CHANGES {
+            until_unasked(&daemon, || drop(look(&second.mem(), name)));
+            change(&dir);
+            // The daemon's own mount keeps none of it.
+            assert_eq!(look(&second.mem(), name), look(&daemon.mem(), name), "{what} by {}", name.display());
+        }
+    }
+    second.umount(false);
+    daemon.stop();
+}
+
+/// link(2) takes no lease on the file, so only the daemon's recall stands between it and an old answer.
+#[test]
+fn who_looks_all_the_time_never_sees_less_than_was_done_or_seen() {
+    const LINKS: u64 = 80;
+    let (mut daemon, second) = mounted(false);
+    let third = Second::mount(&daemon);
+    fs::write(daemon.mem().join("file"), b"x").expect("write");
+    let (known, looks, is_over) = (AtomicU64::new(1), AtomicU64::new(0), AtomicBool::new(false));
+    thread::scope(|scope| {
+        let watch = |dir: PathBuf| {
+            let file = File::open(dir.join("file")).expect("open");
+            // It ends by itself where the changes fail.
+            for _ in (0..5_000_000).take_while(|_| !is_over.load(Ordering::SeqCst)) {
+                let least = known.load(Ordering::SeqCst);
+                let links = file.metadata().expect("stat").nlink();
+                assert!(links >= least, "{links} links, and there were {least}");
+                known.fetch_max(links, Ordering::SeqCst);
+                looks.fetch_add(1, Ordering::SeqCst);
+            }
+        };
+        let watchers = [second.mem(), second.mem(), third.mem()].map(|dir| scope.spawn(move || watch(dir)));
+        for links in 2..=LINKS {
+            let due = looks.load(Ordering::SeqCst) + 200;
+            wait_for("looks", || {
+                looks.load(Ordering::SeqCst) > due || watchers.iter().any(|w| w.is_finished())
+            });
+            let dir = if links % 2 == 0 { daemon.mem() } else { second.mem() };
+            fs::hard_link(dir.join("file"), dir.join(links.to_string())).expect("link");
+            known.fetch_max(links, Ordering::SeqCst);
+        }
+        is_over.store(true, Ordering::SeqCst);
+    });
+    [second, third].iter().for_each(|mount| mount.umount(false));
+    daemon.stop();
+}
+
+#[test]
+fn a_mount_that_stood_still_or_lost_its_daemon_shows_nothing_old() {
+    let (mut daemon, second) = mounted(false);
+    let (process, here) = (process(&daemon), daemon.mem());
+    fs::create_dir(here.join("links")).expect("mkdir");
+    fs::write(here.join("file"), b"x").expect("write");
+    let file = File::open(second.mem().join("file")).expect("open");
+    let links = || file.metadata().expect("stat").nlink();
+    let link = |name: &str| fs::hard_link(here.join("file"), here.join("links").join(name)).expect("link");
+
+    until_unasked(&daemon, || assert_eq!(links(), 1));
+    daemon.kill();
+    daemon.spawn();
+    link("after a kill");
+    assert_eq!(links(), 2);
+
+    until_unasked(&daemon, || assert_eq!(links(), 2));
+    let stopped = Stopped::new(process);
+    link("while it stood");
+    drop(stopped);
+    assert_eq!(links(), 3);
+    drop(file);
+    second.umount(false);
+    daemon.stop();
+}
+
+#[test]
+fn an_open_that_the_daemon_did_not_hear_of_counts_and_so_does_a_close() {
+    let (mut daemon, second) = mounted(true);
+    let inodes = || {
+        let usage = fs::read_to_string(daemon.mount().join("sys/usage")).expect("usage");
+        usage.lines().find_map(|line| line.strip_prefix("inodes_used ")?.parse::<u64>().ok()).expect("inodes")
+    };
+    let before = inodes();
+    let names = ["open", "closed", "sealed"];
+    names.iter().for_each(|name| fs::write(daemon.mem().join(name), name).expect("write"));
+    let read = |name: &&str| assert_eq!(fs::read(second.mem().join(name)).expect("read"), name.as_bytes());
+    until_unasked(&daemon, || names.iter().for_each(read));
+
+    let sealed = daemon.mem().join("sealed");
+    wait_for("the seal", || setxattr(&sealed, SEAL, b"1", XattrFlags::empty()).is_ok());
+    (0..WARM).for_each(|_| read(&"sealed"));
+    wait_for("the last close", || unseal(&sealed).is_ok());
+
+    let open = File::open(second.mem().join("open")).expect("open");
+    names.iter().for_each(|name| fs::remove_file(daemon.mem().join(name)).expect("unlink"));
+    wait_for("the end of those that are closed", || inodes() <= before + 1);
+    let mut found = [0; 4];
+    open.read_exact_at(&mut found, 0).expect("it lives");
+    assert_eq!((&found, open.metadata().expect("stat").nlink()), (b"open", 0));
+    drop(open);
+    wait_for("the end of the last one", || inodes() == before);
+    second.umount(false);
+    daemon.stop();
+}
+
+#[test]
+fn bytes_are_found_that_the_daemon_has_moved_to_other_stripes() {
+    let (mut daemon, second) = mounted(false);
+    let (here, data) = (daemon.mem().join("file"), Rng::new(1).bytes(1 << 20));
+    let file = File::create(&here).expect("create");
+    for half in [0, 1] {
+        for (nth, block) in data.chunks(4096).enumerate().skip(half).step_by(2) {
+            file.write_all_at(block, nth as u64 * 4096).expect("write");
+        }
+        file.sync_all().expect("fsync");
+    }
+    // By O_DIRECT it keeps where the bytes are, and not them.
+    let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(second.mem().join("file"));
+    let direct = direct.expect("open");
+    let read = || {
+        let mut found = vec![0; 16 << 10];
+        direct.read_exact_at(&mut found, 0).expect("read");
+        assert!(data.starts_with(&found));
+    };
+    (0..10 * WARM).for_each(|_| read());
+    let freed = daemon.metric("kos_stripes_freed_total");
+    daemon.ctl("compact");
+    wait_for("the end of both stripes", || {
+        daemon.ctl("collect");
+        daemon.metric("kos_stripes_freed_total") >= freed + 2
+    });
+    read();
+    drop((file, direct));
+    second.umount(false);
+    daemon.stop();
+}
