@@ -7,6 +7,7 @@ mod flusher;
 mod open_file;
 mod opens;
 mod pack;
+mod read_cache;
 mod recover;
 mod state;
 mod zeros;
@@ -32,6 +33,7 @@ pub(crate) use flusher::Flusher;
 use flusher::Order;
 pub(crate) use open_file::OpenFile;
 pub(crate) use opens::{Access, Way};
+use read_cache::ReadCache;
 pub(crate) use state::{Users, now};
 
 /// A buffer of this size is flushed at once: several stripes share one commit and one round of syncs.
@@ -66,6 +68,7 @@ pub(crate) struct Files<F> {
     reaping: Mutex<()>,
     /// Counts files that left the table: whoever read attributes meanwhile reads them again.
     left: AtomicU64,
+    read_cache: ReadCache,
 }
 
 impl<F: Fabric> Files<F> {
@@ -80,6 +83,7 @@ impl<F: Fabric> Files<F> {
             reaps: Mutex::default(),
             reaping: Mutex::default(),
             left: AtomicU64::new(0),
+            read_cache: ReadCache::default(),
         }
     }
 
@@ -259,7 +263,12 @@ impl<F: Fabric> Files<F> {
 
     /// Fill `out` from `off` on; answers how far, which is less only at the end of the file.
     pub(crate) fn read(&self, ino: Ino, off: u64, out: &mut [u8]) -> Result<usize> {
-        self.file(ino).read(&*self.fabric, off, out, self.deadline())
+        self.file(ino).read((&*self.fabric, None), off, out, self.deadline())
+    }
+
+    /// The same of bytes that the kernel does not cache: this process may.
+    pub(crate) fn read_cached(&self, ino: Ino, off: u64, out: &mut [u8]) -> Result<usize> {
+        self.file(ino).read((&*self.fabric, Some(&self.read_cache)), off, out, self.deadline())
     }
 
     /// Whether a write of a file with so many buffered bytes has to flush first: a writer that is faster than the

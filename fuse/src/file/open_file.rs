@@ -10,6 +10,7 @@ use kos_types::{
 use super::deadline::{Deadline, TimedLock, TimedLockGuard};
 use super::dirty::Dirty;
 use super::opens::Way;
+use super::read_cache::ReadCache;
 use super::state::{State, Users, now};
 use crate::arena::{Left, Owner, exactly_once};
 use crate::kernel_cache::Backing;
@@ -196,9 +197,9 @@ impl OpenFile {
     }
 
     /// Fill `out` from `off` on; answers how far, which is less only at the end of the file.
-    pub(crate) fn read<F: Fabric>(
+    pub(super) fn read<F: Fabric>(
         &self,
-        fabric: &F,
+        (fabric, cache): (&F, Option<&ReadCache>),
         off: u64,
         out: &mut [u8],
         deadline: Deadline,
@@ -208,7 +209,8 @@ impl OpenFile {
         }
         let mut done = 0;
         while done < out.len() {
-            let (read, is_all) = self.read_mapped(fabric, off + done as u64, &mut out[done..], deadline)?;
+            let (read, is_all) =
+                self.read_mapped((fabric, cache), off + done as u64, &mut out[done..], deadline)?;
             done += read;
             if is_all {
                 break;
@@ -228,7 +230,7 @@ impl OpenFile {
     /// The same as far as one answer of extents reaches, and whether that was all.
     fn read_mapped<F: Fabric>(
         &self,
-        fabric: &F,
+        (fabric, cache): (&F, Option<&ReadCache>),
         off: u64,
         out: &mut [u8],
         deadline: Deadline,
@@ -249,7 +251,12 @@ impl OpenFile {
                     Source::Inline(bytes) => part.copy_from_slice(bytes),
                     &Source::Stripe(id, at) => {
                         deadline.check("read: the fabric is too slow")?;
-                        match fabric.read_stripe(id, at, part) {
+                        let ask = |part: &mut [u8]| fabric.read_stripe(id, at, part);
+                        let read = match cache {
+                            Some(cache) => cache.read((id, at), part, ask),
+                            None => ask(part),
+                        };
+                        match read {
                             Err(e) if e.kind() == Kind::NotFound => gone = true,
                             other => other?,
                         }

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use kos_types::{Error, Fabric, Ino, Kind, Op, Result, SetAttr, Source, limits};
 
-use super::handles::Handle;
+use super::handles::{Handle, Opened};
 use super::place::{Place, fixed};
 use super::{Allocate, Fs, SUID_SGID, is_privileged};
+use crate::file::Way;
 
 const CAPABILITY: &[u8] = b"security.capability";
 
@@ -15,7 +16,13 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn read(&self, ino: Ino, handle: u64, off: u64, out: &mut [u8]) -> Result<usize> {
         self.locks.check(handle)?;
         if Place::of(ino).is_stored() {
-            return self.files.read(ino, off, out);
+            let is_past = |opened: Opened| opened.way != Way::Cached && opened.flags & libc::O_DIRECT == 0;
+            let caches = self.fabric.shared() && self.handles.file(handle).is_some_and(is_past);
+            return if caches {
+                self.files.read_cached(ino, off, out)
+            } else {
+                self.files.read(ino, off, out)
+            };
         }
         let Some(Handle::Control(kept)) = self.handles.get(handle) else {
             return Err(Error::new(Kind::Stale, "read: control file"));

@@ -254,3 +254,29 @@ fn bytes_are_found_that_the_daemon_has_moved_to_other_stripes() {
     second.umount(false);
     daemon.stop();
 }
+
+#[test]
+fn bytes_that_are_read_again_come_from_memory_until_they_change() {
+    let (mut daemon, second) = mounted(false);
+    let (mut rng, paths) = (Rng::new(2), [daemon.mem(), second.mem()].map(|dir| dir.join("file")));
+    let mut data = rng.bytes(5 << 20);
+    fs::write(&paths[0], &data).expect("write");
+    for writer in &paths {
+        let read = |path: &PathBuf| assert!(fs::read(path).expect("read") == data, "{}", path.display());
+        until_unasked(&daemon, || read(&paths[1]));
+        (0..2).for_each(|_| read(&paths[0]));
+        let before = daemon.metric("kos_bytes_read_total");
+        paths.iter().for_each(read);
+        assert_eq!(daemon.metric("kos_bytes_read_total"), before);
+
+        let file = File::options().write(true).open(writer).expect("open");
+        let (off, cut) = (rng.below(1 << 20) as usize, data.len() - 300_000);
+        data[off..off + 200_000].copy_from_slice(&rng.bytes(200_000));
+        file.write_all_at(&data[off..off + 200_000], off as u64).expect("write");
+        file.set_len(cut as u64).and_then(|()| file.set_len(data.len() as u64)).expect("cut, and grow");
+        data[cut..].fill(0);
+        assert!(paths.iter().all(|path| fs::read(path).expect("read") == data));
+    }
+    second.umount(false);
+    daemon.stop();
+}
