@@ -3,6 +3,7 @@
 mod copies;
 mod fabric;
 mod opens;
+mod room;
 mod scattered;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -18,6 +19,7 @@ use serde::Serialize;
 
 use self::copies::Copies;
 use self::opens::Opens;
+use self::room::Room;
 use self::scattered::Nodes;
 use crate::address::Address;
 use crate::frame;
@@ -77,6 +79,8 @@ pub struct Client {
     nodes: Nodes,
     /// Answers that need not be asked for again.
     pub(crate) keeping: Keeping,
+    /// Of files with buffered writes.
+    rooms: Mutex<HashMap<Ino, Room>>,
 }
 
 /// A session that a server gave.
@@ -248,6 +252,7 @@ impl Client {
             proposals: Mutex::default(),
             nodes: Nodes::new(),
             keeping: Keeping::default(),
+            rooms: Mutex::default(),
         };
         client.lend(Instant::now() + wait)?.give_back();
         Ok(client)

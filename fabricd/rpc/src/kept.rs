@@ -11,7 +11,7 @@ use kos_types::lease::{GrantId, KEEPS_MAX, Lane, Mode, POLICIES, RequestId, TREE
 use kos_types::{Attr, Ino, Result};
 
 pub(crate) use self::question::Question;
-use self::question::{bytes_of, is_lasting};
+use self::question::{bytes_of, is_lasting, may_be_kept};
 use crate::limits::{KEEPS_ASKED_MAX, KEPT_BYTES_MAX};
 use crate::message::Answer;
 
@@ -129,6 +129,14 @@ impl Kept {
             self.hit(POLICIES);
         }
         is_unchanged
+    }
+
+    /// The leader is asked what need not be asked while [`Self::is_unchanged`].
+    pub(crate) fn lacks_policies(&mut self, now: u64, ino: Ino) {
+        if self.is_live(now) && may_be_kept(ino) {
+            self.miss(ino);
+            self.miss(POLICIES);
+        }
     }
 
     /// What the leader would answer.

@@ -37,6 +37,10 @@ pub const OUTGOING_MAX: usize = 4096;
 pub const KEEPS_ASKED_MAX: usize = 256;
 /// Bytes of the leader's answers that a client keeps: some kilobytes for each inode, as of a small file.
 pub const KEPT_BYTES_MAX: usize = 64 << 20;
+/// Bytes written to a file since its last flush from which on room is set aside ahead: small files take none.
+pub const ROOM_AHEAD_FROM: u64 = 64 << 10;
+/// Bytes ahead for one file: others may be refused so much too early, and one of 256 small writes asks.
+pub const ROOM_AHEAD_MAX: u64 = 1 << 20;
 /// Bytes of the names a client gives of itself.
 pub const ABOUT_BYTES_MAX: usize = 8192;
 /// Files of which a client has copies to read in place; opens of others go on without one. More than a

@@ -280,3 +280,28 @@ fn bytes_that_are_read_again_come_from_memory_until_they_change() {
     second.umount(false);
     daemon.stop();
 }
+
+#[test]
+fn writes_in_a_row_need_no_daemon_and_quotas_stay_exact() {
+    const BLOCK: [u8; 4096] = [7; 4096];
+    let (mut daemon, second) = mounted(false);
+    let dirs = [daemon.mem(), second.mem()].map(|dir| dir.join("dir"));
+    fs::create_dir(&dirs[0]).expect("mkdir");
+    let mut file = File::create(dirs[1].join("file")).expect("create");
+    (0..100).for_each(|_| file.write_all(&BLOCK).expect("write"));
+    until_unasked(&daemon, || (&file).write_all(&BLOCK).expect("write"));
+
+    // What was set aside ahead is of no use under a quota that comes later, and nothing is from then on.
+    let written = fs::metadata(dirs[1].join("file")).expect("stat").len();
+    let limit = written + 300 * BLOCK.len() as u64;
+    set(&dirs[0], "trusted.kos.quota", &format!("bytes={limit}"));
+    (0..100).for_each(|_| file.write_all(&BLOCK).expect("write"));
+    let mut other = File::create(dirs[0].join("other")).expect("create");
+    (0..199).for_each(|_| other.write_all(&BLOCK).expect("there is room"));
+    file.write_all(&BLOCK).expect("the last one");
+    assert_eq!(file.write_all(&BLOCK).map_err(|e| e.raw_os_error()), Err(Some(libc::EDQUOT)));
+    file.sync_all().and_then(|()| other.sync_all()).expect("all that was taken is kept");
+    drop((file, other));
+    second.umount(false);
+    daemon.stop();
+}

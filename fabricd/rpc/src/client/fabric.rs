@@ -101,14 +101,11 @@ impl fabric::Files for Client {
 
 impl fabric::Stripes for Client {
     fn reserve(&self, ino: Ino, bytes: u64, grows: u64) -> Result<()> {
-        self.ask(&Request::Reserve { ino, bytes, grows }).map(drop)
+        self.reserve_room(ino, bytes, grows)
     }
 
     fn release(&self, ino: Ino, bytes: u64) {
-        if bytes > 0 {
-            // A daemon that is away has forgotten it anyway.
-            drop(self.ask_once(&Request::Release { ino, bytes }));
-        }
+        self.release_room(ino, bytes);
     }
 
     fn write_stripe(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {

@@ -52,7 +52,7 @@ impl Question {
 }
 
 /// The node drops snapshots, and changes the directories that list jobs, without a recall.
-fn may_be_kept(ino: Ino) -> bool {
+pub(super) fn may_be_kept(ino: Ino) -> bool {
     let lists_jobs =
         matches!(ino, JOBS | JOBS_BY_NAME | JOBS_REJECTED) || JOBS_VIEWS.iter().any(|view| view.1 == ino);
     ino.view() == 0 && !lists_jobs
