@@ -193,8 +193,9 @@ impl Prepared {
             }
         }
         drop(reporting);
-        for report in reports {
-            if let Err(e) = report {
+        for e in reports.into_iter().filter_map(Result::err) {
+            // A kernel that has refused one queue may tell the others only that the connection has no rings.
+            if failed.is_none() || e.raw_os_error() != Some(libc::EOPNOTSUPP) {
                 failed = Some(e);
             }
         }
