@@ -208,7 +208,10 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
         if let Some(begins) = begins.filter(|_| leads.is_none()) {
             match Leading::begin(here, begins) {
                 Ok(begun) => leads = Some(begun),
-                Err(e) => kos_types::log!("fabricd: to lead: {e}; tried again"),
+                Err(e) => {
+                    kos_types::log!("fabricd: to lead: {e}; tried again");
+                    thread::sleep(PERIOD);
+                }
             }
         }
     };

@@ -353,6 +353,12 @@ impl Node {
             ));
         }
         backups::refuse_new_tables(first)?;
+        // Others have shards of the files that there were, and would be told to free them.
+        if watch.db.is_elected() {
+            let what =
+                "lead: the copy of the metadata here is empty, and no other one answers; see kos recover";
+            return Err(Error::new(Kind::Io, what));
+        }
         watch.db.write(kos_core::initialise_for(now(), owner()))?;
         watch.db.sync_alone()?;
         // Later ones, and those that find no room yet, are made while the node serves.
