@@ -110,6 +110,11 @@ impl Lines {
         nodes.iter().all(|node| kept.get(node).is_some_and(|kept| !kept.is_asked && *kept.bytes == bytes))
     }
 
+    /// Whether this machine keeps anything that it was told to.
+    pub(crate) fn keeps(&self, node: NodeId) -> bool {
+        lock(&self.kept).get(&node).is_some_and(|kept| !kept.bytes.is_empty())
+    }
+
     /// It keeps them, or has yet to be told again.
     fn was_told(&self, node: NodeId, bytes: Option<Arc<Vec<u8>>>) {
         let mut kept = lock(&self.kept);

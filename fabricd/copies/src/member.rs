@@ -305,7 +305,13 @@ impl Member {
         }
     }
 
-    /// The same, as the last leader said it.
+    /// Whether another machine has been told that by this one: without it a copy cannot lead.
+    #[must_use]
+    pub fn is_kept_by(&self, node: NodeId) -> bool {
+        self.0.lines.keeps(node)
+    }
+
+    /// What a leader needs beside the tables, as the last one said it.
     ///
     /// # Errors
     /// `Io`.

@@ -18,7 +18,7 @@ use kos_types::{Error, NodeId, Result};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use super::serve::RUN;
+use super::published::RUN;
 
 /// One that ended sooner is not started again at once.
 const SHORT: Duration = Duration::from_secs(10);

@@ -14,7 +14,7 @@ use fabricd::gpus;
 use kos_kernels::gpu_memory::{listen, socket};
 use kos_types::{Error, Kind, Result};
 
-use super::{raise_files, watch_signals};
+use super::process::{raise_files, watch_signals};
 
 /// Makes of the program a holder.
 pub(crate) const MODE: &str = "gpu-memory";

@@ -17,7 +17,8 @@ use kos_types::{Error, Kind, NodeId, Result, SessionId, gone};
 
 use super::alone;
 use super::control_files::View;
-use super::serve::{RUN, Run, publish};
+use super::process::raise_files;
+use super::published::{RUN, Run, publish};
 use super::socket::SocketHost;
 
 /// Says that this machine leads.
@@ -49,6 +50,8 @@ pub(super) struct Leading {
     looked: Instant,
     /// When that was changed.
     stamps: Vec<Option<SystemTime>>,
+    /// Who was to have a copy then.
+    copies: BTreeSet<NodeId>,
     /// As it began with them.
     cluster: Cluster,
 }
@@ -149,7 +152,7 @@ impl Leading {
         let remote = kos_rpc::Remote { state: dir.clone(), shelf, has_new_node };
         let remote = Some((Entrance::Lobby(store.lobby()), remote));
         view.sessions.resumes(dir.join(site::TAKES_OVER).exists());
-        let server = super::listen(&socket, remote, super::raise_files()?, door);
+        let server = super::listen(&socket, remote, raise_files()?, door);
         view.sessions.listening();
         if let Some((node, sessions)) = beside(&dir, begins).filter(|(node, _)| node.0 != own.id) {
             end_silent(store.address(node), &view.sessions, sessions)?;
@@ -172,6 +175,7 @@ impl Leading {
             began,
             looked: Instant::now(),
             stamps: Vec::new(),
+            copies: BTreeSet::new(),
             cluster,
         };
         leading.tell(copy)?;
@@ -179,10 +183,11 @@ impl Leading {
         Ok(leading)
     }
 
-    /// Say which other machines have copies, once they also vote where those do that have one.
+    /// Say which other machines have copies, once they could lead, and vote where those do that have one.
     pub(super) fn name_copies(&self, copy: &Copy, known: &mut BTreeSet<NodeId>) {
         let (Some(record), voters) = (copy.record(), copy.voters()) else { return };
-        let is_ready = |node: &NodeId| record.copies.len() < VOTERS || voters.contains(node);
+        let is_ready =
+            |node: &NodeId| copy.is_kept_by(*node) && (record.copies.len() < VOTERS || voters.contains(node));
         let now: BTreeSet<NodeId> = record.in_sync.iter().copied().filter(is_ready).collect();
         for node in now.difference(known).filter(|node| self.view.leads != Some(**node)) {
             self.view.node.events().add("metadata", &format!("node {} has a copy of it now", node.0));
@@ -195,8 +200,9 @@ impl Leading {
     pub(super) fn look(&mut self, copy: &Copy) -> bool {
         self.await_mount();
         let now = stamps(&self.dir);
-        if self.looked.elapsed() >= PERIOD || now != self.stamps {
-            (self.looked, self.stamps) = (Instant::now(), now);
+        let copies = copy.record().map(|record| record.copies.clone()).unwrap_or_default();
+        if self.looked.elapsed() >= PERIOD || now != self.stamps || copies != self.copies {
+            (self.looked, self.stamps, self.copies) = (Instant::now(), now, copies);
             // One was forgotten, or says that it has moved.
             let is_other = |now: Cluster| now.members != self.cluster.members;
             if Cluster::of(&self.dir).is_ok_and(is_other) {

@@ -10,7 +10,9 @@ pub(crate) mod go_back;
 pub(crate) mod gpu_memory;
 mod leading;
 mod own_status;
+mod process;
 mod progress;
+mod published;
 pub(crate) mod rescue;
 pub(crate) mod serve;
 mod socket;
@@ -29,22 +31,18 @@ use kos_kernels::gpu_memory::loads;
 use kos_rpc::limits::CONNECTIONS_MAX;
 use kos_rpc::{Cluster, Entrance, Remote, Server, Shelf};
 use kos_types::{Error, Kind, Result};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use signal_hook::iterator::Signals;
 
 use self::control_files::View;
 use self::finish::Finish;
+use self::process::{End, FILES_MIN, raise_files, watch_signals};
 use self::progress::Progress;
-use self::serve::{End, serve, take_back};
+use self::serve::{serve, take_back};
 use self::socket::SocketHost;
 use self::supervised::Supervised;
 use super::{Args, agents};
 
 /// Told by `kos up --accept-loss`: go on without what is lost of damaged metadata.
 const ACCEPT_LOSS: &str = "accept-loss";
-/// Open files: RocksDB's tables and the segments read, of disk and memory, have bounds that leave
-/// room below it. A shard that cannot be opened would be taken for a damaged one.
-const FILES_MIN: u64 = 1024;
 /// Connections that fit in there, of eight busy mounts; each of more takes two.
 const CONNECTIONS_MIN: usize = 64;
 /// For threads that are on their way out.
@@ -290,39 +288,8 @@ fn alone(mut node: Arc<Node>) -> Result<Node> {
     }
 }
 
-/// As many open files as the machine lets this process have; answers how many.
-fn raise_files() -> Result<usize> {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let limit = getrlimit(Resource::Nofile);
-    if let Some(max) = limit.maximum.filter(|&max| max < FILES_MIN) {
-        let what =
-            format!("start: {max} open files are too few: allow {FILES_MIN} (ulimit -Hn, LimitNOFILE=)");
-        return Err(Error::new(Kind::Invalid, what));
-    }
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    setrlimit(Resource::Nofile, raised).map_err(|e| Error::io("start: open files", &e.into()))?;
-    Ok(limit.maximum.map_or(usize::MAX, |max| max as usize))
-}
-
 /// What the mount of this process does when there are others.
 fn local(mounted: &Mounted) -> Local {
     let (recall, flush) = (mounted.recall(), mounted.recall());
     Local { write_back: Box::new(move || recall.flush_and_expire()), flush: Box::new(move || flush.flush()) }
-}
-
-fn watch_signals(ends: Sender<End>) -> Result<()> {
-    let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP]).map_err(|e| Error::io("signals", &e))?;
-    spawn("signals", move || {
-        for signal in signals.forever() {
-            let end = if signal == SIGHUP { End::HandOver } else { End::Signal };
-            // The receiver is gone only when the daemon ends anyway.
-            if ends.send(end).is_err() {
-                break;
-            }
-        }
-    })
-}
-
-fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
-    std::thread::Builder::new().name(name.into()).spawn(run).map(drop).map_err(|e| Error::io("thread", &e))
 }

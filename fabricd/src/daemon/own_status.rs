@@ -10,7 +10,7 @@ use fabricd::{DiskStatus, ShardStore};
 use kos_copies::Member;
 use serde::Serialize;
 
-use super::serve::publish;
+use super::published::publish;
 
 /// Between two looks whether it has changed.
 const PERIOD: Duration = Duration::from_millis(500);

@@ -6,42 +6,20 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_store::disk_queue::DiskQueues;
-use kos_types::{Error, Kind, Result};
-use serde::Serialize;
+use kos_types::{Error, Result};
 
 use super::Args;
 use super::allocator::AllocatorTrim;
 use super::control_files::View;
 use super::finish::Finish;
+use super::process::End;
+use super::published::{RUN, Run, publish};
 use super::supervised::Supervised;
 
 /// Time between two status files.
 const STATUS_PERIOD: Duration = Duration::from_secs(1);
 /// What is waited for a status file, while signals wait for it.
 const STATUS_LIMIT: Duration = Duration::from_secs(5);
-/// Told to `kos`: the daemon that has this state.
-pub(super) const RUN: &str = "run.json";
-
-/// STATE/run.json, while the mount answers.
-#[derive(Serialize)]
-pub(super) struct Run<'a> {
-    pub(super) pid: u32,
-    pub(super) supervisor: Option<u32>,
-    /// The next daemon would find the mount.
-    pub(super) outlives: bool,
-    pub(super) mount: &'a Path,
-    pub(super) started: u64,
-}
-
-/// What ends the daemon.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
-    Signal,
-    Unmounted,
-    /// Nothing ends but this process: the next one goes on.
-    HandOver,
-}
-
 /// Tell of the mount until something ends it.
 pub(super) fn serve(
     view: &View,
@@ -138,15 +116,6 @@ fn goes_on_alike(view: &View, args: &Args, supervised: &Supervised) -> Option<En
     });
     // Nobody uses the mount of one beside another node, which goes on with the metadata.
     is_time.then_some(if args.no_jobs { End::Signal } else { End::HandOver })
-}
-
-/// Write a file so that readers see the old or the new one.
-pub(super) fn publish<T: Serialize>(path: &Path, value: &T) -> Result<()> {
-    let text = serde_json::to_vec(value).map_err(|e| Error::new(Kind::Io, format!("json: {e}")))?;
-    let new = path.with_extension("new");
-    std::fs::write(&new, text)
-        .and_then(|()| std::fs::rename(&new, path))
-        .map_err(|e| Error::io(&path.to_string_lossy(), &e))
 }
 
 /// Tell of the mount no more, unless the daemon before came so far.

@@ -18,8 +18,8 @@ use kos_types::{Error, Kind, NodeId, Result};
 
 use super::first_here::FirstHere;
 use super::leading::{self, Here, Leading};
-use super::serve::End;
-use super::{allocator, own_status, raise_files, watch_signals};
+use super::process::{End, raise_files, watch_signals};
+use super::{allocator, own_status};
 
 /// Between looks at whether the first node is to be here.
 const PERIOD: Duration = Duration::from_millis(500);

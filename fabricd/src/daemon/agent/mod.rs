@@ -212,7 +212,7 @@ fn work(args: Args) -> Result<()> {
     // First, so that all threads and programs get the same cores.
     let machine = discover::take(args.part)?;
     // For connections to services; jobs have a limit of their own.
-    if let Err(e) = super::raise_files() {
+    if let Err(e) = super::process::raise_files() {
         kos_types::log!("fabricd: agent: {e}");
     }
     let (news, heard) = mpsc::channel();
