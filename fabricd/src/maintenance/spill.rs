@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use kos_types::{Kind, Result, Share};
 
 use crate::committer::NodeState;
-use crate::storage::eviction::{BYTES_MAX, LOW, spill};
+use crate::storage::eviction::{BYTES_MAX, HIGH, LOW, spill};
 use crate::storage::location::Target;
 use crate::storage::memory_shares::ShareUsage;
 use crate::sync::thread::{Stop, Worker};
@@ -17,8 +17,6 @@ use crate::sync::thread::{Stop, Worker};
 const PERIOD: Duration = Duration::from_millis(200);
 /// What could not be moved is tried again after so long: a disk may have room again.
 const RETRY: Duration = Duration::from_secs(10);
-/// Hundredths of the budget, and of each share: above this stripes leave memory until the low mark.
-const HIGH: u64 = 90;
 /// Bytes moved in a second.
 const BYTES_PER_SEC: u64 = 512 << 20;
 /// Between two events that say the same.

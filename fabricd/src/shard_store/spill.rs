@@ -6,14 +6,12 @@ use std::time::Duration;
 use kos_types::Result;
 
 use super::Inner;
-use crate::storage::eviction::LOW;
+use crate::storage::eviction::{HIGH, LOW};
 use crate::storage::shards;
 use crate::sync::thread::Worker;
 
 /// Time between looks at how much memory is used.
 const PERIOD: Duration = Duration::from_millis(200);
-/// Hundredths of the budget: above this copies of sealed files make way, then shards leave memory until the low mark.
-pub(super) const HIGH: u64 = 90;
 /// Stripes whose shards move together: others wait for them.
 const STRIPES_MAX: usize = 32;
 

@@ -16,7 +16,9 @@ use super::sealed_copies::SealedCopies;
 use super::stripes::Stripes;
 use super::writing::first_place;
 
-/// Hundredths of the budget, and of each share: from above a higher mark stripes leave memory until this one.
+/// Hundredths of the budget, and of each share: above this copies of sealed files make way, then stripes leave memory.
+pub(crate) const HIGH: u64 = 90;
+/// They leave it until this mark.
 pub(crate) const LOW: u64 = 80;
 /// Bytes moved between two syncs, and stripes.
 pub(crate) const BYTES_MAX: u64 = 32 << 20;

@@ -21,9 +21,8 @@ use kos_types::{Error, Kind, Result, Seal, gone, lock};
 pub(super) use self::copier::start;
 use self::growing::{Growing, failed};
 use self::table::{PIECE, Table};
-use super::spill::HIGH;
 use crate::events::Events;
-use crate::storage::eviction::LOW;
+use crate::storage::eviction::{HIGH, LOW};
 use crate::storage::mapped_file;
 
 /// Files of a list.
