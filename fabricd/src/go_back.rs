@@ -13,10 +13,10 @@ use kos_core::{Changes, Pair, Tables as _, keys, read};
 use kos_rpc::backups::{self, Backup};
 use kos_rpc::{Cluster, Disks, site};
 use kos_store::Location;
+use kos_types::state_files::{LEADS, RECORD, TABLES, WANTED};
 use kos_types::{Error, Kind, NodeId, Result, StripeId, gone, whole_file};
 
 use crate::committer::now;
-use crate::maintenance::backups::RECORD;
 use crate::maintenance::copying;
 use crate::metadata::backup;
 use crate::rescue::shards::{Shards, segment_number};
@@ -24,14 +24,10 @@ use crate::rescue::tables::Frozen;
 use crate::storage::location::{ShardLocation, TierId};
 use crate::storage::shards;
 
-/// Where a state directory has its tables, and those of a backup until they are whole.
-const TABLES: &str = "meta";
+/// Where the tables of a backup are until they are whole.
 const DRAFT: &str = "meta.of-backup";
 /// Records that tell of one machine's tables alone: the terms of their changes, and whose shards they name.
 const OF_ONE_COPY: [&[u8]; 2] = [b"h", b"l"];
-/// Has the node of a machine that joined lead, whatever others say; and says that it did.
-const WANTED: &str = "wanted";
-const LEADS: &str = "leads";
 /// Numbers are skipped for each second since the backup and for so many more, up to twelve days' worth: what was given out
 /// meanwhile is still in shards and in programs. A second has at most one batch of stripes, and 131,072 commits.
 const SECS_MIN: u64 = 1024;

@@ -5,11 +5,13 @@ use crate::cli::{Failure, Outcome};
 use crate::gpu_memory;
 use crate::state::State;
 use kos_fuse::supervisor::TAKE_OVER;
-use rustix::io::Errno;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::Deserialize;
 use std::ffi::OsStr;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
@@ -173,23 +175,44 @@ pub(crate) fn is_of(pid: i32, program: &Path) -> bool {
     executed.is_ok_and(|executed| program.canonicalize().is_ok_and(|program| program == executed))
 }
 
-/// Ask the process that serves the mount at `dir` of a machine that joined, `mount.kosfs`, to flush and take it away.
-pub(crate) fn end_mount(state: &State, dir: &Path) -> io::Result<()> {
-    let serves = |pid: i32| {
-        let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        served_state(&cmdline, dir).is_some_and(|given| names_state(pid, given, state, Trust::Seen))
-    };
-    for entry in std::fs::read_dir("/proc")? {
-        let pid = entry?.file_name().to_str().and_then(|name| name.parse().ok());
-        let Some(pid) = pid.filter(|&pid| serves(pid)) else { continue };
-        // As in `signal`; it may have ended meanwhile.
-        if let Some(handle) = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok())
-            && serves(pid)
-        {
-            pidfd_send_signal(handle, Signal::TERM)?;
+/// The processes that serve the mount at a directory of a machine that joined: `mount.kosfs`.
+pub(crate) struct MountServers(Vec<OwnedFd>);
+
+impl MountServers {
+    pub(crate) fn find(state: &State, dir: &Path) -> io::Result<Self> {
+        let serves = |pid: i32| {
+            let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            served_state(&cmdline, dir).is_some_and(|given| names_state(pid, given, state, Trust::Seen))
+        };
+        let mut found = Vec::new();
+        for entry in std::fs::read_dir("/proc")? {
+            let pid = entry?.file_name().to_str().and_then(|name| name.parse().ok());
+            let Some(pid) = pid.filter(|&pid| serves(pid)) else { continue };
+            // As in `signal`; it may have ended meanwhile.
+            let handle = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+            found.extend(handle.filter(|_| serves(pid)));
         }
+        Ok(Self(found))
     }
-    Ok(())
+
+    /// Ask them to flush, and to take it away.
+    pub(crate) fn end(&self) -> io::Result<()> {
+        self.0.iter().try_for_each(|handle| match pidfd_send_signal(handle, Signal::TERM) {
+            Ok(()) | Err(Errno::SRCH) => Ok(()),
+            Err(errno) => Err(errno.into()),
+        })
+    }
+
+    /// Wait until they have ended, for so long at most.
+    pub(crate) fn await_end(&self, limit: Duration) -> io::Result<()> {
+        let until = Instant::now() + limit;
+        for handle in &self.0 {
+            let left = Timespec::try_from(until.saturating_duration_since(Instant::now()));
+            let left = left.map_err(io::Error::other)?;
+            retry_on_intr(|| poll(&mut [PollFd::new(handle, PollFlags::IN)], Some(&left)))?;
+        }
+        Ok(())
+    }
 }
 
 /// That of the machine, where it is one of several and `kos up` has mounted them at `dir`.

@@ -7,17 +7,12 @@ use crate::nodes;
 use crate::state::{Condition, State};
 use kos_rpc::site::{COPY, REPLACED, SITE};
 use kos_rpc::{Address, Identity};
+use kos_types::state_files::{LEADS, RECORD, WANTED};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
-/// What all machines agree on.
-const RECORD: &str = "raft.json";
-/// Has it begin there.
-const WANTED: &str = "wanted";
 /// Tries to reach the first machine: one packet may be lost.
 const TRIES: usize = 3;
-/// Says that a machine that joined leads now.
-const LEADS: &str = "leads";
 const START_LIMIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 

@@ -5,12 +5,11 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use kos_types::state_files::TABLES;
 use kos_types::{Error, Result, gone};
 
 use crate::messages::DATA_BYTES;
 
-/// Where the tables are in the copy's directory.
-const TABLES: &str = "meta";
 /// Those that are being made, and those that were replaced.
 const NEW: &str = "meta.new";
 const OLD: &str = "meta.old";

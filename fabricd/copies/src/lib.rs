@@ -5,6 +5,8 @@
 //! one.
 
 mod anew;
+mod following;
+mod leading;
 mod lines;
 mod member;
 mod messages;
@@ -17,7 +19,8 @@ use std::time::Duration;
 use kos_types::{NodeId, Result};
 
 pub use kos_raft::{forget as forget_record, is_there as keeps_record, kept as kept_record};
-pub use member::{Config, Lead, Member, Role};
+pub use leading::Lead;
+pub use member::{Config, Member, Role};
 pub use messages::{HEADER_BYTES, pack, unpack};
 pub use synced::SyncedNote;
 pub use tables::Tables;

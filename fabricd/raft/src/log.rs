@@ -9,6 +9,7 @@ use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use kos_types::state_files::RECORD;
 use kos_types::{lock, whole_file};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
@@ -16,9 +17,6 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use crate::messages::{LogEntry, LogId, SnapshotMeta, Types, Vote};
-
-/// The file's name.
-const FILE: &str = "raft.json";
 
 /// What is in it.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -45,7 +43,7 @@ pub(crate) struct Log {
 impl Log {
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
-        let kept = match fs::read(dir.join(FILE)) {
+        let kept = match fs::read(dir.join(RECORD)) {
             Ok(bytes) => serde_json::from_slice(&bytes)?,
             Err(e) if e.kind() == ErrorKind::NotFound => Kept::default(),
             Err(e) => return Err(e),
@@ -61,7 +59,7 @@ impl Log {
     fn write(&self) -> io::Result<()> {
         let _one = lock(&self.writing);
         let text = serde_json::to_vec(&*lock(&self.kept))?;
-        whole_file::write(&self.dir, FILE, text)
+        whole_file::write(&self.dir, RECORD, text)
     }
 
     /// The same, where the disk may take long.
@@ -84,7 +82,7 @@ impl Log {
 /// Whether a machine takes part, or listens, with what is in this directory.
 #[must_use]
 pub fn is_there(dir: &Path) -> bool {
-    dir.join(FILE).exists()
+    dir.join(RECORD).exists()
 }
 
 /// Have a machine that takes no part now begin to listen, as one that knows of no cluster.

@@ -326,8 +326,13 @@ impl Client {
 
     /// The server's answer, from memory where it is kept.
     fn ask(&self, request: &Request) -> Result<Answer> {
+        self.ask_as(request, Question::of(request))
+    }
+
+    /// The same, where it is kept as the answer to this question.
+    fn ask_as(&self, request: &Request, question: Option<(Ino, Question)>) -> Result<Answer> {
         let ask = || self.exchange(request, b"", &mut Gets::default(), self.options.patience);
-        let Some((ino, question)) = Question::of(request) else { return ask() };
+        let Some((ino, question)) = question else { return ask() };
         let (found, asked) = self.keeping.with(|kept, now| (kept.find(now, ino, &question), kept.moment()));
         found.unwrap_or_else(|| {
             let answer = ask();

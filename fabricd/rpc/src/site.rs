@@ -4,6 +4,7 @@ use std::fs;
 use std::io;
 use std::path::{Component, Path};
 
+pub use kos_types::state_files::SITE;
 use kos_types::whole_file::write;
 use kos_types::{Error, Kind, Result, gone};
 
@@ -44,8 +45,6 @@ pub const BEGINS: &str = "begins";
 
 /// Where a node has a copy of what the first one has, in its state directory.
 pub const COPY: &str = "first";
-/// What [`pack`] gave, there.
-pub const SITE: &str = "site";
 
 /// Files and directories of which some may change while it leads.
 pub const CHANGES: [&str; 5] = [FILE, DRAINED, "tls", "tls/guests", "tls/tokens"];

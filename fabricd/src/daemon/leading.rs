@@ -3,26 +3,25 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use fabricd::{Begins, Node, Options, Runner, RunnerOptions, Sessions, ShardStore, tell_record};
 use kos_copies::Member as Copy;
 use kos_rpc::{Authority, Cluster, Entrance, Member, Server, Shelf, site};
-use kos_types::{Error, Kind, NodeId, Result, SessionId, gone};
+use kos_types::state_files::LEADS;
+use kos_types::{Error, Kind, NodeId, Result, gone};
 
 use super::alone;
 use super::control_files::View;
+use super::predecessor::Predecessor;
 use super::process::raise_files;
 use super::published::{RUN, Run, publish};
 use super::socket::SocketHost;
 
-/// Says that this machine leads.
-const LEADS: &str = "leads";
 /// What a state directory has for its node to prove itself with.
 const OWN: [&str; 2] = ["cert.pem", "key.pem"];
 const CERTIFICATES: &str = "tls";
@@ -30,8 +29,6 @@ const CERTIFICATES: &str = "tls";
 const VOTERS: usize = 3;
 /// For each of what has to be done before another machine leads.
 const PART_LIMIT: Duration = Duration::from_secs(1);
-/// For the machine that led last to take a connection, or to refuse one.
-const SILENT_LIMIT: Duration = Duration::from_millis(250);
 /// For this machine's mount to go on where a daemon has left it.
 const MOUNT_LIMIT: Duration = Duration::from_secs(15);
 /// Between two looks at what belongs to the metadata.
@@ -106,7 +103,7 @@ impl Leading {
     ///
     /// # Errors
     /// `Io`.
-    pub(super) fn begin(here: Here<'_>, begins: Begins) -> Result<Self> {
+    pub(super) fn begin(here: Here<'_>, begins: Begins, predecessor: &mut Predecessor) -> Result<Self> {
         let Here { state, mount, own, copy, store } = here;
         let (began, dir) = (Instant::now(), state.join(site::COPY));
         let cluster = take_files(here, &dir).map_err(|e| failed(&e))?;
@@ -154,9 +151,7 @@ impl Leading {
         view.sessions.resumes(dir.join(site::TAKES_OVER).exists());
         let server = super::listen(&socket, remote, raise_files()?, door);
         view.sessions.listening();
-        if let Some((node, sessions)) = beside(&dir, begins).filter(|(node, _)| node.0 != own.id) {
-            end_silent(store.address(node), &view.sessions, sessions)?;
-        }
+        predecessor.end_mounts(store, (&dir, begins), &view.sessions).map_err(|e| failed(&e))?;
         let sessions = Arc::clone(&view.sessions);
         // What runs wrote through a mount, of this machine too.
         let flush = Box::new(move |_, _| sessions.flush_all());
@@ -273,34 +268,6 @@ impl Leading {
 fn stamps(dir: &Path) -> Vec<Option<SystemTime>> {
     let changed = |name: &&str| fs::metadata(dir.join(name)).and_then(|about| about.modified()).ok();
     site::CHANGES.iter().map(changed).collect()
-}
-
-/// The machine that led last, and the sessions that ended with its lease.
-fn beside(dir: &Path, begins: Begins) -> Option<(NodeId, Vec<SessionId>)> {
-    let text = fs::read_to_string(dir.join(site::BESIDE)).ok()?;
-    let numbers = text.split_whitespace().map(|word| word.parse::<u64>().ok()).collect::<Option<Vec<_>>>()?;
-    let [term, node, sessions @ ..] = &numbers[..] else { return None };
-    // Another one may have led since.
-    let is_last = *term + begins.terms == begins.term;
-    let sessions = sessions.iter().copied().map(SessionId).collect();
-    is_last.then_some((NodeId(u16::try_from(*node).ok()?), sessions))
-}
-
-/// Have the mounts of a machine be waited for no longer, if that says nothing at all. Where only its node has ended its kernel does.
-fn end_silent(addr: Option<SocketAddr>, sessions: &Arc<Sessions>, gone: Vec<SessionId>) -> Result<()> {
-    let (Some(addr), sessions) = (addr, Arc::downgrade(sessions)) else { return Ok(()) };
-    let look = move || {
-        let is_silent = || {
-            let called = TcpStream::connect_timeout(&addr, SILENT_LIMIT).err();
-            called
-                .is_some_and(|e| matches!(e.kind(), io::ErrorKind::TimedOut | io::ErrorKind::HostUnreachable))
-        };
-        // One packet may be lost.
-        if is_silent() && is_silent() {
-            sessions.upgrade().inspect(|sessions| sessions.are_silent(gone));
-        }
-    };
-    thread::Builder::new().name("silent".into()).spawn(look).map(drop).map_err(|e| failed(&e))
 }
 
 /// Said of a machine whose process ended while it led.

@@ -10,6 +10,7 @@ pub(crate) mod go_back;
 pub(crate) mod gpu_memory;
 mod leading;
 mod own_status;
+mod predecessor;
 mod process;
 mod progress;
 mod published;

@@ -18,6 +18,7 @@ use kos_types::{Error, Kind, NodeId, Result};
 
 use super::first_here::FirstHere;
 use super::leading::{self, Here, Leading};
+use super::predecessor::Predecessor;
 use super::process::{End, raise_files, watch_signals};
 use super::{allocator, own_status};
 
@@ -175,6 +176,7 @@ fn once_free<T>(open: impl Fn() -> Result<T>) -> Result<T> {
 fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Result<End> {
     let Here { own, copy, store, .. } = here;
     let (mut leads, mut begins, mut known) = (None::<Leading>, None::<Begins>, BTreeSet::new());
+    let mut predecessor = Predecessor::new(NodeId(own.id));
     let end = loop {
         match ended.recv_timeout(LOOK) {
             Err(RecvTimeoutError::Timeout) => {}
@@ -184,6 +186,9 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
         if store.is_left() {
             kos_types::log!("fabricd: the cluster went on without this machine: it begins anew");
             break End::Unmounted;
+        }
+        if let Err(e) = predecessor.look(store, copy.record().and_then(|record| Some(record.leader?.1))) {
+            kos_types::log!("fabricd: to call the machine that led before: {e}; tried again");
         }
         for role in roles.try_iter() {
             match role {
@@ -206,7 +211,7 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
             leads.end()?;
         }
         if let Some(begins) = begins.filter(|_| leads.is_none()) {
-            match Leading::begin(here, begins) {
+            match Leading::begin(here, begins, &mut predecessor) {
                 Ok(begun) => leads = Some(begun),
                 Err(e) => {
                     kos_types::log!("fabricd: to lead: {e}; tried again");

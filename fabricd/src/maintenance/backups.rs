@@ -15,6 +15,7 @@ use kos_core::{Pair, read};
 use kos_rpc::backups::{self, Backup, BackupPiece};
 use kos_rpc::limits::DATA_BYTES_MAX;
 use kos_rpc::{Cluster, site};
+use kos_types::state_files::RECORD;
 use kos_types::{Error, Kind, NodeId, Result};
 
 use crate::committer::{NodeState, now};
@@ -34,8 +35,6 @@ const RETRY: Duration = Duration::from_mins(10);
 const PIECE_LIMIT: Duration = Duration::from_secs(10);
 /// For what works on the disk to notice the end.
 const END_LIMIT: Duration = Duration::from_secs(2);
-/// Where a machine has what all agree on.
-pub(crate) const RECORD: &str = "raft.json";
 
 /// The state directory that has the backups of a node with this one: that of the machine, where it lies in that.
 fn home(state: &Path) -> &Path {

@@ -15,6 +15,7 @@ use kos_copies::{Config, Member, Network, Role, forget_record, keeps_record, kep
 use kos_core::cluster::{About, Entry, Machine, Record, State};
 use kos_rpc::site::BEGINS;
 use kos_rpc::{Cluster, Here, Identity, Member as Known, ShardClient, followed, own_host, site};
+use kos_types::state_files::{TABLES, WANTED};
 use kos_types::{Error, Kind, NodeId, Result, lock, whole_file};
 use rustix::rand::{GetRandomFlags, getrandom};
 
@@ -22,8 +23,6 @@ use super::epochs::Epochs;
 use super::options::options_with_log;
 use super::places::Places;
 
-/// Has the machine go on without others, at its next start.
-const WANTED: &str = "wanted";
 /// The version of messages and formats that this program speaks.
 const SPEAKS: u32 = 1;
 /// For the record to be changed.
@@ -172,7 +171,7 @@ impl Programs {
                 Some(_) => found.older.push(node),
             }
         }
-        let epochs = Epochs::read(&state.join("meta"))?.unwrap_or_default();
+        let epochs = Epochs::read(&state.join(TABLES))?.unwrap_or_default();
         found.may_split = epochs.is_endangered_by(&found.silent);
         Ok(found)
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kos_rpc::ShardClient;
 use kos_store::disk_queue::DiskQueues;
+use kos_types::state_files::TABLES;
 use kos_types::{Error, Kind, Result, patience};
 
 use super::catch_up::catch_up;
@@ -18,14 +19,12 @@ use super::found::{Found, look};
 use super::replica::{CopiedTables, Replica};
 use super::{far, salvage};
 
-/// Where the tables are in a state directory.
-const DIR: &str = "meta";
 /// How long a directory may take to show its copy, where there are others: a disk that was asleep.
 const LOOK_LIMIT: Duration = Duration::from_secs(30);
 
 /// Where each of these state directories has its copy.
 pub(crate) fn dirs(state: &[PathBuf]) -> Vec<PathBuf> {
-    state.iter().map(|state| state.join(DIR)).collect()
+    state.iter().map(|state| state.join(TABLES)).collect()
 }
 
 /// Open the tables of a node with these state directories, or make them in the first. Other nodes may have copies, and it may

@@ -13,6 +13,7 @@ use kos_copies::pack;
 use kos_rpc::limits::PORT;
 use kos_rpc::site::{COPY, SITE};
 use kos_rpc::{Cluster, Identity, Member, ShardClient, TablesRequest, TablesState, followed, site};
+use kos_types::state_files::{LEADS, WANTED};
 use kos_types::whole_file::write;
 use kos_types::{Error, Kind, NodeId, Result, gone, lock, make_dir, patience};
 use rocksdb::WriteBatch;
@@ -31,10 +32,6 @@ use super::replica::{CopiedTables, Keeper as _};
 const PROMISE: &str = "promise";
 /// Told to the first node that begins here: its number.
 pub(crate) const LIFE: &str = "recovers";
-/// The state for that is whole.
-const LEADS: &str = "leads";
-/// Somebody wants one to begin here, whatever others say.
-const WANTED: &str = "wanted";
 /// A first node that says nothing for so long is gone: its supervisor would have had another one there.
 const SILENCE: Duration = Duration::from_secs(10);
 /// Where it has said nothing for so long its machine is asked, too.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use kos_core::{Tables as _, keys, read};
 use kos_rpc::site;
+use kos_types::state_files::TABLES;
 use kos_types::{Error, Pin, Result, gone};
 
 use crate::metadata;
@@ -15,8 +16,6 @@ use crate::node::Options;
 use crate::storage::location::TierId;
 use crate::storage::shards;
 
-/// Where a state directory has its tables.
-const TABLES: &str = "meta";
 /// Records that are written at once.
 const AT_ONCE: usize = 8192;
 

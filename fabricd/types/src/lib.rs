@@ -21,6 +21,7 @@ mod log;
 mod mutex;
 mod placement;
 mod policy;
+pub mod state_files;
 mod text;
 pub mod whole_file;
 pub mod xattr;

@@ -242,7 +242,12 @@ impl<F: Fabric> Files<F> {
         }
     }
 
-    /// Attributes as stat shows them, however the fabric's are found.
+    /// Attributes as stat shows them.
+    pub(crate) fn attr(&self, ino: Ino) -> Result<Attr> {
+        self.find(ino).map_or_else(|| self.fresh(|| self.fabric.attr(ino)), |file| file.attr(&*self.fabric))
+    }
+
+    /// The same, however the fabric's are found.
     pub(crate) fn fresh(&self, get: impl Fn() -> Result<Attr>) -> Result<Attr> {
         let left = self.left.load(Ordering::SeqCst);
         let attr = get()?;

@@ -14,7 +14,7 @@ pub(super) fn is_truncation(set: &SetAttr) -> bool {
 impl<F: Fabric> Fs<F> {
     pub(crate) fn attr(&self, ino: Ino) -> Result<Attr> {
         match Place::of(ino) {
-            Place::Stored | Place::Snapshot => self.files.fresh(|| self.fabric.attr(ino)),
+            Place::Stored | Place::Snapshot => self.files.attr(ino),
             Place::Control | Place::Snapshots => self.control.attr(ino),
             Place::Job(id, file) => self.job_file_attr(id, file),
         }

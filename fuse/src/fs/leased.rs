@@ -165,7 +165,7 @@ impl<F: Fabric> Fs<F> {
         let size = match (at, known) {
             // It most likely is long enough.
             (Some(off), None) => off.saturating_add(len),
-            (None, None) => self.files.fresh(|| self.fabric.attr(ino))?.size,
+            (None, None) => self.files.attr(ino)?.size,
             (_, Some(size)) => size,
         };
         let off = at.unwrap_or(size);

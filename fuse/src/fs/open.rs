@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use kos_types::{APPEND_ONLY, Consistency, Error, Fabric, Ino, Kind, Result};
+use kos_types::{APPEND_ONLY, Attr, Consistency, Error, Fabric, Ino, Kind, Result};
 
 use super::Fs;
 use super::handles::{Handle, Opened};
@@ -25,7 +25,7 @@ impl<F: Fabric> Fs<F> {
             Place::Stored | Place::Snapshot => {
                 self.job_opening(ino)?;
                 self.kernel_inodes.used(ino);
-                return self.open_stored(ino, (flags, consistency), register);
+                return self.open_stored(ino, (flags, consistency), register).map(|(opened, _)| opened);
             }
             Place::Control | Place::Snapshots => {
                 let file = self.control.file(ino)?;
@@ -39,13 +39,14 @@ impl<F: Fabric> Fs<F> {
         Ok((self.handles.add(Handle::Control(contents)), Caching::Direct))
     }
 
-    /// Open a file that the fabric stores; it may be gone since the kernel looked it up.
+    /// Open a file that the fabric stores; it may be gone since the kernel looked it up. Also answers the attributes that the
+    /// fabric has.
     pub(crate) fn open_stored(
         &self,
         ino: Ino,
         (flags, consistency): (i32, Consistency),
         register: Register<'_>,
-    ) -> Result<(u64, Caching)> {
+    ) -> Result<((u64, Caching), Attr)> {
         self.files.find(ino).map_or(Ok(()), |file| file.tell_untold())?;
         // O_DIRECT and O_APPEND use the page cache, which the kernel keeps coherent with them; it does not with descriptors whose
         // bytes all come here. Where other mounts change the file too, the kernel may not know where it ends: then the cache is
@@ -79,7 +80,7 @@ impl<F: Fabric> Fs<F> {
             Way::Cached => self.cached(consistency),
             _ => Caching::Direct,
         };
-        Ok((handle, backing.map_or(ordinary, Caching::InPlace)))
+        Ok(((handle, backing.map_or(ordinary, Caching::InPlace)), attr))
     }
 
     pub(crate) fn release(&self, handle: u64) {

@@ -23,6 +23,11 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
+    /// The same of one that was just made in this directory.
+    pub(crate) fn consistency_in(&self, dir: Ino) -> Result<Consistency> {
+        self.fabric.sharing_in(dir).map(|said| said.consistency)
+    }
+
     /// How a file that is open here is shared, as its first open found it.
     fn consistency(&self, ino: Ino) -> Consistency {
         self.files.find(ino).map_or(Consistency::Strong, |file| file.state().users.consistency)

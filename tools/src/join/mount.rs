@@ -2,7 +2,7 @@
 
 use super::Joined;
 use crate::cli::{Failure, Outcome, complain, say};
-use crate::daemon;
+use crate::daemon::MountServers;
 use crate::mounts;
 use crate::notify;
 use crate::state::State;
@@ -23,6 +23,8 @@ const MOUNT_PROGRAMS: [&str; 2] = ["mount-kosfs", "/sbin/mount.kosfs"];
 
 /// For what programs wrote to be flushed, before the mount goes all the same.
 const FLUSH_LIMIT: Duration = Duration::from_secs(10);
+/// For a mount that is taken away to end its session.
+const LEAVE_LIMIT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(20);
 
 impl Joined {
@@ -66,6 +68,14 @@ impl Joined {
 
     /// Have what programs wrote flushed, and take the mount away. Those that still use it are cut off.
     pub(super) fn detach(&self, state: &State) -> Outcome<()> {
+        let failed = |error| Failure::at("end the mount at", &self.mount, &error);
+        let servers = MountServers::find(state, &self.mount).map_err(failed)?;
+        self.take_away(state, &servers)?;
+        // It tells the leader last. Where that is on this machine and ends first, the next one waits for the mount, and all with it.
+        servers.await_end(LEAVE_LIMIT).map_err(failed)
+    }
+
+    fn take_away(&self, state: &State, servers: &MountServers) -> Outcome<()> {
         let (dir, log) = (self.mount.display(), state.path.join("log/mount.log"));
         let flushed = probe::fsync(&self.mount, FLUSH_LIMIT, |_waited| ());
         let serves = match flushed.map_err(|error| Failure::at("flush", &self.mount, &error))? {
@@ -93,8 +103,7 @@ impl Joined {
         say(format_args!("{dir} is in use: its open files are cut off"));
         if serves {
             // It takes what programs have written and still map, too.
-            daemon::end_mount(state, &self.mount)
-                .map_err(|error| Failure::at("end the mount at", &self.mount, &error))?;
+            servers.end().map_err(|error| Failure::at("end the mount at", &self.mount, &error))?;
             let began = Instant::now();
             while self.is_mounted()? && began.elapsed() < FLUSH_LIMIT {
                 thread::sleep(POLL);

@@ -10,6 +10,7 @@ use kos_types::{
 };
 
 use super::{Client, Gets, Opens, answer, unexpected};
+use crate::kept::Question;
 use crate::message::{Answer, Request};
 
 impl Fabric for Client {
@@ -80,6 +81,10 @@ impl fabric::Files for Client {
 
     fn sharing(&self, ino: Ino) -> Result<Sharing> {
         answer!(Sharing, self.ask(&Request::Sharing(ino)))
+    }
+
+    fn sharing_in(&self, dir: Ino) -> Result<Sharing> {
+        answer!(Sharing, self.ask_as(&Request::Sharing(dir), Question::sharing_in(dir)))
     }
 
     fn extents(&self, ino: Ino, off: u64, len: u64) -> Result<ExtentMap> {

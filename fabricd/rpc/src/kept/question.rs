@@ -1,5 +1,6 @@
 //! Which answers last until their inode's keep is recalled.
 
+use kos_types::lease::POLICIES;
 use kos_types::xattr::{COPIES, USAGE};
 use kos_types::{
     Dirent, Extent, FileKind, Ino, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Kind, Result, Source,
@@ -18,6 +19,8 @@ pub(crate) enum Question {
     JobOf,
     /// It also depends on the directories above.
     Sharing,
+    /// That of a directory, which changes only with [`POLICIES`].
+    SharingIn(Ino),
     Xattr(Vec<u8>),
     Xattrs,
     Extents {
@@ -48,6 +51,11 @@ impl Question {
             _ => return None,
         };
         may_be_kept(ino).then_some((ino, question))
+    }
+
+    /// Of how a directory is shared. Its own keep goes with each file that is made there.
+    pub(crate) fn sharing_in(dir: Ino) -> Option<(Ino, Self)> {
+        may_be_kept(dir).then_some((POLICIES, Self::SharingIn(dir)))
     }
 }
 

@@ -163,3 +163,15 @@ fn what_is_of_no_use_makes_room_and_is_released() {
     }
     assert_eq!(kept.bytes, kept.inodes.values().map(|inode| inode.bytes).sum());
 }
+
+#[test]
+fn how_new_files_are_shared_is_kept_while_their_directory_changes() {
+    let mut kept = live();
+    let question = Question::sharing_in(DIR).expect("it may be kept");
+    let sharing = |kept: &mut Kept| ask(kept, question.clone(), Answer::Sharing(Sharing::default()));
+    warm(&mut kept, sharing);
+    recall(&mut kept, DIR);
+    assert!(sharing(&mut kept));
+    recall(&mut kept, POLICIES);
+    assert!(!sharing(&mut kept));
+}

@@ -68,6 +68,14 @@ pub trait Files: Send + Sync {
         Ok(Sharing::default())
     }
 
+    /// How new files in a directory are: as that itself, but no change of its names changes it.
+    ///
+    /// # Errors
+    /// `Stale`.
+    fn sharing_in(&self, dir: Ino) -> Result<Sharing> {
+        self.sharing(dir)
+    }
+
     /// Where the bytes `off..off+len` are.
     ///
     /// # Errors

@@ -161,7 +161,7 @@ impl<F: Fabric + 'static> Requests<F> {
                 // It is about to be written.
                 Ok(attr) => fs.ask(vec![whole(attr.ino, Mode::Exclusive)], move |fs, leased| {
                     let _doing = once.doing();
-                    reply(created(fs, dir, flags, leased.and_then(|()| fs.attr(attr.ino))));
+                    reply(created(fs, dir, flags, leased.map(|()| attr)));
                 }),
                 Err(e) => reply(created(fs, dir, flags, Err(e))),
             }
@@ -214,10 +214,8 @@ fn unnamed<F: Fabric>(
 
 /// Open what was just created.
 fn created<F: Fabric>(fs: &Fs<F>, dir: Ino, flags: i32, result: Result<Attr, Error>) -> Answer<Created> {
-    let open = |attr: Attr| {
-        let how = (flags, fs.consistency_of(attr.ino)?);
-        Ok((fs.open_stored(attr.ino, how, &no_copy)?, attr))
-    };
+    // Nothing of it is buffered yet, so the fabric's attributes are all.
+    let open = |made: Attr| fs.open_stored(made.ino, (flags, fs.consistency_in(dir)?), &no_copy);
     match result.and_then(open) {
         Ok(((handle, caching), attr)) => {
             let (ino, kept) = (attr.ino, fs.job_name_ttl(attr.ino));

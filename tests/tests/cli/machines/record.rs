@@ -78,6 +78,9 @@ fn the_machine_that_leads_may_go_and_come_back() {
     machines[ended].kos(&["up", "--tier-ram", "64M"]);
     wait_for("three copies", || machines[leader(&machines)].copies() == 3);
     let ended = longest(&machines, |first| drop(first.kos(&["down"])));
+    let events = machines[leader(&machines)].expect(&["cat", "/kos/sys/events"]);
+    let (_, since) = events.rsplit_once("leads from now on").expect("it has begun");
+    assert!(!since.contains("fenced"), "the next leader has waited for a mount that ended in order: {since}");
     eprintln!("a file took {killed} s at most when the leader was killed, and {ended} s when it ended");
     for machine in &machines {
         if machine.processes().is_empty() {

@@ -1,0 +1,192 @@
+//! What a machine does with its copy: it opens that, and changes it as whoever leads asks.
+
+use std::fs;
+use std::path::Path;
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Instant;
+
+use kos_core::cluster::{At, Copy, Has, History, Replaced, Request, Task};
+use kos_raft::Raft;
+use kos_types::state_files::SITE;
+use kos_types::{Error, Kind, NodeId, Result, lock, whole_file};
+
+use crate::member::{Inner, LET_GO, PAUSE, unexpected};
+use crate::messages::{Answer, Envelope, Message, unpack};
+use crate::{Tables, anew};
+
+/// Says since which start of the machine the copy has all that it should: a power cut may take what was in memory.
+const SURE: &str = "sure-since";
+/// In its place where everything was on disk at the end.
+const ENDED: &[u8] = b"ended\n";
+
+fn boot() -> Result<Vec<u8>> {
+    fs::read("/proc/sys/kernel/random/boot_id")
+        .map_err(|e| Error::io("metadata: this start of the machine", &e))
+}
+
+fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
+    whole_file::write(dir, name, bytes).map_err(|e| Error::io(name, &e))
+}
+
+impl Inner {
+    /// See what the tables have.
+    pub(crate) fn open_copy(&self, raft: &Raft, begins: bool) -> Result<()> {
+        let tables = self.tables()?;
+        let since = fs::read(self.dir.join(SURE)).unwrap_or_default();
+        let boot = boot()?;
+        let (is_known, history) = match tables.history()? {
+            Some(history) => (true, history),
+            None if begins => (true, History::default().then(At { term: 0, number: tables.last() })),
+            None => (false, History::default()),
+        };
+        if !is_known {
+            drop(tables);
+            *self.tables.write().unwrap_or_else(PoisonError::into_inner) = None;
+            anew::set_aside(&self.dir)?;
+            let next = Tables::open(&anew::tables(&self.dir)?, &self.options)?;
+            *self.tables.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(next));
+        } else if history.last().number > 0 {
+            anew::forget_old(&self.dir)?;
+        }
+        // An empty one never had anything.
+        let is_sure = since == boot || since == ENDED || history.last().number == 0;
+        if is_sure && since != boot {
+            write(&self.dir, SURE, &boot)?;
+        }
+        let term = raft.record().map_or(0, |record| record.term(raft.term()));
+        lock(&self.state).copy = Copy::new(history, term, is_sure);
+        Ok(())
+    }
+
+    /// End with nothing left to replay.
+    pub(crate) fn close(&self) -> Result<()> {
+        let _nothing_changes = lock(&self.changing);
+        self.tables()?.end()?;
+        write(&self.dir, SURE, ENDED)
+    }
+
+    pub(crate) fn hear(&self, envelope: Envelope, data: &[u8]) -> Result<(Answer, Vec<u8>)> {
+        let Envelope { cluster, from, message } = envelope;
+        if self.record().is_some_and(|record| cluster != 0 && record.id != cluster) {
+            return Err(Error::new(Kind::NotPermitted, "copy: the cluster went on without that machine"));
+        }
+        let answer = match message {
+            Message::Raft(message) => Answer::Raft(self.raft().hear(&message)?),
+            Message::Ask { term, request } => match self.act(term, request, data, from)? {
+                Ok(has) => Answer::Has(has),
+                Err(replaced) => Answer::Replaced(replaced.0),
+            },
+            Message::Fetch(after) => {
+                let (next, has) = {
+                    let state = lock(&self.state);
+                    (state.copy.next_for(after, u64::MAX), state.copy.has())
+                };
+                let Request::Add { after, mut last, settled } = next else {
+                    return Ok((Answer::Next(next, has), Vec::new()));
+                };
+                let (data, upto) = self.tables()?.after(after.number, last.number)?;
+                if upto == after.number && last != after {
+                    self.cut_log(after.number);
+                    let whole = Request::Replace(lock(&self.state).copy.history().clone());
+                    return Ok((Answer::Next(whole, has), Vec::new()));
+                }
+                last.number = upto;
+                return Ok((Answer::Next(Request::Add { after, last, settled }, has), data));
+            }
+            Message::Files => {
+                self.tables()?.copy_to(&anew::make_room_to_give(&self.dir)?)?;
+                Answer::Files(anew::given(&self.dir)?)
+            }
+            Message::Piece { name, at } => return Ok((Answer::Done, anew::piece(&self.dir, &name, at)?)),
+            Message::Keep => {
+                write(&self.dir, SITE, data)?;
+                Answer::Done
+            }
+            Message::Reaches(nodes) => Answer::Reached(self.reaches(&nodes)),
+        };
+        Ok((answer, Vec::new()))
+    }
+
+    /// The log does not reach back to what follows this change.
+    pub(crate) fn cut_log(&self, after: u64) {
+        lock(&self.state).copy.cut_log(after + 2);
+    }
+
+    /// Do what a leader asks of the copy; one that is made anew is taken from `source`.
+    pub(crate) fn act(
+        &self,
+        term: u64,
+        mut request: Request,
+        data: &[u8],
+        source: NodeId,
+    ) -> Result<std::result::Result<Has, Replaced>> {
+        let _one: Option<MutexGuard<'_, ()>> = (request != Request::Sync).then(|| lock(&self.changing));
+        let mut done = None;
+        loop {
+            let next = {
+                let mut state = lock(&self.state);
+                match state.copy.next(term, &request, done) {
+                    Err(replaced) => return Ok(Err(replaced)),
+                    Ok(None) => return Ok(Ok(state.copy.has())),
+                    Ok(Some(task)) => task,
+                }
+            };
+            match (next, &request) {
+                (Task::Write, Request::Add { last, .. }) => {
+                    self.tables()?.add(&unpack(data)?, last.number)?
+                }
+                (Task::WriteBeside, _) => request = Request::Replace(self.fetch(source)?),
+                (Task::Exchange, _) => self.exchange()?,
+                (Task::Sync(upto), _) => self.tables()?.sync(upto.number)?,
+                (Task::Note, _) => write(&self.dir, SURE, &boot()?)?,
+                (Task::Write, _) => return Err(Error::new(Kind::Invalid, "copy: changes of no request")),
+            }
+            done = Some(next);
+        }
+    }
+
+    /// Write the files of another copy beside the own one; answers what that has.
+    fn fetch(&self, source: NodeId) -> Result<History> {
+        let files = match self.ask(source, Message::Files, &[], LET_GO)?.0 {
+            Answer::Files(files) => files,
+            other => return Err(unexpected(&other)),
+        };
+        let fetch = |name: &str, at| {
+            let message = Message::Piece { name: name.to_owned(), at };
+            self.ask(source, message, &[], LET_GO).map(|(_, piece)| piece)
+        };
+        let new = anew::write(&self.dir, &files, fetch)?;
+        // Opened once, it is as it will be.
+        let tables = Tables::open(&new, &self.options)?;
+        tables.sync(tables.last())?;
+        tables.history()?.ok_or_else(|| Error::new(Kind::Io, "copy: it has no history"))
+    }
+
+    /// Have those take the place of the own ones.
+    fn exchange(&self) -> Result<()> {
+        let old = self.tables.write().unwrap_or_else(PoisonError::into_inner).take();
+        let until = Instant::now() + LET_GO;
+        let mut old = old.ok_or_else(|| Error::new(Kind::Busy, "metadata: the copy is being made anew"))?;
+        // Whoever led here lets go of them soon.
+        loop {
+            match Arc::try_unwrap(old) {
+                Ok(tables) => {
+                    drop(tables);
+                    break;
+                }
+                Err(shared) if Instant::now() < until => old = shared,
+                Err(shared) => {
+                    *self.tables.write().unwrap_or_else(PoisonError::into_inner) = Some(shared);
+                    return Err(Error::new(Kind::Busy, "metadata: the old copy is in use"));
+                }
+            }
+            thread::sleep(PAUSE);
+        }
+        let exchanged = anew::exchange(&self.dir);
+        // Where that failed the old ones are there still, or the new ones.
+        let tables = Tables::open(&anew::tables(&self.dir)?, &self.options)?;
+        *self.tables.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(tables));
+        exchanged
+    }
+}

@@ -1,0 +1,299 @@
+//! What a machine does from its election on: it changes its copy, and does what `kos_core`'s leader says.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::sync::{Arc, MutexGuard};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_core::cluster::{
+    Ask, Effect, Entry, Event, GONE, Leader, Line, MISSED, Record, Request, Task, place,
+};
+use kos_raft::{News, now};
+use kos_types::{Error, Kind, NodeId, Result, lock};
+use rocksdb::WriteBatch;
+
+use crate::Tables;
+use crate::lines::Job;
+use crate::member::{Inner, LET_GO, PAUSE, Role, State};
+
+/// What a machine does while it leads: refused once its term is over, also when it leads again.
+pub struct Lead(pub(crate) Arc<Inner>, pub(crate) u64);
+
+impl fmt::Debug for Lead {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lead").field("own", &self.0.own).field("term", &self.1).finish()
+    }
+}
+
+impl Lead {
+    /// The tables.
+    ///
+    /// # Errors
+    /// `Busy` while they are made anew.
+    pub fn tables(&self) -> Result<Arc<Tables>> {
+        self.0.tables()
+    }
+
+    /// Which machines have what.
+    #[must_use]
+    pub fn record(&self) -> Option<Arc<Record>> {
+        self.0.record()
+    }
+
+    /// Change the tables: `write` does so with this very batch.
+    ///
+    /// # Errors
+    /// `Io` where another machine leads; that of `write`.
+    pub fn write(&self, batch: WriteBatch, write: impl FnOnce(WriteBatch) -> Result<()>) -> Result<()> {
+        self.0.write(self.1, batch, write)
+    }
+
+    /// Wait until all that the tables show may be shown: other machines go on with it when this one is gone. With `on_disk` also
+    /// when all are.
+    ///
+    /// # Errors
+    /// `Io` where another machine leads, or may: nobody is to be shown it. `TimedOut`.
+    pub fn settle(&self, on_disk: bool, limit: Duration) -> Result<()> {
+        self.0.settle(self.1, on_disk, limit)
+    }
+
+    /// For how long this machine can answer at once what all others have, too.
+    #[must_use]
+    pub fn answers_for(&self) -> Duration {
+        let left = lock(&self.0.state).leader_of(self.1).map_or(0, |leader| leader.answers_for(now()));
+        Duration::from_micros(left)
+    }
+}
+
+impl State {
+    /// That of a term, which may be over.
+    fn leader_of(&mut self, term: u64) -> Option<&mut Leader> {
+        self.leader.as_mut().filter(|leader| leader.term() == term)
+    }
+}
+
+fn replaced() -> Error {
+    Error::new(Kind::Io, "metadata: another machine leads")
+}
+
+impl Inner {
+    /// Tell the leader here, if there is one, and do what it says.
+    pub(crate) fn lead(&self, event: Event) {
+        self.lead_in(&mut lock(&self.state), event);
+    }
+
+    fn lead_in(&self, state: &mut State, event: Event) {
+        let Some(leader) = &mut state.leader else { return };
+        let effects = leader.step(now(), &state.copy, event);
+        let term = leader.term();
+        for effect in effects {
+            match effect {
+                Effect::Send(node, request) => self.lines.send(node, Job::Ask { term, request }),
+                Effect::Fetch(node, after) => self.lines.send(node, Job::Fetch { term, after }),
+                Effect::Answer(id) => {
+                    if let Some(wait) = state.waits.remove(&id) {
+                        // It may have given up.
+                        _ = wait.send(());
+                    }
+                }
+                Effect::Propose(entry) => self.propose(&entry),
+                Effect::Begin { terms, is_lossy } => {
+                    self.lines.send(self.own, Job::Begin { term, terms, is_lossy });
+                }
+                Effect::Confirm => self.raft().confirm(),
+                Effect::HandOver(node) => self.raft().hand_over(node),
+            }
+        }
+    }
+
+    fn propose(&self, entry: &Entry) {
+        if let Err(e) = self.raft().propose_here(entry) {
+            kos_types::log!("kos-copies: {e}");
+        }
+    }
+
+    /// The first change of a term says what was before it.
+    pub(crate) fn take_lead(&self, term: u64, terms: u64, is_lossy: bool) {
+        let history = lock(&self.state).copy.history().clone();
+        let begun = Tables::term_begins(&history, term).and_then(|batch| {
+            let tables = self.tables()?;
+            self.write(term, batch, |batch| {
+                tables.db().write(batch).map_err(|e| Error::new(Kind::Io, format!("metadata: write: {e}")))
+            })
+        });
+        match begun {
+            Ok(()) => self.tell(Role::Leads { term, terms, is_lossy }),
+            Err(e) => {
+                kos_types::log!("kos-copies: to lead: {e}");
+                // Another one does, as soon as somebody can.
+                lock(&self.state).copy.end();
+            }
+        }
+    }
+
+    /// Wait until this machine takes changes, or leads no more: it may be about to hand over.
+    fn begin_change(&self, term: u64, count: u64) -> Result<(MutexGuard<'_, ()>, Request, u64)> {
+        let until = Instant::now() + LET_GO;
+        loop {
+            // Who makes the copy anew for the next leader has that lock, and waits for those who still use the old one.
+            lock(&self.state).leader_of(term).ok_or_else(replaced)?;
+            let one = lock(&self.changing);
+            {
+                let State { leader, copy, .. } = &mut *lock(&self.state);
+                let leader = leader.as_mut().filter(|leader| leader.term() == term).ok_or_else(replaced)?;
+                if let Some(request) = leader.change(now(), copy, count) {
+                    return Ok((one, request, copy.has().last.number));
+                }
+            }
+            drop(one);
+            if Instant::now() > until {
+                return Err(Error::new(Kind::TimedOut, "metadata: no machine takes changes"));
+            }
+            thread::sleep(PAUSE);
+        }
+    }
+
+    fn write(
+        &self,
+        term: u64,
+        batch: WriteBatch,
+        write: impl FnOnce(WriteBatch) -> Result<()>,
+    ) -> Result<()> {
+        let count = batch.len() as u64;
+        if count == 0 {
+            return write(batch);
+        }
+        let (tables, bytes) = (self.tables()?, batch.data().to_vec());
+        let (_one, request, after) = self.begin_change(term, count)?;
+        let written = write(batch);
+        let last = tables.last();
+        let mut state = lock(&self.state);
+        if written.is_ok() && last == after + count {
+            tables.keep(after, bytes);
+            // Another one may lead by now; then it finds this change here.
+            _ = state.copy.next(term, &request, Some(Task::Write));
+            let has = state.copy.has();
+            self.lead_in(&mut state, Event::Has(self.own, Line::Changes, has));
+            return Ok(());
+        }
+        if last == after {
+            self.lead_in(&mut state, Event::Silent(self.own, Line::Changes));
+            return written;
+        }
+        // Nobody knows what the copy has.
+        state.copy.end();
+        self.lead_in(&mut state, Event::Tick);
+        drop(state);
+        self.tell(Role::Failed("a change was written in part".to_owned()));
+        written.and_then(|()| Err(Error::new(Kind::Io, "metadata: a change has another number")))
+    }
+
+    fn settle(&self, term: u64, on_disk: bool, limit: Duration) -> Result<()> {
+        let (tell, told) = sync_channel(1);
+        let id = {
+            let mut state = lock(&self.state);
+            if !state.leader_of(term).is_some_and(|leader| leader.has_begun()) {
+                return Err(replaced());
+            }
+            state.last_wait += 1;
+            let (id, shows) = (state.last_wait, state.copy.has().last.number);
+            state.waits.insert(id, tell);
+            self.lead_in(&mut state, Event::Ask(Ask { id, shows, on_disk, machine: 0, sent: now() }));
+            id
+        };
+        match told.recv_timeout(limit) {
+            Ok(()) => Ok(()),
+            Err(RecvTimeoutError::Disconnected) => Err(replaced()),
+            Err(RecvTimeoutError::Timeout) => {
+                let mut state = lock(&self.state);
+                state.waits.remove(&id);
+                self.lead_in(&mut state, Event::Forget(id));
+                Err(Error::new(Kind::TimedOut, "metadata: too few of the machines that have a copy answer"))
+            }
+        }
+    }
+
+    pub(crate) fn news(&self, news: News) {
+        match news {
+            News::Elected(raft) => {
+                let Some(record) = self.record() else { return };
+                self.elected(record.term(raft));
+            }
+            News::Deposed => self.depose(&mut lock(&self.state)),
+            News::Heard(sent) => self.lead(Event::Heard(sent)),
+            News::Record(entry, record) => self.learn(entry, &record),
+            News::Failed(why) => self.tell(Role::Failed(why)),
+        }
+    }
+
+    fn elected(&self, term: u64) {
+        {
+            let mut state = lock(&self.state);
+            (state.elected, state.leads_since) = (Some(term), now());
+        }
+        self.propose(&Entry::Leads { term, node: self.own });
+    }
+
+    fn depose(&self, state: &mut State) {
+        state.elected = None;
+        // Who waits is told so by that.
+        state.waits.clear();
+        if state.leader.take().is_some() {
+            self.tell(Role::Follows);
+        }
+    }
+
+    /// An entry is in force.
+    fn learn(&self, entry: Option<Entry>, record: &Record) {
+        let mut state = lock(&self.state);
+        let is_own =
+            |state: &State, term: u64| state.leader.as_ref().is_some_and(|leader| leader.term() == term);
+        let is_decided = matches!(entry, Some(Entry::InSync { term, .. }) if is_own(&state, term));
+        if let Some(Entry::Leads { term, node }) = entry {
+            let elected = state.elected;
+            if elected.is_none_or(|own| own <= term) {
+                self.depose(&mut state);
+            }
+            if node == self.own && elected == Some(term) {
+                (state.elected, state.leader) = (elected, Some(Leader::new(node, term, now())));
+            }
+        }
+        let (copies, in_sync) = (record.copies.clone(), record.in_sync.clone());
+        self.lead_in(&mut state, Event::Record { copies, in_sync, is_decided });
+        drop(state);
+        // Where the cluster has just begun nobody knew the term before.
+        if entry.is_none()
+            && let Some(raft) = self.raft().elected()
+        {
+            self.elected(record.term(raft));
+        }
+    }
+
+    /// A leader looks after who has copies, and who votes.
+    pub(crate) fn look_after(&self) {
+        let Some(record) = self.record() else { return };
+        let (term, since) = {
+            let state = lock(&self.state);
+            let Some(leader) = state.leader.as_ref().filter(|leader| leader.has_begun()) else { return };
+            (leader.term(), state.leads_since)
+        };
+        let (raft, now) = (self.raft(), now());
+        let heard = raft.heard();
+        let all: BTreeSet<NodeId> = record.there().map(|(node, _)| node).collect();
+        let silent_for = |time: u64| {
+            let last = |node: &NodeId| heard.get(node).copied().unwrap_or(0).max(since);
+            let silent = all.iter().filter(|node| **node != self.own && now > last(node) + time);
+            silent.copied().collect::<BTreeSet<_>>()
+        };
+        if let Err(e) = self.look_for_better(&all, &silent_for(MISSED)) {
+            kos_types::log!("kos-copies: {e}");
+        }
+        let (copies, voters) = (place::copies(&record, &silent_for(GONE)), place::voters(&record));
+        if copies != record.copies {
+            self.propose(&Entry::Copies { term, nodes: copies });
+        }
+        raft.have_vote(&voters, &all);
+    }
+}
