@@ -114,7 +114,8 @@ impl Leading {
             accepts_loss: false,
             cluster: cluster.clone(),
         };
-        let node = Arc::new(Node::lead(&options, copy, begins)?);
+        let (silent, gone) = predecessor.silent(store, &dir, begins).map_err(|e| failed(&e))?.unzip();
+        let node = Arc::new(Node::lead(&options, copy, Begins { silent, ..begins })?);
         node.events().add("lead", &format!("{} leads from now on", NodeId(own.id).name()));
         let workers = Arc::new(node.workers(&dir, Vec::new(), false)?);
         for id in node.others().into_iter().map(|other| other.id).filter(|id| workers.is_drained(&id.name()))
@@ -151,7 +152,7 @@ impl Leading {
         view.sessions.resumes(dir.join(site::TAKES_OVER).exists());
         let server = super::listen(&socket, remote, raise_files()?, door);
         view.sessions.listening();
-        predecessor.end_mounts(store, (&dir, begins), &view.sessions).map_err(|e| failed(&e))?;
+        view.sessions.are_silent(gone.unwrap_or_default());
         let sessions = Arc::clone(&view.sessions);
         // What runs wrote through a mount, of this machine too.
         let flush = Box::new(move |_, _| sessions.flush_all());

@@ -5,11 +5,10 @@ use std::fs;
 use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use fabricd::{Begins, Sessions, ShardStore};
+use fabricd::{Begins, ShardStore};
 use kos_rpc::site;
 use kos_types::{NodeId, SessionId};
 
@@ -42,29 +41,24 @@ impl Predecessor {
         Ok(())
     }
 
-    /// This machine leads, with the metadata in `dir`: end the sessions that were beside the last leader, if that is silent.
-    pub(super) fn end_mounts(
+    /// This machine begins to lead, with the metadata in `dir`. Answers the last leader and the sessions that were beside it, if
+    /// it is silent.
+    pub(super) fn silent(
         &mut self,
         store: &ShardStore,
-        (dir, begins): (&Path, Begins),
-        sessions: &Arc<Sessions>,
-    ) -> io::Result<()> {
+        dir: &Path,
+        begins: Begins,
+    ) -> io::Result<Option<(NodeId, Vec<SessionId>)>> {
         let called = self.called.take();
-        let Some((node, gone)) = beside(dir, begins).filter(|(node, _)| *node != self.own) else {
-            return Ok(());
+        let Some((node, sessions)) = beside(dir, begins).filter(|(node, _)| *node != self.own) else {
+            return Ok(None);
         };
         let call = match (called, store.address(node)) {
             (Some((called, call)), _) if called == node => call,
             (_, Some(addr)) => call(addr)?,
-            (_, None) => return Ok(()),
+            (_, None) => return Ok(None),
         };
-        let sessions = Arc::downgrade(sessions);
-        let end = move || {
-            if call.join().is_ok_and(|is_silent| is_silent) {
-                sessions.upgrade().inspect(|sessions| sessions.are_silent(gone));
-            }
-        };
-        thread::Builder::new().name("silent".into()).spawn(end).map(drop)
+        Ok(call.join().is_ok_and(|is_silent| is_silent).then_some((node, sessions)))
     }
 }
 

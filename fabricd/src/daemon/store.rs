@@ -193,7 +193,7 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
         for role in roles.try_iter() {
             match role {
                 Role::Leads { term, terms, is_lossy } => {
-                    begins = Some(Begins { own: NodeId(own.id), term, terms, is_lossy });
+                    begins = Some(Begins { own: NodeId(own.id), term, terms, is_lossy, silent: None });
                 }
                 Role::Follows => begins = None,
                 Role::Failed(why) => {

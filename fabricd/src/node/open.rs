@@ -58,6 +58,8 @@ pub struct Begins {
     pub terms: u64,
     /// What was not synced may be gone.
     pub is_lossy: bool,
+    /// A machine that was just found to say nothing: the start does not wait for it again.
+    pub silent: Option<NodeId>,
 }
 
 /// How it begins, where the metadata was a copy.
@@ -199,7 +201,9 @@ impl Node {
         let counters = Arc::new(Counters::default());
         let nodes = match options.cluster.members.as_slice() {
             [] => Nodes::default(),
-            members => Nodes::new(members, first, &Identity::of(first)?)?,
+            members => {
+                Nodes::new(members, first, &Identity::of(first)?, leads.and_then(|begins| begins.silent))?
+            }
         };
         nodes.write_off(&index);
         let mut tiers = Tiers::open(&disks, volatile, &live, nodes)?;

@@ -26,6 +26,8 @@ const SYNC_LIMIT: Duration = Duration::from_secs(30);
 const SHORT_LIMIT: Duration = Duration::from_secs(2);
 /// And for the first one, which a start waits for.
 const FIRST_LIMIT: Duration = Duration::from_millis(500);
+/// The same of one that has just said nothing for as long.
+const SILENT_LIMIT: Duration = Duration::from_millis(10);
 /// Between two looks whether a node that is slow still answers others.
 const LOOK: Duration = Duration::from_millis(100);
 /// A read is made elsewhere after so many times what one takes lately, within these bounds.
@@ -297,15 +299,24 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    /// The members of a cluster beside this one, whose state directory is `own`.
-    pub(crate) fn new(members: &[Member], own: &Path, identity: &Identity) -> Result<Self> {
+    /// The members of a cluster beside this one, whose state directory is `own`. One may be known to be `silent`.
+    pub(crate) fn new(
+        members: &[Member],
+        own: &Path,
+        identity: &Identity,
+        silent: Option<NodeId>,
+    ) -> Result<Self> {
         let nodes =
             members.iter().map(|member| OtherNode::new(member, identity)).collect::<Result<Vec<_>>>()?;
         // All at once, as some may be gone: those that are slow are looked at again soon.
         thread::scope(|scope| {
             for node in &nodes {
                 scope.spawn(|| {
-                    node.look_for(FIRST_LIMIT);
+                    node.look_for(if silent == Some(node.client.node()) {
+                        SILENT_LIMIT
+                    } else {
+                        FIRST_LIMIT
+                    });
                     // The start looks at all stripes.
                     node.is_known();
                 });
