@@ -1,4 +1,4 @@
-//! What the kernel caches of a mount: pages and attributes, which sessions invalidate, and copies of sealed files, which
+//! What the kernel caches of a mount: pages, names and attributes, which sessions invalidate, and copies of sealed files, which
 //! it reads in place.
 
 use std::any::Any;
@@ -62,7 +62,13 @@ pub(crate) trait Caches: Send + Sync {
     /// When the kernel could not.
     fn drop_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()>;
 
-    /// Have the attributes of an inode asked for again.
+    /// Have a name looked up again. Unless it `stays`, it is dropped as if it were removed. This waits for the directory's lock.
+    ///
+    /// # Errors
+    /// When the kernel could not.
+    fn drop_name(&self, name: (Ino, &[u8]), stays: bool) -> io::Result<()>;
+
+    /// Have the attributes of an inode asked for again. This alone waits for no request.
     ///
     /// # Errors
     /// When the kernel could not.

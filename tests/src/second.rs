@@ -121,12 +121,18 @@ pub fn mounts_known(daemon: &Daemon) -> Vec<String> {
 /// The process that serves the second mount.
 #[must_use]
 pub fn process(daemon: &Daemon) -> Pid {
-    wait_for_mounts(daemon, 2);
+    nth_process(daemon, 1)
+}
+
+/// The same of the last of more mounts, counted from 0.
+#[must_use]
+pub fn nth_process(daemon: &Daemon, nth: usize) -> Pid {
+    wait_for_mounts(daemon, nth + 1);
     let text = fs::read(daemon.state().join("status.json")).expect("status");
     let status: serde_json::Value = serde_json::from_slice(&text).expect("json");
-    let known = status["mounts"][1]["pid"].as_i64().map(|pid| i32::try_from(pid).expect("a process"));
+    let known = status["mounts"][nth]["pid"].as_i64().map(|pid| i32::try_from(pid).expect("a process"));
     // Of another machine's the daemon knows only the directory.
-    let dir = status["mounts"][1]["dir"].as_str().expect("a directory").to_owned();
+    let dir = status["mounts"][nth]["dir"].as_str().expect("a directory").to_owned();
     let pid = known.or_else(|| {
         let names = fs::read_dir("/proc").expect("/proc").map(|entry| entry.expect("/proc").file_name());
         let mut pids = names.filter_map(|name| name.to_str()?.parse::<i32>().ok());

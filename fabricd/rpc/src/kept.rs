@@ -8,7 +8,7 @@ mod tests;
 use std::collections::{HashMap, VecDeque};
 
 use kos_types::lease::{GrantId, KEEPS_MAX, Lane, Mode, POLICIES, RequestId, TREE, ToClient, ToLeader, Want};
-use kos_types::{Attr, Ino, Result};
+use kos_types::{Attr, FileKind, Ino, Result};
 
 pub(crate) use self::question::Question;
 use self::question::{bytes_of, is_lasting, may_be_kept};
@@ -78,6 +78,8 @@ pub(crate) struct Kept {
     pub(crate) out: Vec<ToLeader>,
     /// Files whose spare opens are to be closed.
     pub(crate) closable: Vec<Ino>,
+    /// Inodes whose keeps have ended, for who has answered under them; [`TREE`] for all.
+    pub(crate) ended: Vec<Ino>,
 }
 
 const fn release(ino: Ino) -> ToLeader {
@@ -162,6 +164,20 @@ impl Kept {
             Ok(Answer::Attr(attr)) => Some(attr),
             _ => None,
         }
+    }
+
+    /// For how long the session lasts, if an inode is kept with these attributes.
+    pub(crate) fn time_left(&mut self, now: u64, attr: &Attr) -> Option<u64> {
+        self.attr(now, attr.ino).filter(|kept| kept == attr).map(|_| self.valid_until - now)
+    }
+
+    /// A directory's attributes were known otherwise, and its keep is wanted. Whether that is here, and they have to be asked for.
+    pub(crate) fn lacks_only_attr(&mut self, now: u64, attr: &Attr) -> bool {
+        if attr.kind != FileKind::Dir || attr.nlink == 0 || !self.is_live(now) || !may_be_kept(attr.ino) {
+            return false;
+        }
+        self.miss(attr.ino);
+        self.is_held(attr.ino, self.moment) && !self.inode(attr.ino).answers.contains_key(&Question::Attr)
     }
 
     fn hit(&mut self, ino: Ino) {
@@ -325,12 +341,14 @@ impl Kept {
         self.bytes -= std::mem::take(&mut inode.bytes);
         self.closable.extend(std::mem::take(&mut inode.has_spare).then_some(ino));
         inode.lacks();
+        self.ended.push(ino);
         self.out.push(release(ino));
     }
 
     /// Release all, also those that are asked for.
     fn clear(&mut self) {
         if !self.inodes.is_empty() {
+            self.ended.push(TREE);
             self.out.push(release(TREE));
         }
         self.closable.extend(self.inodes.drain().filter(|(_, inode)| inode.has_spare).map(|(ino, _)| ino));

@@ -106,6 +106,9 @@ pub const KEEPS_MAX: usize = 16_384;
 /// Stands for what inodes inherit from the directories above them, and for quotas. No stored inode has its number.
 pub const POLICIES: Ino = Ino(1);
 
+/// Hears that the keep of an inode ends.
+pub type Unkept = Box<dyn Fn(Ino) + Send>;
+
 /// A lease somebody wants or has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]

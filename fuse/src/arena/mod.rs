@@ -36,6 +36,8 @@ const NONCE_AT: usize = 1;
 const VALID_AT: usize = 2;
 /// How often the arena was adopted, also by a process that only watches the mount.
 const PROCESS_AT: usize = 3;
+/// The process that serves the mount, and below it the kernel's number of the connection; 0 where neither is known.
+const SERVER_AT: usize = 4;
 /// For each table, the number of slots that were ever used.
 const USED_AT: usize = 8;
 /// What the session agreed on with the kernel.
@@ -171,6 +173,16 @@ impl Arena {
 
     pub(crate) fn set_valid_until(&self, micros: u64) {
         self.word(VALID_AT).store(micros, Ordering::Release);
+    }
+
+    /// The process that serves the mount, and the kernel's number of the connection.
+    pub(crate) fn server(&self) -> Option<(u32, u32)> {
+        let word = self.word(SERVER_AT).load(Ordering::Acquire);
+        (word != 0).then_some(((word >> 32) as u32, word as u32))
+    }
+
+    pub(crate) fn set_server(&self, process: u32, connection: u32) {
+        self.word(SERVER_AT).store(u64::from(process) << 32 | u64::from(connection), Ordering::Release);
     }
 
     /// The word number `at`.

@@ -16,15 +16,15 @@ pub(crate) enum Found {
     /// Current attributes.
     Attr(Attr),
     /// An inode whose attributes need this lease.
-    Inode(Ino, Want),
+    Inode(Want),
 }
 
 impl<F: Fabric> Fs<F> {
-    /// Run a change of these directories. `names` are those in them that may be directories themselves, which the change
+    /// Run a thread's change of these directories. `names` are those in them that may be directories themselves, which the change
     /// moves or removes.
     pub(crate) fn under_names(
         self: &Arc<Self>,
-        dirs: Vec<Ino>,
+        (dirs, thread): (Vec<Ino>, u32),
         names: Vec<OwnedName>,
         run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) where
@@ -33,6 +33,7 @@ impl<F: Fabric> Fs<F> {
         if let Some(_alone) = self.alone() {
             return run(self, Ok(()));
         }
+        self.changes_names(&dirs, thread);
         let wants = match self.wants_of_names(&dirs, &names) {
             Ok(wants) => wants,
             Err(e) => return run(self, Err(e)),
@@ -41,9 +42,10 @@ impl<F: Fabric> Fs<F> {
             // Another mount may have replaced a name meanwhile.
             let same = names.is_empty() || fs.wants_of_names(&dirs, &names).is_ok_and(|now| now == wants);
             if leased.is_ok() && !same {
-                return fs.under_names(dirs, names, run);
+                return fs.under_names((dirs, thread), names, run);
             }
             run(fs, leased);
+            dirs.iter().for_each(|&dir| fs.leases.sweeps.soon(dir));
         });
     }
 
@@ -84,8 +86,8 @@ impl<F: Fabric> Fs<F> {
         if let Some(target) = kept.target(dir, name) {
             return Ok(match target {
                 None => Found::Nothing,
-                Some((ino, FileKind::Dir)) => Found::Inode(ino, Want::names(ino, Mode::Shared)),
-                Some((ino, _)) => Found::Inode(ino, whole(ino, Mode::Shared)),
+                Some((ino, FileKind::Dir)) => Found::Inode(Want::names(ino, Mode::Shared)),
+                Some((ino, _)) => Found::Inode(whole(ino, Mode::Shared)),
             });
         }
         let changes = kept.changes();
@@ -99,9 +101,7 @@ impl<F: Fabric> Fs<F> {
         }
         Ok(match found {
             None => Found::Nothing,
-            Some(attr) if attr.kind == FileKind::File => {
-                Found::Inode(attr.ino, whole(attr.ino, Mode::Shared))
-            }
+            Some(attr) if attr.kind == FileKind::File => Found::Inode(whole(attr.ino, Mode::Shared)),
             Some(attr) => Found::Attr(attr),
         })
     }

@@ -13,8 +13,14 @@ const DOTDOT: u64 = 2;
 const BATCH: usize = 128;
 
 impl<F: Fabric> Fs<F> {
-    /// Give entries behind position `after` to `add` until it is full.
-    pub(crate) fn list(&self, dir: Ino, after: u64, mut add: impl FnMut(&Dirent) -> bool) -> Result<()> {
+    /// Give entries behind position `after` to `add` until it is full. Without `sizes` those of files leave out what is buffered.
+    pub(crate) fn list(
+        &self,
+        dir: Ino,
+        after: u64,
+        sizes: bool,
+        mut add: impl FnMut(&Dirent) -> bool,
+    ) -> Result<()> {
         if after < DOT && add(&self.dirent(DOT, b".", dir)?) {
             return Ok(());
         }
@@ -22,7 +28,7 @@ impl<F: Fabric> Fs<F> {
             return Ok(());
         }
         match Place::of(dir) {
-            Place::Stored | Place::Snapshot => self.list_stored(dir, after, add),
+            Place::Stored | Place::Snapshot => self.list_stored(dir, after, sizes, add),
             Place::Snapshots => self.list_snapshots(after, add),
             Place::Control | Place::Job(..) => {
                 for (cookie, name, ino) in self.control.list(dir, after)? {
@@ -62,7 +68,13 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    fn list_stored(&self, dir: Ino, after: u64, mut add: impl FnMut(&Dirent) -> bool) -> Result<()> {
+    fn list_stored(
+        &self,
+        dir: Ino,
+        after: u64,
+        sizes: bool,
+        mut add: impl FnMut(&Dirent) -> bool,
+    ) -> Result<()> {
         if self.job_files_list(dir, after, &mut add)? {
             return Ok(());
         }
@@ -72,7 +84,7 @@ impl<F: Fabric> Fs<F> {
             let Some(last) = entries.last() else { return Ok(()) };
             after = last.cookie;
             for mut entry in entries {
-                if entry.attr.kind == FileKind::File {
+                if sizes && entry.attr.kind == FileKind::File {
                     // It may be gone since the listing was read.
                     match self.attr(entry.attr.ino) {
                         Ok(attr) => entry.attr = attr,

@@ -8,6 +8,7 @@ mod handles;
 mod job_files;
 mod job_rejected;
 mod job_submit;
+mod kernel_times;
 mod leased;
 mod listing;
 mod names;
@@ -106,6 +107,8 @@ pub(crate) struct Fs<F> {
     pub(crate) was_shared: AtomicBool,
     /// The kernel reads copies in place when it is told of them.
     pub(crate) in_place: AtomicBool,
+    /// The kernel can end a name's time without dropping the name.
+    pub(crate) expires_names: AtomicBool,
 }
 
 /// Whose changes leave setuid and setgid alone. In the kernel that is CAP_FSETID, which requests do not show.
@@ -148,6 +151,7 @@ impl<F: Fabric> Fs<F> {
             wanted_on_gpus: None,
             was_shared: AtomicBool::new(false),
             in_place: AtomicBool::new(false),
+            expires_names: AtomicBool::new(false),
             outlives: AtomicBool::new(false),
             arena,
         }
@@ -158,17 +162,20 @@ impl<F: Fabric> Fs<F> {
         if self.is_remote { exactly_once::Request::default() } else { self.requests.begin(unique) }
     }
 
-    /// How long the kernel may cache attributes. Those of a setuid program it must ask for: after a write that cleared the bit it
-    /// does not look at the mode again.
+    /// How long the kernel may cache attributes without a keep.
     pub(crate) fn ttl(&self, attr: &Attr) -> Duration {
-        let (is_file, place) = (attr.kind == FileKind::File, Place::of(attr.ino));
         // The mount's root and its like are on the way to all others, and fixed.
-        if !is_file && matches!(place, Place::Control) {
+        if attr.kind != FileKind::File && Place::of(attr.ino) == Place::Control {
             return TTL;
         }
-        // Files that the mount makes change by themselves.
-        let changes = is_file && (attr.mode & SUID_SGID != 0 || !place.is_stored());
-        if changes || self.drops.left.has(attr.ino) || self.fabric.shared() { Duration::ZERO } else { TTL }
+        if self.changes_unasked(attr) || self.fabric.shared() { Duration::ZERO } else { TTL }
+    }
+
+    /// Files that the mount makes change by themselves. And after a write that cleared a setuid bit the kernel does not look at the
+    /// mode again.
+    fn changes_unasked(&self, attr: &Attr) -> bool {
+        let changes = attr.mode & SUID_SGID != 0 || !Place::of(attr.ino).is_stored();
+        attr.kind == FileKind::File && changes || self.drops.left.has(attr.ino)
     }
 
     /// An answer that names an inode is about to go to the kernel, and counts as a lookup.

@@ -119,6 +119,7 @@ impl<F: Fabric> Fs<F> {
         if self.job_renamed(from, to, mode, who)? {
             return Ok(());
         }
+        self.check_moved(from, to, mode)?;
         // Programs replace a file by renaming a new one over it: the new one's data is committed first, or a crash could leave an
         // empty file in place of both.
         if mode != RenameMode::NoReplace
@@ -138,7 +139,9 @@ impl<F: Fabric> Fs<F> {
         let renamed = self.files.propose(op);
         // What was moved or replaced may be a directory.
         self.leases.names.forget_all();
-        if let (_, Some(replaced)) = renamed?.into_renamed()? {
+        let renamed = renamed?;
+        self.renames(from, to, mode);
+        if let (_, Some(replaced)) = renamed.into_renamed()? {
             self.unlinked(&replaced);
         }
         Ok(())

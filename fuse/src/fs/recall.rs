@@ -91,6 +91,8 @@ impl<F: Fabric> Cache for MountCache<F> {
         }
         if ino == TREE {
             self.fs.leases.names.forget_all();
+            // Others may buffer from now on, also of files that are not open here.
+            self.fs.leases.sweeps.take_back(|times, now| times.unkept(now, TREE));
         }
         for ino in self.files(ino) {
             self.fs.files.forget_size(ino);
@@ -158,6 +160,10 @@ impl<F: Fabric> Caches for TrackedCaches<F> {
         self.kernel.drop_attributes(file)
     }
 
+    fn drop_name(&self, name: (Ino, &[u8]), stays: bool) -> io::Result<()> {
+        self.kernel.drop_name(name, stays)
+    }
+
     fn enlarge(&self, file: Ino, size: u64) -> io::Result<()> {
         self.kernel.enlarge(file, size)?;
         self.fs.kernel_inodes.enlarged(file, size);
@@ -165,11 +171,12 @@ impl<F: Fabric> Caches for TrackedCaches<F> {
     }
 }
 
-/// Two threads: one admits requests that the kernel waits for while it drops pages, the other invalidates pages for
-/// other reasons than a recall. They end when this is dropped.
+/// Three threads: one admits requests that the kernel waits for while it drops pages, one invalidates pages for
+/// other reasons than a recall, and one has names swept. They end when this is dropped.
 pub(crate) struct CacheThreads {
     pages: Arc<Pages>,
     threads: Vec<JoinHandle<()>>,
+    end_times: Box<dyn Fn() + Send + Sync>,
 }
 
 impl CacheThreads {
@@ -179,7 +186,20 @@ impl CacheThreads {
         kernel: Arc<dyn Caches>,
     ) -> Result<Self> {
         let pages = Arc::clone(&fs.leases.pages);
-        let mut threads = Self { pages: Arc::clone(&pages), threads: Vec::new() };
+        let (fabric, sweeps) = (Arc::clone(&fs.fabric), Arc::clone(&fs.leases.sweeps));
+        let end_times = Box::new(move || {
+            fabric.on_unkept(None);
+            sweeps.take_back(|times, now| times.unkept(now, TREE));
+            sweeps.set_kernel(None);
+        });
+        let mut threads = Self { pages: Arc::clone(&pages), threads: Vec::new(), end_times };
+        if fs.is_remote {
+            let [runs, hears] = [(); 2].map(|()| Arc::clone(&fs.leases.sweeps));
+            runs.set_kernel(Some(Arc::clone(&kernel)));
+            threads.spawn("sweeps", move || runs.run())?;
+            let hear = move |ino| hears.take_back(|times, now| times.unkept(now, ino));
+            fs.fabric.on_unkept(Some(Box::new(hear)));
+        }
         let own = Arc::clone(&pages);
         threads
             .spawn("lease-watch", move || own.watch(|recalls, ino, span| leases.admit(recalls, ino, span)))?;
@@ -198,6 +218,7 @@ impl CacheThreads {
 
 impl Drop for CacheThreads {
     fn drop(&mut self) {
+        (self.end_times)();
         self.pages.stop();
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {

@@ -1,9 +1,11 @@
-//! What a mount knows of its leases, and what it keeps under them: names, and pages in the kernel's cache.
+//! What a mount knows of its leases, and what it keeps under them: names, and what the kernel answers by itself.
 
 mod free_pages;
 mod gate;
 mod name_cache;
 mod pages;
+mod sweeps;
+mod times;
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
@@ -18,6 +20,8 @@ use self::gate::Gate;
 pub(crate) use self::name_cache::{NameCache, OwnedName};
 use self::pages::Then;
 pub(crate) use self::pages::{Pages, Range, Tell, bytes, range};
+pub(crate) use self::sweeps::{SWEEPER, Sweeps};
+pub(crate) use self::times::{Loose, TIME, Times};
 
 /// How often an inode is open for writing.
 #[derive(Default)]
@@ -35,6 +39,7 @@ pub(crate) struct LeaseState {
     pub(crate) gate: Gate,
     pub(crate) pages: Arc<Pages>,
     pub(crate) names: NameCache,
+    pub(crate) sweeps: Arc<Sweeps>,
     /// Inodes that are open for writing. A mapping changes pages without a request, and a write holds them
     /// while it waits for its lease. So pages of these inodes are filled only under an exclusive lease.
     writable: Mutex<HashMap<Ino, Writable>>,

@@ -326,6 +326,10 @@ mod tests {
             unreachable!("nobody asks for it")
         }
 
+        fn drop_name(&self, _name: (Ino, &[u8]), _stays: bool) -> io::Result<()> {
+            unreachable!("nobody asks for it")
+        }
+
         fn enlarge(&self, _file: Ino, _size: u64) -> io::Result<()> {
             unreachable!("nobody asks for it")
         }

@@ -28,7 +28,7 @@ use crate::session::{Fuser, Own, READ_BYTES_MAX, Session, WRITE_BYTES_MAX, raise
 use crate::supervisor::{Kept, Link};
 use crate::waiting::Answerer;
 
-pub(crate) use self::attach::{Detach, attach, detach};
+pub(crate) use self::attach::{Detach, abort, attach, detach};
 pub use self::attach::{detach_dead, program as fusermount};
 #[cfg(test)]
 pub(crate) use self::loop_device::SINCE as LOOP_DEVICE_SINCE;
@@ -150,6 +150,9 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
     let was_gone = resumes && session.devices().iter().any(|device| is_over(device));
     let session_ended = serve(session, ended)?;
     let dev = fs::metadata(&options.dir).map_err(|e| Error::io("mount: stat", &e))?.dev();
+    // As the kernel numbers devices, and names connections.
+    let connection = major(dev) << 20 | minor(dev);
+    fs.arena.set_server(std::process::id(), connection);
     if !was_gone && let Err(e) = raise_readahead(dev) {
         kos_types::log!("kos-fuse: readahead stays at the kernel's default: {e}");
     }
@@ -160,8 +163,7 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
     );
     Ok(Mounted {
         dir: options.dir.clone(),
-        // As the kernel numbers devices, and names connections.
-        connection: major(dev) << 20 | minor(dev),
+        connection,
         write_back: Arc::new({
             let files = Arc::clone(&fs.files);
             let caches = Arc::clone(&caches);

@@ -75,6 +75,9 @@ impl<F: Fabric> Session<F> for Fuser<F> {
 /// What the kernel asks.
 struct Kernel<F>(Requests<F>);
 
+/// Listings with attributes.
+const LISTS: InitFlags = InitFlags::FUSE_DO_READDIRPLUS.union(InitFlags::FUSE_READDIRPLUS_AUTO);
+
 fn from(request: &Request) -> From {
     From::new(request.unique().0, (request.uid(), request.gid(), request.pid()))
 }
@@ -83,7 +86,8 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
         // Not flock's, which fuser does not tell apart: those stay the kernel's, and this mount's.
         let locks = self.0.fs.share_locks.then_some(InitFlags::FUSE_POSIX_LOCKS);
-        for flag in WANTED.into_iter().chain(locks) {
+        let is_wanted = |flag: &InitFlags| self.0.fs.lists_attributes() || !LISTS.contains(*flag);
+        for flag in WANTED.into_iter().filter(is_wanted).chain(locks) {
             let refused = config.add_capabilities(flag).is_err();
             if refused {
                 kos_types::log!("kos-fuse: this kernel has no {flag:?}; the mount works without");
@@ -92,6 +96,8 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
                 self.0.fs.streams.store(!refused && super::takes_pages(WRITE_BYTES_MAX), Ordering::Relaxed);
             }
         }
+        let expires = config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok();
+        self.0.fs.expires_names.store(expires, Ordering::Relaxed);
         // A copy lies on a filesystem that is on no other one.
         let in_place = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
             && config.set_max_stack_depth(1).is_ok();
@@ -118,8 +124,8 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
         self.0.fs.forget(ino(node), nlookup);
     }
 
-    fn getattr(&self, _req: &Request, node: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
-        self.0.getattr(ino(node), attributes(reply));
+    fn getattr(&self, req: &Request, node: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+        self.0.getattr(ino(node), from(req), attributes(reply));
     }
 
     fn setattr(

@@ -1,8 +1,11 @@
 //! Throws what the kernel keeps of a mount out when the mount's session is over and its own process does not do so: one that
-//! is stopped, or hangs. Others may change the files from then on, and what the kernel kept would be old.
+//! is stopped, or hangs. Others may change the files from then on, and what the kernel kept would be old. And it ends
+//! a mount whose process was killed and cannot end.
 
+use std::fs;
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,6 +19,8 @@ use rustix::time::{ClockId, clock_gettime};
 use super::link::{self, Link};
 use super::wire::{self, Word};
 use crate::arena::Arena;
+use crate::leases::SWEEPER;
+use crate::mount::abort;
 use crate::session::inval_inode;
 use crate::side_by_side::side_by_side;
 
@@ -25,6 +30,19 @@ const IDLE: Duration = Duration::from_millis(500);
 const OWN_MICROS: u64 = 100_000;
 /// What is thrown out within it is so before anybody else is given a lease.
 const LIMIT: Duration = Duration::from_millis(300);
+
+/// A killed process whose sweep waits for so long waits for an answer of its own.
+const STUCK: Duration = Duration::from_secs(1);
+
+/// Whether a process is dead but for a thread that waits for a directory's lock. No signal ends that wait, and until it ends the
+/// kernel takes the process to be able to answer who has the lock.
+fn is_held_by_sweep(process: u32) -> bool {
+    let stat = |dir: PathBuf| fs::read_to_string(dir.join("stat")).unwrap_or_default();
+    let dir = PathBuf::from(format!("/proc/{process}"));
+    let waits = |thread: fs::DirEntry| stat(thread.path()).contains(&format!("({SWEEPER}) D "));
+    stat(dir.clone()).contains(") Z ")
+        && fs::read_dir(dir.join("task")).is_ok_and(|all| all.flatten().any(waits))
+}
 
 /// As [`Arena::valid_until`].
 fn now() -> u64 {
@@ -40,11 +58,13 @@ pub(super) struct Watchdog {
     device: Arc<OwnedFd>,
     /// The end that was answered already.
     answered: u64,
+    /// Since when the mount's process cannot end.
+    stuck: Option<Instant>,
 }
 
 impl Watchdog {
     pub(super) const fn new(arena: Arc<Arena>, device: Arc<OwnedFd>) -> Self {
-        Self { arena, device, answered: 0 }
+        Self { arena, device, answered: 0, stuck: None }
     }
 
     /// Until the next look.
@@ -56,8 +76,28 @@ impl Watchdog {
         }
     }
 
+    fn end_what_is_stuck(&mut self) {
+        let Some((_, connection)) = self.arena.server().filter(|&(process, _)| is_held_by_sweep(process))
+        else {
+            self.stuck = None;
+            return;
+        };
+        if self.stuck.get_or_insert_with(Instant::now).elapsed() > STUCK {
+            self.stuck = None;
+            match abort(connection) {
+                Ok(()) => kos_types::log!(
+                    "kos-fuse: the mount's process was killed and could not end: the mount is ended"
+                ),
+                Err(e) => kos_types::log!(
+                    "kos-fuse: the mount's process was killed and cannot end: {e}; type umount -f"
+                ),
+            }
+        }
+    }
+
     /// Throw everything out, if the session is over.
     pub(super) fn look(&mut self) {
+        self.end_what_is_stuck();
         let until = self.arena.valid_until();
         if until == 0 || until == self.answered || now() < until + OWN_MICROS {
             return;

@@ -73,6 +73,10 @@ impl Rng {
     pub(crate) fn seeded(own: u64) -> Self {
         let seed = std::env::var("KOS_SEED").map_or(own, |seed| seed.parse().expect("KOS_SEED: a number"));
         eprintln!("KOS_SEED={seed}");
+        Self::from_seed(seed)
+    }
+
+    pub(crate) const fn from_seed(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 

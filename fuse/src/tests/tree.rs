@@ -340,7 +340,7 @@ impl Target for Direct {
                 }
                 page.len() == PAGE
             };
-            self.fs.list(ino, after, add).expect("list");
+            self.fs.list(ino, after, true, add).expect("list");
             let Some(last) = page.last() else { return found };
             after = last.cookie;
             let names = page.iter().map(|e| (String::from_utf8_lossy(&e.name).into_owned(), e.attr.ino.0));

@@ -3,6 +3,7 @@
 mod history;
 mod inplace;
 mod kept;
+mod kernel;
 mod life;
 mod locks;
 mod loss;

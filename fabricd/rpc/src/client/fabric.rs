@@ -4,6 +4,7 @@ use std::fs::File;
 use std::time::Duration;
 
 use kos_types::fabric;
+use kos_types::lease::Unkept;
 use kos_types::{
     Access, Attr, Dirent, Error, ExtentMap, Fabric, FileLock, Ino, Job, JobId, JobTask, Kind, LockAnswer, Op,
     Policy, Reply, Result, Seal, Sharing, Snapshot, SpaceUsage, StripeId, lock,
@@ -42,6 +43,18 @@ impl Fabric for Client {
 
     fn shared(&self) -> bool {
         true
+    }
+
+    fn on_unkept(&self, hear: Option<Unkept>) {
+        self.keeping.on_unkept(hear);
+    }
+
+    fn while_kept(&self, attr: &Attr, act: &mut dyn FnMut(Duration)) {
+        if self.keeping.with(|kept, now| kept.lacks_only_attr(now, attr)) {
+            // Without an answer there is no time.
+            drop(self.ask(&Request::Attr(attr.ino)));
+        }
+        self.keeping.while_kept(attr, act);
     }
 }
 

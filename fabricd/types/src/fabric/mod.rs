@@ -123,4 +123,12 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
     fn shared(&self) -> bool {
         false
     }
+
+    /// Have `hear` told of each inode whose [keep](crate::lease::Want::keep) ends, before anybody can change it;
+    /// [`TREE`](crate::lease::TREE) stands for all. It must not ask the fabric, nor wait for anybody who does.
+    fn on_unkept(&self, _hear: Option<crate::lease::Unkept>) {}
+
+    /// Run `act`, under the same rule, if an inode has these attributes until that is told. It is given the time that the session
+    /// has left.
+    fn while_kept(&self, _attr: &crate::Attr, _act: &mut dyn FnMut(std::time::Duration)) {}
 }

@@ -9,6 +9,7 @@ use kos_types::Ino;
 
 use crate::kernel_cache::Caches;
 use crate::session::enlarge::enlarge;
+use crate::session::protocol::notify;
 
 /// The kernel's caches of one mount.
 pub(super) struct Kernel {
@@ -30,6 +31,13 @@ impl Caches for Kernel {
 
     fn drop_attributes(&self, file: Ino) -> io::Result<()> {
         known(self.notifier.inval_inode(INodeNo(file.0), -1, 0))
+    }
+
+    fn drop_name(&self, (dir, name): (Ino, &[u8]), stays: bool) -> io::Result<()> {
+        // The crate has no flags for it.
+        let message = notify::inval_entry(dir.0, name, if stays { notify::EXPIRE_ONLY } else { 0 });
+        let Some(device) = self.device.upgrade() else { return Ok(()) };
+        known(rustix::io::write(&*device, &message).map(drop).map_err(io::Error::from))
     }
 
     fn enlarge(&self, file: Ino, size: u64) -> io::Result<()> {

@@ -99,7 +99,9 @@ const fn open_flags(caching: &Caching) -> FopenFlags {
 
 pub(super) fn entry(reply: ReplyEntry) -> impl Reply<Found> {
     move |answer: Answer<Found>| match answer {
-        Ok(Found { attr, ttl, .. }) => reply.entry(&ttl, &file_attr(&attr), Generation(0)),
+        Ok(Found { attr, ttl, name_ttl, .. }) => {
+            reply.entry_with_ttls(&ttl, &name_ttl, &file_attr(&attr), Generation(0))
+        }
         Err(e) => reply.error(Errno::from_i32(e)),
     }
 }
@@ -114,7 +116,7 @@ pub(super) fn attributes(reply: ReplyAttr) -> impl Reply<Found> {
 pub(super) fn created(reply: ReplyCreate) -> impl Reply<Created> {
     move |answer: Answer<Created>| match answer {
         // The crate has one time for the name and the attributes.
-        Ok(Created { found: Found { attr, .. }, handle, caching, name_ttl }) => {
+        Ok(Created { found: Found { attr, name_ttl, .. }, handle, caching }) => {
             let (handle, flags) = (FileHandle(handle), open_flags(&caching));
             reply.created(&name_ttl, &file_attr(&attr), Generation(0), handle, flags);
         }

@@ -59,8 +59,12 @@ const fn entry_of(found: &Attr, ttl: Duration) -> Entry {
     Entry { attr: attr(found), generation: 0, entry_ttl: ttl, attr_ttl: ttl }
 }
 
+const fn named(found: &Found) -> Entry {
+    Entry { entry_ttl: found.name_ttl, ..entry_of(&found.attr, found.ttl) }
+}
+
 pub(super) fn entry(found: &Found) -> Small {
-    reply::entry(&entry_of(&found.attr, found.ttl))
+    reply::entry(&named(found))
 }
 
 pub(super) fn attributes(found: &Found) -> Small {
@@ -72,9 +76,8 @@ pub(super) fn statx(found: &Found) -> Small {
 }
 
 pub(super) fn created(created: &Created) -> Small {
-    let Created { found, handle, caching, name_ttl } = created;
-    let entry = Entry { entry_ttl: *name_ttl, ..entry_of(&found.attr, found.ttl) };
-    reply::create(&entry, *handle, open_flags(caching), 0)
+    let Created { found, handle, caching } = created;
+    reply::create(&named(found), *handle, open_flags(caching), 0)
 }
 
 pub(super) fn lock(lock: Lock) -> Small {

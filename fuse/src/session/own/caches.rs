@@ -33,6 +33,10 @@ impl Caches for Kernel {
         self.tell(&notify::inval_inode(file.0, -1, 0))
     }
 
+    fn drop_name(&self, (dir, name): (Ino, &[u8]), stays: bool) -> io::Result<()> {
+        self.tell(&notify::inval_entry(dir.0, name, if stays { notify::EXPIRE_ONLY } else { 0 }))
+    }
+
     fn enlarge(&self, file: Ino, size: u64) -> io::Result<()> {
         self.0.upgrade().map_or(Ok(()), |channels| enlarge(channels.first().device(), file.0, size))
     }

@@ -109,10 +109,10 @@ impl<F: Fabric + 'static> Dispatch<F> {
                 reply.none();
             }
             Operation::Getattr { .. } => {
-                all.getattr(node, about(reply));
+                all.getattr(node, from, about(reply));
             }
             Operation::Statx { .. } => {
-                all.getattr(node, |found| reply.answer(found.map(|found| statx(&found))));
+                all.getattr(node, from, |found| reply.answer(found.map(|found| statx(&found))));
             }
             Operation::Setattr(set) => {
                 all.setattr(node, (set_attr(&set), set.fh.is_some()), from, about(reply));

@@ -47,7 +47,7 @@ const HANDSHAKE_SECONDS: i64 = 10;
 /// Larger than the first request.
 const HANDSHAKE_BYTES: usize = 8192;
 /// What the mount wants from the kernel, and what it does without.
-const WANTED: [(u64, &str); 15] = [
+const WANTED: [(u64, &str); 16] = [
     (flag::ASYNC_READ, "reads ahead at once"),
     (flag::EXPORT_SUPPORT, "handles of files that the kernel has forgotten, for NFS"),
     (flag::BIG_WRITES, "writes of more than a page"),
@@ -62,6 +62,7 @@ const WANTED: [(u64, &str); 15] = [
     (flag::POSIX_ACL, "access lists"),
     (flag::DONT_MASK, "default access lists"),
     (flag::PASSTHROUGH, "copies of sealed files read in place"),
+    (flag::HAS_EXPIRE_ONLY, "names kept beside other mounts"),
     (flag::INIT_EXT, "newer features"),
 ];
 
@@ -89,6 +90,7 @@ fn dispatch<F: Fabric + 'static>(
     let maps = agreed.has(flag::DIRECT_IO_ALLOW_MMAP);
     fs.streams.store(maps && super::takes_pages(WRITE_BYTES_MAX), Ordering::Relaxed);
     fs.in_place.store(agreed.has(flag::PASSTHROUGH), Ordering::Relaxed);
+    fs.expires_names.store(agreed.has(flag::HAS_EXPIRE_ONLY), Ordering::Relaxed);
     fs.signals.will_be_told();
     let (late, late_deferred) = (Arc::downgrade(channels), Arc::clone(deferred));
     let give_up = move |unique| match late_deferred.answer(unique, libc::ETIMEDOUT) {
@@ -167,8 +169,9 @@ impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
     fn begin(fs: Arc<Fs<F>>, device: OwnedFd, threads: usize) -> io::Result<Self> {
         let locks = if fs.share_locks { flag::POSIX_LOCKS | flag::FLOCK_LOCKS } else { 0 };
         let shifts = if fs.shifts_users { flag::ALLOW_IDMAP } else { 0 };
+        let unwanted = if fs.lists_attributes() { 0 } else { flag::DO_READDIRPLUS | flag::READDIRPLUS_AUTO };
         let mut wanted = Wanted {
-            flags: WANTED.iter().fold(locks | shifts, |all, (flag, _)| all | flag),
+            flags: WANTED.iter().fold(locks | shifts, |all, (flag, _)| all | flag) & !unwanted,
             max_write: WRITE_BYTES_MAX,
             max_readahead: MAX_READAHEAD,
             max_pages: WRITE_BYTES_MAX.div_ceil(PAGE_BYTES) as u16,

@@ -39,10 +39,12 @@ pub(crate) trait Listing: Send + 'static {
     fn done(self, answer: Answer<()>);
 }
 
-/// Attributes, and how long the kernel may keep them, and the name if it asked by one.
+/// Attributes, and how long the kernel may keep them.
 pub(crate) struct Found {
     pub(crate) attr: Attr,
     pub(crate) ttl: Duration,
+    /// The same of the name, if it asked by one.
+    pub(crate) name_ttl: Duration,
     /// The kernel surely takes the size over.
     pub(crate) sure: bool,
 }
@@ -50,7 +52,7 @@ pub(crate) struct Found {
 impl Found {
     fn new<F: Fabric>(fs: &Fs<F>, attr: Attr, ttl: Duration) -> Self {
         let sure = attr.kind != FileKind::File || fs.kernel_inodes.sized(attr.ino, attr.size);
-        Self { attr, ttl, sure }
+        Self { attr, ttl, name_ttl: ttl, sure }
     }
 }
 
@@ -110,6 +112,25 @@ pub(super) fn attributes<F: Fabric>(fs: &Fs<F>, result: Result<Attr, Error>) -> 
     Ok(Found::new(fs, attr, ttl))
 }
 
+/// Answer a thread that asks for attributes, under their lease. It may be about to walk through a directory.
+pub(super) fn asked<F: Fabric>(
+    fs: &Fs<F>,
+    thread: u32,
+    result: Result<Attr, Error>,
+    reply: impl Reply<Found>,
+) {
+    let mut found = match attributes(fs, result) {
+        Ok(found) => found,
+        Err(e) => return reply(Err(e)),
+    };
+    found.ttl = fs.attr_time(&found.attr, thread, found.sure).unwrap_or(found.ttl);
+    match plain(fs.wrong_names(&found.attr)) {
+        Ok(wrong) if wrong.is_empty() => sized(fs, Ok(found), reply),
+        Ok(wrong) => fs.leases.sweeps.without(found.attr.ino, wrong, Box::new(move || reply(Ok(found)))),
+        Err(e) => reply(Err(e)),
+    }
+}
+
 /// Answer a program that asks for a size. Where pages of the file were invalidated meanwhile, the kernel passes the
 /// size on and ignores it itself, so that a mapping would end too early. Then the kernel is made to take the size
 /// first.
@@ -153,8 +174,8 @@ pub(super) fn listing<F: Fabric, L: Listing>(
 ) {
     let mut told = Vec::new();
     let mut first = true;
-    let result = fs.list(dir, after, |entry| {
-        let file = entry.attr.kind == FileKind::File;
+    let result = fs.list(dir, after, L::LOOKS_UP, |entry| {
+        let file = L::LOOKS_UP && entry.attr.kind == FileKind::File;
         if file {
             // Who sees the size asks for it again.
             fs.kernel_inodes.sized(entry.attr.ino, entry.attr.size);
@@ -166,6 +187,7 @@ pub(super) fn listing<F: Fabric, L: Listing>(
         let full = reply.add(entry, names_ttl(dir, fs.ttl(&entry.attr)));
         // The kernel counts each entry as a lookup, but for these two.
         if L::LOOKS_UP && !full && entry.name != b"." && entry.name != b".." {
+            fs.tells_name((dir, &entry.name), &entry.attr);
             told.push(entry.attr.ino);
         }
         full

@@ -16,7 +16,7 @@ use kos_types::{
 };
 
 pub(crate) use self::answer::{Answer, Fill, Found, Listing, Open, Reply, Space, Value, kind_of_mode};
-use self::answer::{attributes, errno, listing, locked, plain, sized, value};
+use self::answer::{asked, attributes, errno, listing, locked, plain, sized, value};
 pub(crate) use self::names::Created;
 use self::overdue::{Overdue, Watched};
 use crate::arena::exactly_once;
@@ -139,13 +139,14 @@ impl<F: Fabric + 'static> Requests<F> {
         self.fs.job_ends.interrupt(request);
     }
 
-    pub(crate) fn getattr(&self, node: Ino, reply: impl Reply<Found>) {
+    pub(crate) fn getattr(&self, node: Ino, from: From, reply: impl Reply<Found>) {
+        let thread = from.caller.pid;
         if let Some(found) = self.fs.job_found(node).transpose() {
             return reply(attributes(&self.fs, found));
         }
         if self.fs.keeps(node) && self.fs.alone().is_none() {
             return self.fs.ask(vec![Want::names(node, Mode::Shared)], move |fs, leased| {
-                reply(attributes(fs, leased.and_then(|()| fs.kept_or_asked(node))));
+                asked(fs, thread, leased.and_then(|()| fs.kept_or_asked(node)), reply);
             });
         }
         if let Some(attr) = self.fs.attr_unasked(node) {
@@ -153,10 +154,11 @@ impl<F: Fabric + 'static> Requests<F> {
         }
         let want = || vec![whole(node, Mode::Shared)];
         self.fs.under(want, move |fs, leased| {
-            let found = leased.and_then(|()| fs.attr(node));
-            // It may have begun before the first node was away.
-            let found = found.or_else(|e| fs.attr_unasked(node).ok_or(e));
-            sized(fs, attributes(fs, found), reply);
+            match leased.and_then(|()| fs.attr(node)) {
+                // It may have begun before the first node was away.
+                Err(e) => sized(fs, attributes(fs, fs.attr_unasked(node).ok_or(e)), reply),
+                found => asked(fs, thread, found, reply),
+            }
         });
     }
 
@@ -173,7 +175,7 @@ impl<F: Fabric + 'static> Requests<F> {
         }
         let empties = set.size == Some(SetSize { size: 0 }) && !is_open;
         if empties && self.fs.is_own_output(node, from.caller.pid) {
-            return self.getattr(node, reply);
+            return self.getattr(node, from, reply);
         }
         let held_up = self.watch(from);
         // What was stored into a mapping by now must not come later, with a time of its own. While it sets a size the kernel

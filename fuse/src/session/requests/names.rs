@@ -1,7 +1,6 @@
 //! Requests that look names up and change them, under leases.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use kos_types::lease::{Mode, Want};
 use kos_types::{Attr, Error, Fabric, FileKind, Ino, Kind, RenameMode};
@@ -12,13 +11,14 @@ use crate::fs::{self, Fs, Name, Place};
 use crate::kernel_cache::{Caching, no_copy};
 use crate::leases::whole;
 
+/// A name that may get a time, and the thread that looks it up.
+type Asked = (Vec<u8>, u32);
+
 /// A file that was made and opened.
 pub(crate) struct Created {
     pub(crate) found: Found,
     pub(crate) handle: u64,
     pub(crate) caching: Caching,
-    /// How long the kernel may keep the name.
-    pub(crate) name_ttl: Duration,
 }
 
 impl<F: Fabric + 'static> Requests<F> {
@@ -31,9 +31,12 @@ impl<F: Fabric + 'static> Requests<F> {
         if alone.is_none() && by_handle.is_none() && self.fs.is_remote {
             match self.fs.control_target((dir, name)) {
                 Some(found) => {
-                    return found_entry(&self.fs, dir, found, Want::names(found, Mode::Shared), reply);
+                    let (want, asked) = (Want::names(found, Mode::Shared), (name.to_vec(), from.caller.pid));
+                    return found_entry(&self.fs, dir, Some(asked), want, reply);
                 }
-                None if Place::of(dir).is_shared() => return self.kept_entry((dir, name), reply),
+                None if Place::of(dir).is_shared() => {
+                    return self.kept_entry((dir, name), from.caller.pid, reply);
+                }
                 None => {}
             }
         }
@@ -45,13 +48,13 @@ impl<F: Fabric + 'static> Requests<F> {
     }
 
     /// Look a name up in a directory whose names may be cached.
-    fn kept_entry(&self, (dir, name): Name<'_>, reply: impl Reply<Found>) {
+    fn kept_entry(&self, (dir, name): Name<'_>, thread: u32, reply: impl Reply<Found>) {
         let name = name.to_vec();
         self.fs.ask(vec![Want::names(dir, Mode::Shared)], move |fs, leased| {
             match leased.and_then(|()| fs.find((dir, &name))) {
                 Ok(fs::Found::Nothing) => reply(Err(libc::ENOENT)),
-                Ok(fs::Found::Attr(attr)) => reply(entry(fs, dir, Ok(attr))),
-                Ok(fs::Found::Inode(found, want)) => found_entry(fs, dir, found, want, reply),
+                Ok(fs::Found::Attr(attr)) => reply(named(fs, dir, Some((name, thread)), Ok(attr))),
+                Ok(fs::Found::Inode(want)) => found_entry(fs, dir, Some((name, thread)), want, reply),
                 Err(e) => reply(Err(errno(&e))),
             }
         });
@@ -70,7 +73,7 @@ impl<F: Fabric + 'static> Requests<F> {
         let Some(kind) = kind else { return reply(Err(libc::EINVAL)) };
         let (name, target) = (name.to_vec(), target.to_vec());
         let (held_up, once) = (self.watch(from), self.exactly_once(from));
-        self.fs.under_names(vec![dir], Vec::new(), move |fs, leased| {
+        self.fs.under_names((vec![dir], from.caller.pid), Vec::new(), move |fs, leased| {
             let (_held_up, _doing) = (held_up, once.doing());
             let made = leased.and_then(|()| fs.create((dir, &name), kind, bits, from.caller, &target));
             reply(entry(fs, dir, made));
@@ -79,7 +82,7 @@ impl<F: Fabric + 'static> Requests<F> {
 
     pub(crate) fn unlink(&self, (dir, name): Name<'_>, from: From, reply: impl Reply<()>) {
         let (held_up, once, name) = (self.watch(from), self.exactly_once(from), name.to_vec());
-        self.fs.under_names(vec![dir], Vec::new(), move |fs, leased| {
+        self.fs.under_names((vec![dir], from.caller.pid), Vec::new(), move |fs, leased| {
             let (_held_up, _doing) = (held_up, once.doing());
             reply(plain(leased.and_then(|()| fs.unlink((dir, &name)))));
         });
@@ -87,7 +90,7 @@ impl<F: Fabric + 'static> Requests<F> {
 
     pub(crate) fn rmdir(&self, (dir, name): Name<'_>, from: From, reply: impl Reply<()>) {
         let (held_up, once, name) = (self.watch(from), self.exactly_once(from), name.to_vec());
-        self.fs.under_names(vec![dir], vec![(dir, name.clone())], move |fs, leased| {
+        self.fs.under_names((vec![dir], from.caller.pid), vec![(dir, name.clone())], move |fs, leased| {
             let (_held_up, _doing) = (held_up, once.doing());
             reply(plain(leased.and_then(|()| fs.rmdir((dir, &name)))));
         });
@@ -112,11 +115,15 @@ impl<F: Fabric + 'static> Requests<F> {
         let (held_up, once) = (self.watch(from), self.exactly_once(from));
         let own = |(dir, name): Name<'_>| (dir, name.to_vec());
         let (old, new) = (own(from_name), own(to_name));
-        self.fs.under_names(vec![old.0, new.0], vec![old.clone(), new.clone()], move |fs, leased| {
-            let (_held_up, _doing) = (held_up, once.doing());
-            let rename = |()| fs.rename((old.0, &old.1), (new.0, &new.1), mode, from.caller);
-            reply(plain(leased.and_then(rename)));
-        });
+        self.fs.under_names(
+            (vec![old.0, new.0], from.caller.pid),
+            vec![old.clone(), new.clone()],
+            move |fs, leased| {
+                let (_held_up, _doing) = (held_up, once.doing());
+                let rename = |()| fs.rename((old.0, &old.1), (new.0, &new.1), mode, from.caller);
+                reply(plain(leased.and_then(rename)));
+            },
+        );
     }
 
     pub(crate) fn link(&self, node: Ino, (dir, name): Name<'_>, from: From, reply: impl Reply<Found>) {
@@ -125,7 +132,7 @@ impl<F: Fabric + 'static> Requests<F> {
             let _doing = once.doing();
             return reply(entry(&self.fs, dir, self.fs.link(node, (dir, &name), from.caller)));
         }
-        self.fs.under_names(vec![dir], Vec::new(), move |fs, leased| {
+        self.fs.under_names((vec![dir], from.caller.pid), Vec::new(), move |fs, leased| {
             let (_held_up, _doing) = (held_up, once.doing());
             let linked = leased.and_then(|()| fs.link(node, (dir, &name), from.caller));
             // Until the answer.
@@ -155,7 +162,7 @@ impl<F: Fabric + 'static> Requests<F> {
             return reply(created(&self.fs, dir, flags, attr));
         }
         let name = name.to_vec();
-        self.fs.under_names(vec![dir], Vec::new(), move |fs, leased| {
+        self.fs.under_names((vec![dir], from.caller.pid), Vec::new(), move |fs, leased| {
             let (_held_up, _doing) = (held_up, once.doing());
             match leased.and_then(|()| fs.create((dir, &name), FileKind::File, bits, caller, b"")) {
                 // It is about to be written.
@@ -221,8 +228,7 @@ fn created<F: Fabric>(fs: &Fs<F>, dir: Ino, flags: i32, result: Result<Attr, Err
             let (ino, kept) = (attr.ino, fs.job_name_ttl(attr.ino));
             entry(fs, dir, Ok(attr)).map(|found| {
                 fs.kernel_inodes.has_pages_of(ino, None);
-                let name_ttl = kept.unwrap_or(found.ttl);
-                Created { found, handle, caching, name_ttl }
+                Created { found: Found { name_ttl: kept.unwrap_or(found.ttl), ..found }, handle, caching }
             })
         }
         // Another mount has made it since the kernel looked: the kernel looks again, and checks who may open it.
@@ -242,18 +248,32 @@ fn leased_entry<F: Fabric + 'static>(
         Ok(attr) if attr.kind == FileKind::File => attr.ino,
         _ => return reply(entry(fs, dir, found)),
     };
-    found_entry(fs, dir, file, whole(file, Mode::Shared), reply);
+    found_entry(fs, dir, None, whole(file, Mode::Shared), reply);
 }
 
 /// Answer with an inode's attributes under a lease.
 fn found_entry<F: Fabric + 'static>(
     fs: &Arc<Fs<F>>,
     dir: Ino,
-    found: Ino,
+    asked: Option<Asked>,
     want: Want,
     reply: impl Reply<Found>,
 ) {
     fs.ask(vec![want], move |fs, leased| {
-        sized(fs, entry(fs, dir, leased.and_then(|()| fs.found(found))), reply);
+        sized(fs, named(fs, dir, asked, leased.and_then(|()| fs.found(want.ino))), reply);
     });
+}
+
+/// The answer to a lookup beside other mounts.
+fn named<F: Fabric>(
+    fs: &Fs<F>,
+    dir: Ino,
+    asked: Option<Asked>,
+    result: Result<Attr, Error>,
+) -> Answer<Found> {
+    let mut found = entry(fs, dir, result)?;
+    if let Some((name, thread)) = asked {
+        found.name_ttl = fs.name_time((dir, &name), &found.attr, thread, found.sure);
+    }
+    Ok(found)
 }

@@ -1,0 +1,152 @@
+//! [`Times`] with a clock and the kernel. Taking attributes back waits for nothing, so it is done before a recall is answered.
+//! Taking a name back waits for its directory's lock, whose holder may wait for anything: so each directory is swept by a thread
+//! of its own, and only walks through it wait for that, or until the names have lapsed.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_types::{Ino, lock};
+
+use super::pages::Then;
+use super::times::{Loose, TIME, Times};
+use crate::kernel_cache::Caches;
+
+/// What the threads are called that wait for a directory's lock.
+pub(crate) const SWEEPER: &str = "sweep";
+/// Directories that are swept at once.
+const SWEEPS_MAX: usize = 64;
+/// Between looks whether names have lapsed that somebody waits for.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// A walk through a directory, and the names there that are wrong. The kernel has one for each thread at most.
+struct Walk {
+    dir: Ino,
+    wrong: Vec<Loose>,
+    then: Then,
+}
+
+#[derive(Default)]
+struct State {
+    times: Times,
+    /// There is one while times may be given.
+    kernel: Option<Arc<dyn Caches>>,
+    walks: Vec<Walk>,
+    swept: HashSet<Ino>,
+}
+
+/// What a mount's kernel answers by itself beside other mounts.
+#[derive(Default)]
+pub(crate) struct Sweeps {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+impl Sweeps {
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    /// Times may be given from now on, or not any more: [`Self::run`] ends then.
+    pub(crate) fn set_kernel(&self, kernel: Option<Arc<dyn Caches>>) {
+        self.state().kernel = kernel;
+        self.changed.notify_all();
+    }
+
+    /// Look at the times, now.
+    pub(crate) fn with<R>(&self, act: impl FnOnce(&mut Times, Instant) -> R) -> R {
+        act(&mut self.state().times, Instant::now())
+    }
+
+    /// The same for what takes attributes back. Whoever comes next may rely on it that the kernel was told.
+    pub(crate) fn take_back<I: IntoIterator<Item = Ino>>(&self, act: impl FnOnce(&mut Times, Instant) -> I) {
+        let state = &mut *self.state();
+        for ino in act(&mut state.times, Instant::now()) {
+            if let Some(Err(e)) = state.kernel.as_ref().map(|kernel| kernel.drop_attributes(ino)) {
+                kos_types::log!("kos-fuse: inode {} may be seen as it was: {e}", ino.0);
+            }
+        }
+    }
+
+    /// Run something once the kernel answers none of these names any more.
+    pub(crate) fn without(&self, dir: Ino, wrong: Vec<Loose>, then: Then) {
+        let mut state = self.state();
+        // Otherwise the mount ends, and nobody answers: EIO.
+        if state.kernel.is_some() {
+            state.walks.push(Walk { dir, wrong, then });
+            self.changed.notify_all();
+        }
+    }
+
+    /// Sweep a directory that nobody walks through yet: the next one to ask may have its lock.
+    pub(crate) fn soon(&self, dir: Ino) {
+        let state = &mut *self.state();
+        if state.times.has_loose(dir) && !state.swept.contains(&dir) {
+            let mut names = state.times.loose(Instant::now(), dir);
+            names.retain(|loose| !loose.is_under_way);
+            if !names.is_empty() && state.walks.iter().all(|walk| walk.dir != dir) {
+                state.walks.push(Walk { dir, wrong: names, then: Box::new(|| ()) });
+                self.changed.notify_all();
+            }
+        }
+    }
+
+    /// Begin sweeps, and let walks go on.
+    pub(crate) fn run(self: &Arc<Self>) {
+        let mut tidied = Instant::now();
+        loop {
+            let mut guard = self.state();
+            let (state, now) = (&mut *guard, Instant::now());
+            let Some(kernel) = state.kernel.clone() else {
+                let unanswered = std::mem::take(&mut state.walks);
+                drop(guard);
+                return drop(unanswered);
+            };
+            if now > tidied + TIME {
+                state.times.tidy(now);
+                tidied = now;
+            }
+            for walk in &mut state.walks {
+                walk.wrong.retain(|name| state.times.lasts(now, walk.dir, name));
+                if !walk.wrong.is_empty() && state.swept.len() < SWEEPS_MAX && state.swept.insert(walk.dir) {
+                    let wanted: HashSet<&[u8]> = walk.wrong.iter().map(|loose| &loose.name[..]).collect();
+                    // As they are now: a sweep of what they were would never count.
+                    let mut names = state.times.loose(now, walk.dir);
+                    names.retain(|loose| wanted.contains(&loose.name[..]));
+                    if !self.begin(Arc::clone(&kernel), walk.dir, names) {
+                        state.swept.remove(&walk.dir);
+                    }
+                }
+            }
+            let free: Vec<Walk> = state.walks.extract_if(.., |walk| walk.wrong.is_empty()).collect();
+            if free.is_empty() {
+                let rest = if state.walks.is_empty() { TIME } else { PAUSE };
+                drop(self.changed.wait_timeout(guard, rest).unwrap_or_else(PoisonError::into_inner));
+            } else {
+                drop(guard);
+                free.into_iter().for_each(|walk| (walk.then)());
+            }
+        }
+    }
+
+    /// Answers whether there was a thread. Names that are not swept lapse.
+    fn begin(self: &Arc<Self>, kernel: Arc<dyn Caches>, dir: Ino, names: Vec<Loose>) -> bool {
+        let sweeps = Arc::clone(self);
+        let sweep = move || {
+            for loose in names {
+                match kernel.drop_name((dir, &loose.name), !loose.is_under_way) {
+                    Ok(()) => sweeps.with(|times, _| times.swept(dir, loose)),
+                    Err(e) => {
+                        kos_types::log!("kos-fuse: names in inode {} have to lapse: {e}", dir.0);
+                        thread::sleep(TIME);
+                        break;
+                    }
+                }
+            }
+            sweeps.state().swept.remove(&dir);
+            sweeps.changed.notify_all();
+        };
+        thread::Builder::new().name(SWEEPER.into()).spawn(sweep).is_ok()
+    }
+}

@@ -1,0 +1,378 @@
+//! One directory in a simulated kernel, from a seed: threads that stand still between an answer and its use, the directory's
+//! lock, and changes here and elsewhere. Nobody sees what was over before he began, and everybody ends.
+
+use kos_types::Cred;
+
+use super::*;
+use crate::tests::Rng;
+
+const DIR: Ino = Ino(90);
+const NAMES: usize = 2;
+const THREADS: usize = 4;
+const STEP: Duration = Duration::from_millis(10);
+const STEPS: u32 = 6000;
+/// Of one call: all threads before it may have stood still, and waited for a lapse.
+const DEADLINE: Duration = Duration::from_secs(40);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Bug {
+    GateNotShut,
+    TimeThoughShut,
+    TimeWithoutProof,
+    ExpiresWhatIsUnderWay,
+    CountedFromTheAnswer,
+    RenameForgotten,
+    RenamesWhatIsOld,
+    NeverLapses,
+}
+
+/// What the leader has.
+#[derive(Clone, Copy)]
+struct Truth {
+    mode: u32,
+    names: [Ino; NAMES],
+}
+
+#[derive(Clone, Copy)]
+struct Dentry {
+    id: u32,
+    ino: Ino,
+    until: Option<Instant>,
+}
+
+/// What a thread does next.
+#[derive(Clone, Default)]
+enum Next {
+    #[default]
+    Begin,
+    Gate,
+    /// With the step at which it asked.
+    Getattr(u32),
+    Attr(u32, u32, bool, Vec<Loose>),
+    Name,
+    /// With the entry that it looks at again; without one it has the lock, shared.
+    Lookup(Option<u32>),
+    Entry(Option<u32>, Ino, bool),
+    Lock,
+    Rename,
+    Renamed,
+}
+
+#[derive(Clone, Default)]
+struct Thread {
+    next: Next,
+    name: usize,
+    renames: bool,
+    /// The truth and the step when its call began.
+    began: (usize, u32),
+    stands_until: u32,
+}
+
+struct World {
+    rng: Rng,
+    bug: Option<Bug>,
+    start: Instant,
+    step: u32,
+    truths: Vec<Truth>,
+    kept: HashSet<Ino>,
+    times: Times,
+    sweep: Option<Loose>,
+    threads: [Thread; THREADS],
+    // The kernel's.
+    dentries: [Option<Dentry>; NAMES],
+    mode: u32,
+    mode_until: Option<Instant>,
+    /// Answers to questions from before this step are ignored.
+    ignores: u32,
+    locker: Option<usize>,
+    sharers: usize,
+    /// Names that the kernel answered by itself.
+    hits: u32,
+}
+
+fn key(name: usize) -> OwnedName {
+    (DIR, vec![name as u8])
+}
+
+fn attr(ino: Ino, mode: u32) -> Attr {
+    let kind = if ino == DIR { FileKind::Dir } else { FileKind::File };
+    Attr::new(ino, kind, mode, Cred { uid: 0, gid: 0 }, Time::default())
+}
+
+impl World {
+    fn run(seed: u64, bug: Option<Bug>) -> Result<u32, String> {
+        let mut world = Self {
+            rng: Rng::from_seed(seed),
+            bug,
+            start: Instant::now(),
+            step: 0,
+            truths: vec![Truth { mode: 0, names: [Ino(100), Ino(101)] }],
+            kept: HashSet::new(),
+            times: Times::default(),
+            sweep: None,
+            threads: Default::default(),
+            dentries: [None; NAMES],
+            mode: 0,
+            mode_until: None,
+            ignores: 0,
+            locker: None,
+            sharers: 0,
+            hits: 0,
+        };
+        for step in 1..STEPS {
+            world.step = step;
+            match world.rng.below(100) {
+                0..=1 => world.elsewhere(),
+                2..=14 => world.kept.extend(world.truth().names.into_iter().chain([DIR])),
+                15..=29 => world.sweep(),
+                30 if bug != Some(Bug::NeverLapses) => world.times.tidy(world.now()),
+                nth => world.go_on(nth % THREADS).map_err(|what| format!("seed {seed}: {what}"))?,
+            }
+        }
+        Ok(world.hits)
+    }
+
+    fn now(&self) -> Instant {
+        self.start + STEP * self.step
+    }
+
+    fn truth(&self) -> Truth {
+        *self.truths.last().expect("there is one")
+    }
+
+    fn is_valid(&self, until: Option<Instant>) -> bool {
+        until.is_some_and(|until| self.now() <= until)
+    }
+
+    fn notify(&mut self, inodes: impl IntoIterator<Item = Ino>) {
+        if inodes.into_iter().any(|ino| ino == DIR) {
+            (self.mode_until, self.ignores) = (None, self.step);
+        }
+    }
+
+    fn recall(&mut self, ino: Ino) {
+        if self.kept.remove(&ino) {
+            let told = self.times.unkept(self.now(), ino);
+            let shuts = self.bug != Some(Bug::GateNotShut);
+            self.notify(told.into_iter().filter(|&of| of == ino || shuts));
+        }
+    }
+
+    /// Another mount changes the mode, replaces a name, or only writes. It cannot while this one has the names' lease.
+    fn elsewhere(&mut self) {
+        if self.threads.iter().any(|thread| matches!(thread.next, Next::Renamed)) {
+            return;
+        }
+        let (mut truth, name) = (self.truth(), self.rng.below(NAMES));
+        let what = self.rng.below(3);
+        self.recall(if what == 0 { DIR } else { truth.names[name] });
+        match what {
+            0 => truth.mode += 1,
+            1 => truth.names[name] = Ino(1000 + u64::from(self.step)),
+            _ => {}
+        }
+        self.truths.push(truth);
+    }
+
+    fn sweep(&mut self) {
+        let Some(loose) = self.sweep.take_if(|_| self.locker.is_none() && self.sharers == 0) else { return };
+        let dentry = &mut self.dentries[usize::from(loose.name[0])];
+        let stays = !loose.is_under_way || self.bug == Some(Bug::ExpiresWhatIsUnderWay);
+        *dentry = dentry.filter(|_| stays).map(|old| Dentry { until: None, ..old });
+        self.times.swept(DIR, loose);
+    }
+
+    /// A thread is answered, and may not run for up to three seconds.
+    fn answer(&mut self, nth: usize, attr: &Attr) {
+        self.times.answers(self.now(), nth as u32 + 1, attr, true);
+        if self.bug == Some(Bug::CountedFromTheAnswer) {
+            self.times.heard(self.now(), nth as u32 + 1);
+        }
+        if self.rng.below(8) == 0 {
+            self.threads[nth].stands_until = self.step + self.rng.below(300) as u32;
+        }
+    }
+
+    fn getattr(&mut self, nth: usize, asked: u32) -> Next {
+        let (now, truth) = (self.now(), self.truth());
+        let attr = attr(DIR, truth.mode);
+        self.answer(nth, &attr);
+        let mut has_time = self.kept.contains(&DIR) && self.times.time_attr(now, &attr);
+        let is_shut = self.times.has_loose(DIR);
+        if self.kept.contains(&DIR)
+            && self.bug == Some([Bug::TimeWithoutProof, Bug::TimeThoughShut][usize::from(is_shut)])
+        {
+            has_time = true;
+            self.times.inodes.entry(DIR).and_modify(|inode| inode.has_time = true);
+        }
+        let mut wrong = self.times.loose(now, DIR);
+        wrong.retain(|loose| loose.ino != Some(truth.names[usize::from(loose.name[0])]));
+        Next::Attr(asked, truth.mode, has_time, wrong)
+    }
+
+    /// Whether a walk has to wait on.
+    fn waits(&mut self, wrong: &[Loose]) -> bool {
+        let now = if self.bug == Some(Bug::NeverLapses) { self.start } else { self.now() };
+        let Some(first) = wrong.iter().find(|loose| self.times.lasts(now, DIR, loose)) else { return false };
+        if self.sweep.is_none() {
+            self.sweep = self.times.loose(now, DIR).into_iter().find(|loose| loose.name == first.name);
+        }
+        true
+    }
+
+    fn was_true(&self, nth: usize, what: &str, is: impl Fn(&Truth) -> bool) -> Result<(), String> {
+        let was = self.truths[self.threads[nth].began.0..].iter().any(is);
+        if was { Ok(()) } else { Err(format!("an old {what} at step {}", self.step)) }
+    }
+
+    /// The kernel has checked the directory's mode.
+    fn passed(&self, nth: usize) -> Result<Next, String> {
+        self.was_true(nth, "mode", |truth| truth.mode == self.mode)?;
+        Ok(match (self.threads[nth].renames, self.locker == Some(nth)) {
+            (false, _) => Next::Name,
+            (true, false) => Next::Lock,
+            (true, true) => Next::Rename,
+        })
+    }
+
+    /// Both names are exchanged, unless the kernel has to try again.
+    fn rename(&mut self, nth: usize) -> Next {
+        let (now, mut truth) = (self.now(), self.truth());
+        self.times.heard(now, nth as u32 + 1);
+        self.times.changes(now, DIR);
+        let is_old =
+            |name| self.times.loose_target(now, &key(name)).is_some_and(|ino| ino != truth.names[name]);
+        if (0..NAMES).any(is_old) && self.bug != Some(Bug::RenamesWhatIsOld) {
+            self.locker = None;
+            return Next::Begin;
+        }
+        truth.names.into_iter().chain([DIR]).for_each(|ino| self.recall(ino));
+        truth.names.reverse();
+        self.truths.push(truth);
+        if self.bug != Some(Bug::RenameForgotten) {
+            let told = [self.times.moves(now, &key(0), key(1)), self.times.moves(now, &key(1), key(0))];
+            self.notify(told.into_iter().flatten());
+        }
+        Next::Renamed
+    }
+
+    fn go_on(&mut self, nth: usize) -> Result<(), String> {
+        let (Thread { next, name, began, stands_until, .. }, now) = (self.threads[nth].clone(), self.now());
+        if STEP * (self.step - began.1) > DEADLINE {
+            return Err(format!("a call does not end at step {}", self.step));
+        }
+        let next = match next {
+            _ if self.step < stands_until => return Ok(()),
+            Next::Begin => {
+                let (name, renames) = (self.rng.below(NAMES), self.rng.below(40) == 0);
+                let began = (self.truths.len() - 1, self.step);
+                self.threads[nth] = Thread { name, renames, began, ..Thread::default() };
+                Next::Gate
+            }
+            Next::Gate if self.is_valid(self.mode_until) => self.passed(nth)?,
+            Next::Gate => Next::Getattr(self.step),
+            Next::Getattr(asked) => self.getattr(nth, asked),
+            Next::Attr(.., ref wrong) if self.waits(wrong) => return Ok(()),
+            Next::Attr(asked, mode, has_time, _) => {
+                if asked > self.ignores && mode >= self.mode {
+                    (self.mode, self.mode_until) = (mode, has_time.then_some(now + TIME));
+                }
+                self.passed(nth)?
+            }
+            Next::Name => match self.dentries[name] {
+                Some(dentry) if self.is_valid(dentry.until) => {
+                    self.was_true(nth, "name", |truth| truth.names[name] == dentry.ino)?;
+                    self.hits += 1;
+                    Next::Begin
+                }
+                Some(dentry) => Next::Lookup(Some(dentry.id)),
+                None if self.locker.is_some() || self.sharers > 0 => return Ok(()),
+                None => {
+                    self.sharers += 1;
+                    Next::Lookup(None)
+                }
+            },
+            Next::Lookup(id) => {
+                let ino = self.truth().names[name];
+                self.answer(nth, &attr(ino, 0));
+                let gets =
+                    self.kept.contains(&ino) && self.times.time_name(now, nth as u32 + 1, key(name), ino);
+                Next::Entry(id, ino, gets)
+            }
+            Next::Entry(None, ino, has_time) => {
+                self.dentries[name] =
+                    Some(Dentry { id: self.step, ino, until: has_time.then_some(now + TIME) });
+                self.sharers -= 1;
+                Next::Begin
+            }
+            Next::Entry(id, ino, has_time) => {
+                for dentry in self.dentries.iter_mut().filter(|dentry| dentry.map(|it| it.id) == id) {
+                    let until = has_time.then_some(now + TIME);
+                    *dentry = dentry.filter(|it| it.ino == ino).map(|it| Dentry { until, ..it });
+                }
+                Next::Begin
+            }
+            Next::Lock if self.locker.is_some() || self.sharers > 0 => return Ok(()),
+            Next::Lock => {
+                self.locker = Some(nth);
+                Next::Gate
+            }
+            Next::Rename => self.rename(nth),
+            Next::Renamed => {
+                self.dentries.reverse();
+                self.locker = None;
+                Next::Begin
+            }
+        };
+        self.threads[nth].next = next;
+        Ok(())
+    }
+}
+
+/// Of `make test`; KOS_SEEDS asks for more.
+fn seeds() -> u64 {
+    std::env::var("KOS_SEEDS").map_or(1000, |seeds| seeds.parse().expect("a number"))
+}
+
+#[test]
+fn no_seed_shows_anything_old_or_hangs() {
+    let hits: Result<Vec<u32>, String> = (0..seeds()).map(|seed| World::run(seed, None)).collect();
+    let hits: u64 = hits.expect("nothing wrong").into_iter().map(u64::from).sum();
+    assert!(hits > 20 * seeds(), "the kernel answered only {hits} names");
+}
+
+#[test]
+fn planted_mistakes_are_found() {
+    let bugs = [
+        (Bug::GateNotShut, "old name"),
+        (Bug::TimeThoughShut, "old name"),
+        (Bug::TimeWithoutProof, "old mode"),
+        (Bug::ExpiresWhatIsUnderWay, "old name"),
+        (Bug::CountedFromTheAnswer, "old"),
+        (Bug::RenameForgotten, "old name"),
+        (Bug::RenamesWhatIsOld, "old name"),
+        (Bug::NeverLapses, "does not end"),
+    ];
+    for (bug, what) in bugs {
+        let found =
+            (0..1000).filter_map(|seed| World::run(seed, Some(bug)).err()).find(|found| found.contains(what));
+        println!("{bug:?}: {found:?}");
+        assert!(found.is_some(), "{bug:?}");
+    }
+}
+
+#[test]
+fn what_is_over_takes_no_memory() {
+    let (mut times, now) = (Times::default(), Instant::now());
+    for nth in 1..=ENTRIES_MAX as u32 + 9 {
+        let ino = Ino(100 + u64::from(nth));
+        (0..3).for_each(|_| times.answers(now, nth, &attr(ino, 0), true));
+        let gets = times.time_name(now, nth, (DIR, nth.to_le_bytes().into()), ino);
+        assert_eq!(gets, nth as usize <= ENTRIES_MAX);
+    }
+    assert!(times.inodes.len() <= ENTRIES_MAX && times.threads.len() <= ENTRIES_MAX);
+    assert_eq!(times.unkept(now, TREE), []);
+    times.tidy(now + STANDS + 2 * TIME);
+    assert!(times.threads.is_empty() && times.names.is_empty() && times.names_of.is_empty());
+    assert!(!times.has_loose(DIR));
+}

@@ -1,0 +1,253 @@
+//! What the kernel answers by itself beside other mounts: it does not ask the mount's process, and it is never old.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use kos_tests::{Daemon, wait_for};
+use rustix::fs::{CWD, RenameFlags, XattrFlags, fsetxattr, renameat_with};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::second::*;
+
+/// A daemon, a second mount by this kind of session, and its process.
+fn mounted(session: &str) -> (Daemon, Second, Pid) {
+    let daemon = Daemon::with_ram(256 << 20);
+    in_memory(&daemon);
+    let second = Second::mount_with(&daemon, "", &format!("rw,session={session}"));
+    let process = process(&daemon);
+    (daemon, second, process)
+}
+
+/// Look at paths again and again, until that is done while the mount's process stands still.
+fn until_unasked(process: Pid, paths: &[PathBuf]) {
+    let look = || paths.iter().for_each(|path| _ = fs::metadata(path).expect("stat"));
+    let is_stopped = |task: fs::DirEntry| {
+        fs::read_to_string(task.path().join("status")).map_or(true, |text| text.contains("State:\tT"))
+    };
+    let tasks = format!("/proc/{}/task", process.as_raw_nonzero());
+    wait_for("an answer of the kernel", || {
+        (0..300).for_each(|_| look());
+        let stopped = Stopped::new(process);
+        wait_for("the process to stand", || fs::read_dir(&tasks).expect("threads").flatten().all(is_stopped));
+        let (tell, told) = mpsc::channel();
+        thread::scope(|scope| {
+            scope.spawn(|| tell.send([look()]));
+            let is_done = told.recv_timeout(Duration::from_millis(300)).is_ok();
+            drop(stopped);
+            is_done
+        })
+    });
+}
+
+/// What stat says, or its error.
+fn shown(path: &Path) -> Result<[i64; 6], Option<i32>> {
+    let it = fs::metadata(path).map_err(|e| e.raw_os_error())?;
+    let [ino, links, len] = [it.ino(), it.nlink(), it.len()].map(u64::cast_signed);
+    Ok([ino, links, len, it.mode().into(), it.mtime_nsec(), it.ctime_nsec()])
+}
+
+fn rename(dir: &Path, from: &str, to: &str) {
+    fs::rename(dir.join(from), dir.join(to)).expect("rename");
+}
+
+/// What it is called, and what it does to a directory with `a/sub/file`, `a/file`, `a/other` and `a/empty`.
+type Change = (&'static str, fn(&Path));
+
+const CHANGES: [Change; 9] = [
+    ("write", |dir| fs::write(dir.join("a/file"), b"something else").expect("write")),
+    ("chmod", |dir| fs::set_permissions(dir.join("a/sub"), Permissions::from_mode(0o700)).expect("chmod")),
+    ("link", |dir| fs::hard_link(dir.join("a/file"), dir.join("a/new")).expect("link")),
+    ("unlink", |dir| fs::remove_file(dir.join("a/file")).expect("unlink")),
+    ("rmdir", |dir| fs::remove_dir(dir.join("a/empty")).expect("rmdir")),
+    ("rename", |dir| rename(dir, "a/file", "a/new")),
+    ("rename over", |dir| rename(dir, "a/other", "a/file")),
+    ("move a directory", |dir| rename(dir, "a/sub", "a/new")),
+    ("exchange", |dir| {
+        renameat_with(CWD, dir.join("a/sub"), CWD, dir.join("a/empty"), RenameFlags::EXCHANGE)
+            .expect("rename");
+    }),
+];
+const PATHS: [&str; 6] = ["a", "a/sub", "a/sub/file", "a/file", "a/other", "a/empty"];
+
+/// Make that directory by the daemon's mount, and have the second one's kernel know all of it.
+fn known((daemon, second, process): &(Daemon, Second, Pid), name: &str) -> [PathBuf; 2] {
+    let dirs = [daemon.mem(), second.mem()].map(|mem| mem.join(name));
+    ["a/sub", "a/empty"].iter().for_each(|path| fs::create_dir_all(dirs[0].join(path)).expect("mkdir"));
+    let files = ["a/sub/file", "a/file", "a/other"];
+    files.iter().for_each(|path| fs::write(dirs[0].join(path), path).expect("write"));
+    until_unasked(*process, &PATHS.map(|path| dirs[1].join(path)));
+    dirs
+}
+
+fn assert_same([here, there]: &[PathBuf; 2], what: &str) {
+    for path in PATHS.into_iter().chain(["a/new", "a/new/file", "a/empty/file"]).rev() {
+        assert_eq!(shown(&there.join(path)), shown(&here.join(path)), "{path} after {what}");
+    }
+}
+
+fn end((mut daemon, second, _): (Daemon, Second, Pid)) {
+    second.umount(false);
+    daemon.stop();
+}
+
+#[test]
+fn the_kernel_answers_by_itself_and_shows_each_change_at_once() {
+    for session in ["dev", "uring", "fuser"] {
+        let all = mounted(session);
+        for (by, (what, change)) in [0, 1].into_iter().flat_map(|by| CHANGES.map(|change| (by, change))) {
+            let what = format!("{what} by {by} with {session}");
+            let dirs = known(&all, &what);
+            change(&dirs[by]);
+            assert_same(&dirs, &what);
+        }
+        end(all);
+    }
+}
+
+#[test]
+fn the_kernel_shows_what_others_have_buffered_and_forgets_what_it_has_renamed() {
+    let all = mounted("dev");
+    let dirs = known(&all, "buffered");
+    let file = File::options().write(true).open(dirs[0].join("a/file")).expect("open");
+    for len in [100, 200] {
+        until_unasked(all.2, &[dirs[1].join("a/file")]);
+        file.write_all_at(b"x", len - 1).expect("write");
+        assert_eq!(fs::metadata(dirs[1].join("a/file")).expect("stat").len(), len);
+    }
+    drop(file);
+
+    // The kernel takes a name's time along to the new one.
+    let dirs = known(&all, "renamed");
+    rename(&dirs[1], "a/file", "a/new");
+    rename(&dirs[0], "a/new", "a/other");
+    assert_same(&dirs, "two renames");
+    end(all);
+}
+
+#[test]
+fn a_name_that_stays_keeps_what_is_mounted_on_it() {
+    let all = mounted("dev");
+    let dirs = known(&all, "mounted");
+    let point = dirs[1].join("a/empty");
+    mount("none", &point, "tmpfs", MountFlags::empty(), None).expect("mount");
+    fs::write(point.join("above"), b"").expect("write");
+    // Its keep ends, and nothing is known of its directory's names.
+    fs::write(dirs[0].join("a/empty/below"), b"").expect("write");
+    fs::write(dirs[0].join("a/new"), b"").expect("write");
+    let is_there = point.join("above").exists();
+    unmount(&point, UnmountFlags::DETACH).expect("it is mounted");
+    assert!(is_there && point.join("below").exists());
+    end(all);
+}
+
+#[test]
+fn the_kernel_shows_nothing_old_after_the_daemon_or_the_mount_was_away() {
+    let mut all = mounted("dev");
+    let dirs = known(&all, "killed");
+    all.0.kill();
+    all.0.spawn();
+    rename(&dirs[0], "a/other", "a/file");
+    assert_same(&dirs, "a new daemon");
+
+    let dirs = known(&all, "stopped");
+    let stopped = Stopped::new(all.2);
+    rename(&dirs[0], "a/other", "a/file");
+    thread::scope(|scope| {
+        scope.spawn(|| assert_same(&dirs, "a stop"));
+        // What the kernel would answer by itself, it does meanwhile.
+        thread::sleep(Duration::from_millis(200));
+        drop(stopped);
+    });
+    end(all);
+}
+
+/// Taking a name back waits for the directory's lock, and here its holder waits for a mount that stands still.
+#[test]
+fn a_walk_goes_on_beside_a_sweep_that_waits_and_a_killed_mount_ends() {
+    let all = mounted("dev");
+    let third = Second::mount(&all.0);
+    let tasks = PathBuf::from(format!("/proc/{}/task", all.2.as_raw_nonzero()));
+    let sweeps = || {
+        let name = |task: fs::DirEntry| fs::read_to_string(task.path().join("comm")).unwrap_or_default();
+        fs::read_dir(&tasks).expect("threads").flatten().map(name).any(|name| name == "sweep\n")
+    };
+    let (other, mut tries) = (nth_process(&all.0, 2), 0);
+    // On a busy machine the name may have lapsed before.
+    wait_for("a sweep that waits", || {
+        tries += 1;
+        let dirs = known(&all, &tries.to_string());
+        let dir = File::open(dirs[1].join("a")).expect("open");
+        fs::remove_file(third.mem().join(format!("{tries}/a/file"))).expect("unlink");
+        let stopped = Stopped::new(other);
+        // It needs the lease on the names, and does not look at the directory's mode.
+        let holder = thread::spawn(move || fsetxattr(dir, "trusted.note", b"", XattrFlags::empty()));
+        thread::sleep(Duration::from_millis(100));
+        assert_eq!(shown(&dirs[1].join("a/other")), shown(&dirs[0].join("a/other")));
+        let waits = sweeps();
+        if waits {
+            kill_process(all.2, Signal::KILL).expect("kill");
+        } else {
+            drop(stopped);
+        }
+        wait_for("the holder of the lock", || holder.is_finished());
+        waits
+    });
+    wait_for("the end of the process", || {
+        !tasks.exists() || fs::read_dir(&tasks).is_ok_and(|all| all.count() < 2)
+    });
+    third.umount(false);
+    end(all);
+}
+
+/// Names are replaced by longer and longer files, by both mounts at once, in directories that both kernels know. Those who change
+/// hold the lock that taking a name back needs.
+#[test]
+fn who_looks_all_the_time_never_finds_a_name_that_was_replaced() {
+    const DIRS: usize = 12;
+    const CHANGES: u64 = 4;
+    let (mut daemon, second, _) = mounted("dev");
+    let third = Second::mount(&daemon);
+    let sides = [second.mem(), third.mem()];
+    for nth in 0..DIRS {
+        let dirs = sides.each_ref().map(|side| side.join(nth.to_string()));
+        let made = daemon.mem().join(nth.to_string());
+        fs::create_dir(&made).expect("mkdir");
+        ["0", "1"].iter().for_each(|name| fs::write(made.join(name), b"").expect("write"));
+        let (least, looks) = ([0, 0].map(AtomicU64::new), [0, 0].map(AtomicU64::new));
+        let is_over = AtomicBool::new(false);
+        let look = |side: usize| {
+            // It ends by itself where the changes fail.
+            for nth in (0..20_000_000).take_while(|_| !is_over.load(Ordering::SeqCst)) {
+                let before = least[nth % 2].load(Ordering::SeqCst);
+                let len = fs::metadata(dirs[side].join((nth % 2).to_string())).expect("stat").len();
+                assert!(len >= before, "the file of {len} bytes, after that of {before}");
+                least[nth % 2].fetch_max(len, Ordering::SeqCst);
+                looks[side].fetch_add(1, Ordering::SeqCst);
+            }
+        };
+        let change = |side: usize| {
+            wait_for("looks", || looks.iter().all(|looks| looks.load(Ordering::SeqCst) > 2000));
+            // In every other directory one kernel only looks.
+            for len in (1..=CHANGES).filter(|_| side == 0 || nth % 2 == 0) {
+                let new = format!("new {side}");
+                File::create(dirs[side].join(&new)).and_then(|file| file.set_len(len)).expect("create");
+                rename(&dirs[side], &new, &side.to_string());
+                least[side].fetch_max(len, Ordering::SeqCst);
+            }
+        };
+        thread::scope(|scope| {
+            let _lookers = [0, 0, 1, 1].map(|side| scope.spawn(move || look(side)));
+            let changed = [0, 1].map(|side| scope.spawn(move || change(side))).map(|changer| changer.join());
+            is_over.store(true, Ordering::SeqCst);
+            assert!(changed.iter().all(Result::is_ok));
+        });
+    }
+    [second, third].iter().for_each(|mount| mount.umount(false));
+    daemon.stop();
+}
