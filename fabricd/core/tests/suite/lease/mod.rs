@@ -1,5 +1,6 @@
 //! Leases, simulated from a seed: mounts that stop, connections that break, leaders that change.
 
+mod crowd;
 mod keeps;
 mod locks;
 mod log;

@@ -1,0 +1,228 @@
+//! A thousand mounts keep a few inodes that change, from a seed: some are cut off and answer on, and the leader is replaced. When
+//! a change is applied, no mount whose session lasts has what was before.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kos_core::lease::{
+    Action, Epoch, Event, GrantId, Lane, Limits, RequestId, Table, ToClient, ToLeader, Want,
+};
+use kos_types::{Ino, SessionId};
+
+use crate::rng::{Rng, for_seeds};
+
+const MOUNTS: u64 = 1000;
+const INODES: u64 = 6;
+/// Less than all would have.
+const LIMITS: Limits = Limits { keeps: 1500, ..Limits::DEFAULT };
+const EPOCH: Epoch = Epoch(1);
+/// Microseconds: of a step, and when the next leader comes and the run ends.
+const STEP: u64 = 10_000;
+const REPLACED: u64 = 6_000_000;
+const END: u64 = 12_000_000;
+/// What a change may wait: for a mount that is cut off, and then for a new leader to miss another.
+const WAIT: u64 = 2 * (LIMITS.ttl + LIMITS.margin) + 500_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Bug {
+    NotWaitedFor,
+    GrantedMeanwhile,
+    SilentNotWaitedFor,
+    NewLeaderKnowsNobody,
+    KeptOverAHello,
+    NeverReleased,
+}
+
+#[derive(Default)]
+struct Mount {
+    valid_until: u64,
+    kept: BTreeSet<Ino>,
+    /// The term of the leader that it has greeted.
+    term: u64,
+    is_cut_off: bool,
+    /// When its last message arrives: a connection keeps the order.
+    arrival: u64,
+}
+
+struct Crowd {
+    rng: Rng,
+    bug: Option<Bug>,
+    now: u64,
+    term: u64,
+    table: Table,
+    mounts: Vec<Mount>,
+    /// Sessions that the log has.
+    logged: BTreeSet<SessionId>,
+    /// By their arrival.
+    events: BTreeMap<(u64, u64), Event>,
+    sent: u64,
+    /// Under way, and since when.
+    changes: BTreeMap<Ino, u64>,
+    applied: u64,
+    recalls: u64,
+    refused: u64,
+}
+
+impl Crowd {
+    fn run(seed: u64, bug: Option<Bug>) -> Result<Self, String> {
+        let mut crowd = Self {
+            rng: Rng::new(seed),
+            bug,
+            now: 0,
+            term: 1,
+            table: Table::new(0, 1, LIMITS, None),
+            mounts: (0..MOUNTS).map(|_| Mount::default()).collect(),
+            logged: (0..MOUNTS).map(SessionId).collect(),
+            events: BTreeMap::new(),
+            sent: 0,
+            changes: BTreeMap::new(),
+            applied: 0,
+            recalls: 0,
+            refused: 0,
+        };
+        (0..MOUNTS).for_each(|nth| crowd.step(Event::Opened { session: SessionId(nth), epoch: EPOCH }));
+        while crowd.now < END {
+            crowd.now += STEP;
+            if crowd.now == REPLACED {
+                crowd.replace_leader();
+            }
+            (0..MOUNTS).for_each(|nth| crowd.act(nth));
+            while let Some(due) = crowd.events.first_entry().filter(|due| due.key().0 <= crowd.now) {
+                let event = due.remove();
+                crowd.step(event);
+            }
+            crowd.change()?;
+        }
+        Ok(crowd)
+    }
+
+    fn replace_leader(&mut self) {
+        self.term += 1;
+        self.events.clear();
+        let logged = self.logged.iter().filter(|_| self.bug != Some(Bug::NewLeaderKnowsNobody));
+        self.table = Table::new(self.now, self.term, LIMITS, logged.map(|&session| (session, EPOCH)));
+        self.step(Event::Listening);
+        self.step(Event::Change(self.changes.keys().copied().collect()));
+    }
+
+    fn say(&mut self, nth: u64, message: ToLeader) {
+        let mount = &mut self.mounts[nth as usize];
+        mount.arrival = mount.arrival.max(self.now + self.rng.within(1..3 * STEP));
+        self.sent += 1;
+        let event = Event::Message { session: SessionId(nth), epoch: EPOCH, message };
+        self.events.insert((mount.arrival, self.sent), event);
+    }
+
+    fn act(&mut self, nth: u64) {
+        let (mount, sent) = (&mut self.mounts[nth as usize], self.now);
+        mount.is_cut_off |= self.rng.one_in(400_000);
+        if mount.is_cut_off {
+            return;
+        }
+        if mount.term != self.term {
+            if self.rng.one_in(10) {
+                mount.term = self.term;
+                mount.kept.retain(|_| self.bug == Some(Bug::KeptOverAHello));
+                self.say(nth, ToLeader::Hello { sent, held: Vec::new() });
+            }
+        } else if (sent / STEP + nth).is_multiple_of(LIMITS.renew / STEP) {
+            self.say(nth, ToLeader::Renew { sent });
+        } else if self.rng.one_in(80) {
+            let ino = Ino(100 + self.rng.within(0..INODES));
+            if !mount.kept.contains(&ino) {
+                self.say(nth, ToLeader::Ask { request: RequestId(self.sent), wants: vec![Want::keep(ino)] });
+            }
+        }
+    }
+
+    fn step(&mut self, event: Event) {
+        for action in self.table.step(self.now, event) {
+            match action {
+                Action::Send { session, message, .. } => self.hear(session.0, &message),
+                Action::Fence { session, .. } => self.step(Event::Fenced { session, epoch: Epoch(2) }),
+                Action::Close { session, .. } => _ = self.logged.remove(&session),
+            }
+        }
+    }
+
+    fn hear(&mut self, nth: u64, message: &ToClient) {
+        let mount = &mut self.mounts[nth as usize];
+        if mount.is_cut_off {
+            if self.bug == Some(Bug::SilentNotWaitedFor) && matches!(message, ToClient::Recall { .. }) {
+                self.step(Event::Closed { session: SessionId(nth) });
+            }
+            return;
+        }
+        match *message {
+            ToClient::Renewed { sent, .. } => mount.valid_until = sent + LIMITS.ttl,
+            ToClient::Granted { ref grants, .. } => mount.kept.extend(grants.iter().map(|want| want.ino)),
+            ToClient::Refused { .. } => self.refused += 1,
+            ToClient::Gone => mount.is_cut_off = true,
+            ToClient::Recall { id, ino, .. } => {
+                mount.kept.remove(&ino);
+                self.recalls += 1;
+                if self.bug != Some(Bug::NeverReleased) {
+                    let stamp = GrantId { term: 0, counter: 0 };
+                    self.say(nth, ToLeader::Release { ino, lane: Lane::Attr, stamp });
+                }
+                self.say(nth, ToLeader::Ack { recall: id, seq: 0 });
+            }
+        }
+    }
+
+    /// Apply what may be, and begin another change at times.
+    fn change(&mut self) -> Result<(), String> {
+        self.step(Event::Tick);
+        for (ino, since) in self.changes.clone() {
+            if self.now - since > WAIT {
+                return Err(format!("a change does not end at {}", self.now));
+            }
+            if !self.table.may_change(&[ino]) && self.bug != Some(Bug::NotWaitedFor) {
+                continue;
+            }
+            let has = |mount: &&Mount| self.now < mount.valid_until && mount.kept.contains(&ino);
+            if let old @ 1.. = self.mounts.iter().filter(has).count() {
+                return Err(format!("{old} mounts have something old at {}", self.now));
+            }
+            self.changes.remove(&ino);
+            self.applied += 1;
+            self.step(Event::Changed(vec![ino]));
+        }
+        let ino = Ino(100 + self.rng.within(0..INODES));
+        if self.rng.one_in(40) && !self.changes.contains_key(&ino) {
+            self.changes.insert(ino, self.now);
+            self.step(Event::Change(vec![ino]));
+            if self.bug == Some(Bug::GrantedMeanwhile) {
+                self.step(Event::Changed(vec![ino]));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn none_of_a_thousand_mounts_has_anything_old() {
+    let mut sums = [0; 4];
+    for_seeds(4, |seed| {
+        let crowd = Crowd::run(seed, None).unwrap_or_else(|wrong| panic!("{wrong}"));
+        let seen = [crowd.applied, crowd.recalls, crowd.refused, MOUNTS - crowd.logged.len() as u64];
+        sums.iter_mut().zip(seen).for_each(|(sum, more)| *sum += more);
+    });
+    let has_seen = sums.iter().zip([20, 5000, 1000, 2]).all(|(&sum, least)| sum >= least);
+    assert!(has_seen || std::env::var_os("KOS_SEED").is_some(), "{sums:?}");
+}
+
+#[test]
+fn planted_mistakes_are_found() {
+    let bugs = [
+        (Bug::NotWaitedFor, "old"),
+        (Bug::GrantedMeanwhile, "does not end"),
+        (Bug::SilentNotWaitedFor, "old"),
+        (Bug::NewLeaderKnowsNobody, "old"),
+        (Bug::KeptOverAHello, "old"),
+        (Bug::NeverReleased, "does not end"),
+    ];
+    for (bug, what) in bugs {
+        let found = (0..10).find_map(|seed| Crowd::run(seed, Some(bug)).err());
+        assert!(found.as_ref().is_some_and(|found| found.contains(what)), "{bug:?}: {found:?}");
+    }
+}
