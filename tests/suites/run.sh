@@ -359,10 +359,42 @@ build() {
     ./all
 }
 
+# there FUNCTION ARGUMENT…: by the other mount
+there() { cd "${PWD/#$mount/$other}" && "$@"; }
+
+# sqlite_rounds ROUNDS ROWS: a new database in WAL mode each time, written by both mounts
+sqlite_rounds() {
+    local round
+    for round in $(seq "$1"); do
+        echo "round $round"
+        mkdir "$round"
+        (cd "$round"; sqlite WAL "$2" "${PWD/#$mount/$other}")
+    done
+}
+
+# overlay ROUNDS: all layers are in the other mount, and this one changes the lower one between the rounds
+overlay() {
+    local round far=${PWD/#$mount/$other}
+    tree lower
+    for round in $(seq "$1"); do
+        mkdir "$round" "$round"/{upper,work,merged}
+        # shellcheck disable=SC2016 # the other shell's words
+        unshare --mount bash -euo pipefail -c '
+            mount -t overlay none -o "lowerdir=$1/lower,upperdir=$1/$2/upper,workdir=$1/$2/work" "$2/merged"
+            diff -r --no-dereference --exclude=fifo --exclude=sparse lower "$2/merged"
+            find "$2/merged/tree/lease" -name "*.rs" -exec sed -i "1i // above" {} +
+            rm -r "$2/merged/tree/core"
+            [ ! -e "$2/merged/tree/core" ] && [ -c "$2/upper/tree/core" ] && [ -d lower/tree/core ]
+            diff -r "$2/upper/tree/lease/src" "$2/merged/tree/lease/src"' bash "$far" "$round"
+        find lower/tree/rpc -name '*.rs' -exec sed -i "1i // $round" {} +
+    done
+}
+
 mkdir "$mount" "$other" "$tmp/second"
 mount -t tmpfs none "$tmp/second"
 up
 export -f posix exercise exercise_two verify without_others stress sqlite postgres clone tree same round_trip archive build
+export -f there sqlite_rounds overlay
 # Debian keeps PostgreSQL's server programs off the PATH.
 initdb=$(command -v initdb || find /usr/lib/postgresql -path '*/bin/initdb' 2>/dev/null | sort -V | tail -n 1) || initdb=
 export here repository tools tmp mount other posix_skips posix_passes stressors initdb
@@ -414,11 +446,19 @@ if [ -n "$long" ]; then
     run fsx-two-mounts-aligned 3600 exercise_two fsx-aligned 50000 11
     run sqlite-two-mounts 3600 sqlite DELETE 2000 "$other/mem/suites/sqlite-two-mounts"
     run sqlite-two-mounts-wal 3600 sqlite WAL 20000 "$other/mem/suites/sqlite-two-mounts-wal"
+    run sqlite-two-mounts-rounds 3600 sqlite_rounds 50 200
+    run overlay-two-mounts 1800 overlay 20
+    run posix-2 600 there posix # the paths of its sockets have no room for a longer name
+    [ -z "$initdb" ] || run postgres-two-mounts 1200 there postgres 5 120
 else
     run fsx-two-mounts 300 exercise_two fsx 1500 1 2
     run fsx-two-mounts-aligned 120 exercise_two fsx-aligned 1500 11
     run sqlite-two-mounts 300 sqlite DELETE 50 "$other/mem/suites/sqlite-two-mounts"
     run sqlite-two-mounts-wal 300 sqlite WAL 200 "$other/mem/suites/sqlite-two-mounts-wal"
+    run sqlite-two-mounts-rounds 300 sqlite_rounds 2 20
+    run overlay-two-mounts 300 overlay 2
+    run posix-2 300 there posix # the paths of its sockets have no room for a longer name
+    [ -z "$initdb" ] || run postgres-two-mounts 200 there postgres 1 3
 fi
 
 echo "suites: $ran suites, $(minutes $((SECONDS - began_all)))"
