@@ -1,7 +1,8 @@
 //! `make bench`: each path of the mount beside a reference in the same run, as ratios,
-//! CPU-seconds per GiB and the daemon's peak of memory; a cluster beside another; changes of many at once; the sessions
+//! CPU-seconds per GiB and the daemon's peak of memory; a cluster beside another; what is done again; changes of many at once; the sessions
 //! with the kernel beside each other; the ways back; and jobs. Nothing here passes or fails.
 
+mod again;
 mod back;
 mod bindfs;
 mod changes;
@@ -219,6 +220,8 @@ fn main() {
         classes();
     }
     cluster::table();
+    again::table();
+    again::many_mounts();
     near::table();
     jobs_near::table();
     near::at_once();

@@ -1,0 +1,160 @@
+//! What people do again and again, with nobody writing: on one of three machines, beside a mount that is alone, a local disk and
+//! GlusterFS. And many mounts that read one directory while one changes it.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_tests::second::{Second, in_memory};
+use kos_tests::{Daemon, Rng};
+
+use crate::cluster::{Cluster, Gluster};
+use crate::is_wanted;
+use crate::work::SCALE;
+
+/// Each number is the best of so many: the first ones fill the caches.
+const ROUNDS: usize = 7;
+const FILES: usize = 500;
+const MIB: usize = 1 << 20;
+const PACKAGES: &str = "asyncio email http unittest xml sqlite3 json collections concurrent";
+/// Longer than a mount takes a directory that it has changed to be busy.
+const REST: Duration = Duration::from_secs(6);
+
+/// What it is called, how many times the only mount's time it should take at most, and what it does in a directory.
+type Row = (&'static str, f64, fn(&Path));
+
+const ROWS: [Row; 7] = [
+    ("read 128 MiB again", 2.5, |dir| {
+        let (mut file, mut room) = (File::open(dir.join("big")).expect("open"), vec![0; MIB]);
+        while file.read(&mut room).expect("read") > 0 {}
+    }),
+    ("stat, 1,000 times", 1.5, |dir| {
+        (0..1000).for_each(|nth| _ = fs::metadata(dir.join(format!("repo/{}", nth % FILES))).expect("stat"));
+    }),
+    ("500 small files opened and read", 1.5, |dir| {
+        (0..FILES).for_each(|nth| drop(fs::read(dir.join(format!("repo/{nth}"))).expect("read")));
+    }),
+    ("git status", 2.0, |dir| shell(dir, "git -C repo status --short")),
+    ("python imports", 1.2, |dir| {
+        shell(
+            dir,
+            "PYTHONPATH=lib python3 -Bc 'import asyncio, email, http.client, unittest, xml.dom, sqlite3'",
+        );
+    }),
+    ("ls -lR", 2.0, |dir| shell(dir, "ls -lR")),
+    ("64 MiB written in pieces of 4 KiB, one fsync", 1.2, |dir| {
+        let mut file = File::create(dir.join("written")).expect("create");
+        (0..64 * MIB / 4096 / *SCALE as usize).for_each(|_| file.write_all(&[7; 4096]).expect("write"));
+        file.sync_all().expect("fsync");
+    }),
+];
+
+fn shell(dir: &Path, line: &str) {
+    let status = Command::new("sh").args(["-ec", line]).current_dir(dir).stdout(Stdio::null()).status();
+    assert!(status.expect("sh").success(), "{line}");
+}
+
+fn fill(dir: &Path) {
+    let mut random = Rng::new(1);
+    ["repo", "lib"].iter().for_each(|name| fs::create_dir(dir.join(name)).expect("mkdir"));
+    let mut big = File::create(dir.join("big")).expect("create");
+    (0..128 / *SCALE).for_each(|_| big.write_all(&random.bytes(MIB)).expect("write"));
+    big.sync_all().expect("fsync");
+    (0..FILES).for_each(|nth| fs::write(dir.join(format!("repo/{nth}")), random.bytes(3000)).expect("write"));
+    shell(dir, "cd repo; git init -q; git add .; git -c user.name=a -c user.email=a@b commit -qm one");
+    let own = "$(python3 -c 'import os; print(os.path.dirname(os.__file__))')";
+    shell(dir, &format!("from={own}; for name in {PACKAGES}; do cp -rp \"$from/$name\" lib; done"));
+}
+
+/// Milliseconds.
+fn best(work: fn(&Path), dir: &Path) -> f64 {
+    let once = |_| {
+        let begun = Instant::now();
+        work(dir);
+        begun.elapsed()
+    };
+    (0..ROUNDS).map(once).min().expect("a round").as_secs_f64() * 1e3
+}
+
+pub(crate) fn table() {
+    if !is_wanted("again") {
+        return;
+    }
+    let local = tempfile::tempdir().expect("temporary directory");
+    let (alone, mut three, gluster) = (Cluster::start(1), Cluster::start(3), Gluster::start());
+    let addr = three.listen();
+    let [writer, reader] = [2, 3].map(|node| three.far(&addr, node).0.join("mem/bench"));
+    let others = gluster.as_ref().map(Gluster::dir);
+    [local.path(), &alone.dir(), &writer].into_iter().chain(others.as_deref()).for_each(fill);
+    thread::sleep(REST);
+    println!("\n### What is done again, in ms\n");
+    println!(
+        "| | local disk | the only mount | one of three machines | times the only mount's | aim | GlusterFS |"
+    );
+    println!("|---|---|---|---|---|---|---|");
+    for (name, aim, work) in ROWS {
+        let [disk, only, shared] = [local.path(), &alone.dir(), &reader].map(|dir| best(work, dir));
+        let other = others.as_ref().map_or_else(|| "-".to_owned(), |dir| format!("{:.1}", best(work, dir)));
+        println!("| {name} | {disk:.1} | {only:.1} | {shared:.1} | {:.1} | {aim} | {other} |", shared / only);
+    }
+}
+
+/// Names in the directory that all read.
+const NAMES: u64 = 20;
+/// Between two looks of a mount at all of them, and between two changes.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Replace names in a directory while these mounts look at them. Answers what each change took, and the mean of a look.
+fn changed_beside(dir: &Path, readers: &[Second]) -> (Vec<Duration>, Duration) {
+    let (is_over, looks, nanos) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
+    let read = |reader: &Second| {
+        while !is_over.load(Ordering::Relaxed) {
+            let (dir, begun) = (reader.mem(), Instant::now());
+            (0..NAMES).for_each(|nth| _ = fs::metadata(dir.join(nth.to_string())).expect("stat"));
+            nanos.fetch_add(begun.elapsed().as_nanos() as u64, Ordering::Relaxed);
+            looks.fetch_add(NAMES, Ordering::Relaxed);
+            thread::sleep(PAUSE);
+        }
+    };
+    let change = |nth: u64| {
+        thread::sleep(PAUSE);
+        fs::write(dir.join("new"), b"").expect("create");
+        let begun = Instant::now();
+        fs::rename(dir.join("new"), dir.join((nth % NAMES).to_string())).expect("rename");
+        begun.elapsed()
+    };
+    let mut took = thread::scope(|scope| {
+        readers.iter().for_each(|reader| drop(scope.spawn(|| read(reader))));
+        let took = scope.spawn(|| (0..200 / *SCALE).map(change).collect::<Vec<_>>()).join();
+        is_over.store(true, Ordering::Relaxed);
+        took.expect("the changes")
+    });
+    took.sort_unstable();
+    (took, Duration::from_nanos(nanos.into_inner() / looks.into_inner()))
+}
+
+pub(crate) fn many_mounts() {
+    if !is_wanted("many-mounts") {
+        return;
+    }
+    let mut daemon = Daemon::with_ram(256 << 20);
+    in_memory(&daemon);
+    (0..NAMES).for_each(|nth| fs::write(daemon.mem().join(nth.to_string()), b"").expect("create"));
+    println!(
+        "\n### Mounts that look at {NAMES} names of a directory, and one that replaces them, each ten times a second\n"
+    );
+    println!("| mounts that look | a rename, median ms | 99 of 100 | a stat, mean us |\n|---|---|---|---|");
+    let mut readers = Vec::new();
+    for count in [1, 8, 64] {
+        readers.resize_with(count, || Second::mount(&daemon));
+        let (took, look) = changed_beside(&daemon.mem(), &readers);
+        let [median, most] = [50, 99].map(|percent| took[took.len() * percent / 100].as_secs_f64() * 1e3);
+        println!("| {count} | {median:.1} | {most:.1} | {} |", look.as_micros());
+    }
+    readers.iter().for_each(|reader| reader.umount(false));
+    daemon.stop();
+}
