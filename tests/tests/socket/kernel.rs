@@ -182,13 +182,14 @@ fn a_walk_goes_on_beside_a_sweep_that_waits_and_a_killed_mount_ends() {
     wait_for("a sweep that waits", || {
         tries += 1;
         let dirs = known(&all, &tries.to_string());
-        let dir = File::open(dirs[1].join("a")).expect("open");
+        let [dir, same] = [(); 2].map(|()| File::open(dirs[1].join("a")).expect("open"));
         fs::remove_file(third.mem().join(format!("{tries}/a/file"))).expect("unlink");
         let stopped = Stopped::new(other);
         // It needs the lease on the names, and does not look at the directory's mode.
         let holder = thread::spawn(move || fsetxattr(dir, "trusted.note", b"", XattrFlags::empty()));
         thread::sleep(Duration::from_millis(100));
-        assert_eq!(shown(&dirs[1].join("a/other")), shown(&dirs[0].join("a/other")));
+        // Only to the gate: a name behind it needs that lease, too.
+        same.metadata().expect("stat");
         let waits = sweeps();
         if waits {
             kill_process(all.2, Signal::KILL).expect("kill");
