@@ -177,6 +177,7 @@ soak: build
 	@$(STEP) kills env KOS_KILLS=50 $(TEST) --test power kills
 	@tests/suites/tools.sh
 	@$(STEP) tasks env KOS_SCALE=5 $(TEST) --test jobs a_large_array
+	@$(STEP) many-jobs env KOS_JOBS=100000 $(TEST) --test jobs pages_of_many
 	@$(STEP) firsts env KOS_FIRSTS=200 $(TEST) --test cli each_machine
 	@$(STEP) memory env KOS_SCALE=5 $(TEST) --test node footprint::
 	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- --skip inplace --skip fstab

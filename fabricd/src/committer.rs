@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use kos_core::{Overlay, Tables, keys, read};
 use kos_store::fault;
@@ -43,6 +43,8 @@ pub(crate) struct NodeState {
     pub(crate) jobs_changed: Arc<ChangeCounter>,
     /// Jobs that changed since the runner looked.
     pub(crate) changed: Changed,
+    /// The same since the lists of jobs were brought up to date.
+    pub(crate) changed_for_lists: Changed,
     pub(crate) schedule: Mutex<Schedule>,
     pub(crate) events: Arc<Events>,
     /// Held by whoever collects garbage or drops old versions.
@@ -67,6 +69,8 @@ pub(crate) struct NodeState {
     pub(crate) prune: AtomicBool,
     /// Files without a name of which a part is gone.
     pub(crate) partly_deleted: Mutex<Vec<Ino>>,
+    /// When the rebuild began that is under way, and the stripes that it has been at.
+    pub(crate) rebuilding: Mutex<Option<(Instant, u64)>>,
     /// Somebody asked for a pass of compaction.
     pub(crate) compact: AtomicBool,
     /// Somebody asked for a pass of scrub.
@@ -149,6 +153,10 @@ impl NodeState {
             // What failed may be there or not.
             self.policies.forget();
             self.changed.all();
+            self.changed_for_lists.all();
+        }
+        if !jobs.is_empty() {
+            self.changed_for_lists.add(jobs.clone());
         }
         self.changed.add(jobs);
         let end = |(op, reply): (Op, Result<(Reply, bool)>)| {
@@ -207,6 +215,7 @@ impl NodeState {
         self.share_memory();
         self.prune.store(true, Ordering::Relaxed);
         self.changed.all();
+        self.changed_for_lists.all();
         self.jobs_changed.increase();
     }
 

@@ -5,6 +5,7 @@
 mod committer;
 mod counters;
 mod events;
+mod figures;
 mod go_back;
 pub mod gpus;
 mod jobs;

@@ -136,6 +136,11 @@ pub fn disks(places: Vec<PlaceUsage>) -> String {
             }
         }
         let _ = writeln!(text, "bytes_shards {}", place.bytes_shards);
+        for (kind, times) in ["read", "write", "sync"].into_iter().zip(place.times) {
+            let _ =
+                writeln!(text, "{kind}_count {}\n{kind}_seconds {:.6}", times.count, times.sum.as_secs_f64());
+            text.extend(times.p99.map(|p99| format!("{kind}_p99_seconds {:.6}\n", p99.as_secs_f64())));
+        }
         let _ = match place.failed {
             None => writeln!(text, "failed no\n"),
             Some(e) => writeln!(text, "failed {e}\n"),

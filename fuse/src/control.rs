@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use kos_types::{Attr, Cred, Error, FileKind, HOMES, Ino, JOBS, KERNELS, Kind, ROOT, Result, Time, lock};
 use rustix::process::{getegid, geteuid};
 
+use crate::questions::Questions;
+
 /// The mount's root directory, FUSE's own root.
 pub(crate) const TOP: Ino = Ino(1);
 /// Inodes of the other entries: a metadata group that no fabric has.
@@ -16,6 +18,8 @@ pub(crate) const SNAP: Ino = Ino(BASE + 1);
 /// Directories of the fabric that stand beside the control tree's own.
 pub(crate) const TREES: [(&str, Ino); 4] =
     [("mem", ROOT), ("jobs", JOBS), ("kernels", KERNELS), ("home", HOMES)];
+/// The file beside which each other name is a question for jobs.
+pub const FIND: &str = "sched/find/help";
 /// What can be executed.
 const PROGRAMS: &str = "bin/";
 /// Positions in listings, above those of `.` and `..`.
@@ -31,7 +35,12 @@ pub struct ControlFile {
     pub live: bool,
     /// What a write by the mount's owner does; without, nobody writes.
     pub write: Option<WriteControl>,
+    /// With this, each other name in its directory is a file that is not listed.
+    pub ask: Option<AskControl>,
 }
+
+/// Takes the name of such a file, and answers its contents now.
+pub type AskControl = Box<dyn Fn(&str) -> Vec<u8> + Send + Sync>;
 
 /// Takes the bytes of one write(2), or none when the file is cut to nothing, and a function that makes everything written to the mount
 /// stable.
@@ -47,6 +56,8 @@ impl fmt::Debug for ControlFile {
 enum Node {
     Dir(Vec<(String, Ino)>),
     File(Arc<ControlFile>, Arc<Size>),
+    /// One that stands for a name that was asked. Its size is 0, so that it is made only when it is opened.
+    Answer(Arc<ControlFile>),
 }
 
 /// How long a file's contents were, and until when that may be told without making them again.
@@ -78,6 +89,7 @@ impl Size {
 /// The whole tree; entry 0 is the root. Entries are added while it is mounted, and none goes.
 pub(crate) struct Tree {
     nodes: RwLock<Vec<(Ino, Node)>>,
+    questions: Questions,
     mounted: Time,
     /// Whose the mount is: root's, or the user's who made it.
     owner: Cred,
@@ -92,7 +104,7 @@ impl Tree {
         // The first to be added, so it has the number of `SNAP`; its entries are the fabric's.
         let mut nodes = vec![(TOP, root)];
         insert(&mut nodes, 0, "snap", Node::Dir(Vec::new()));
-        let tree = Self { nodes: RwLock::new(nodes), mounted, owner };
+        let tree = Self { nodes: RwLock::new(nodes), questions: Questions::default(), mounted, owner };
         tree.add(files);
         tree
     }
@@ -117,20 +129,34 @@ impl Tree {
     fn node(&self, ino: Ino) -> Result<(Ino, Node)> {
         let nodes = self.nodes.read().unwrap_or_else(PoisonError::into_inner);
         let found = index(ino).and_then(|i| nodes.get(i)).cloned();
-        found.ok_or_else(|| Error::new(Kind::Stale, "control entry"))
+        let asked = || {
+            let (dir, name) = self.questions.find(ino.0.checked_sub(BASE)?)?;
+            let (of, path) = (answers(&nodes, dir)?, name.to_string());
+            let read = Box::new(move || of.ask.as_ref().map(|ask| ask(&name)).unwrap_or_default());
+            Some((
+                ino,
+                Node::Answer(Arc::new(ControlFile { path, read, live: false, write: None, ask: None })),
+            ))
+        };
+        found.or_else(asked).ok_or_else(|| Error::new(Kind::Stale, "control entry"))
     }
 
     fn entries(&self, dir: Ino) -> Result<Vec<(String, Ino)>> {
         match self.node(dir)?.1 {
             Node::Dir(entries) => Ok(entries),
-            Node::File(..) => Err(Error::new(Kind::NotDir, "control file")),
+            Node::File(..) | Node::Answer(_) => Err(Error::new(Kind::NotDir, "control file")),
         }
     }
 
     /// What a name in a directory stands for.
     pub(crate) fn lookup(&self, dir: Ino, name: &[u8]) -> Result<Ino> {
         let found = self.entries(dir)?.into_iter().find(|(entry, _)| entry.as_bytes() == name);
-        found.map(|(_, ino)| ino).ok_or_else(|| Error::new(Kind::NotFound, "lookup"))
+        let asked = || {
+            let dir = index(dir)?;
+            answers(&self.nodes.read().unwrap_or_else(PoisonError::into_inner), dir)?;
+            Some(Ino(BASE + self.questions.number(dir, str::from_utf8(name).ok()?)))
+        };
+        found.map(|(_, ino)| ino).or_else(asked).ok_or_else(|| Error::new(Kind::NotFound, "lookup"))
     }
 
     /// The directory that holds a directory; the root holds itself.
@@ -146,7 +172,7 @@ impl Tree {
 
     pub(crate) fn file(&self, ino: Ino) -> Result<Arc<ControlFile>> {
         match self.node(ino)?.1 {
-            Node::File(file, _) => Ok(file),
+            Node::File(file, _) | Node::Answer(file) => Ok(file),
             Node::Dir(_) => Err(Error::new(Kind::IsDir, "control directory")),
         }
     }
@@ -155,6 +181,7 @@ impl Tree {
     pub(crate) fn read(&self, ino: Ino) -> Result<Vec<u8>> {
         match &self.node(ino)?.1 {
             Node::File(file, size) => Ok(size.make(file)),
+            Node::Answer(file) => Ok((file.read)()),
             Node::Dir(_) => Err(Error::new(Kind::IsDir, "control directory")),
         }
     }
@@ -162,6 +189,7 @@ impl Tree {
     pub(crate) fn attr(&self, ino: Ino) -> Result<Attr> {
         let (kind, mode, nlink, size) = match &self.node(ino)?.1 {
             Node::Dir(entries) => (FileKind::Dir, 0o755, 2 + entries.len() as u32, 0),
+            Node::Answer(_) => (FileKind::File, 0o444, 1, 0),
             Node::File(file, size) => {
                 let mode = match file.write {
                     Some(_) => 0o600,
@@ -178,6 +206,15 @@ impl Tree {
 fn child(nodes: &[(Ino, Node)], dir: usize, name: &str) -> Option<usize> {
     let Node::Dir(entries) = &nodes[dir].1 else { return None };
     entries.iter().find(|(entry, _)| entry == name).and_then(|&(_, ino)| index(ino))
+}
+
+/// The file of a directory that answers questions.
+fn answers(nodes: &[(Ino, Node)], dir: usize) -> Option<Arc<ControlFile>> {
+    let Node::Dir(entries) = &nodes.get(dir)?.1 else { return None };
+    entries.iter().find_map(|&(_, ino)| match &nodes.get(index(ino)?)?.1 {
+        Node::File(file, _) if file.ask.is_some() => Some(Arc::clone(file)),
+        _ => None,
+    })
 }
 
 fn insert(nodes: &mut Vec<(Ino, Node)>, dir: usize, name: &str, node: Node) -> usize {
@@ -210,6 +247,7 @@ mod tests {
             read: Box::new(|| b"text\n".to_vec()),
             live: false,
             write: None,
+            ask: None,
         };
         let tree = Tree::new(
             vec![file("sys/health"), file("sys/metrics"), file("nodes/a/status")],

@@ -10,8 +10,10 @@ mod fs;
 mod jobs;
 mod kernel_cache;
 mod leases;
+mod meter;
 mod mount;
 pub mod probe;
+mod questions;
 mod session;
 mod side_by_side;
 pub mod supervisor;
@@ -19,8 +21,9 @@ pub mod supervisor;
 mod tests;
 mod waiting;
 
-pub use control::{ControlFile, WriteControl};
-pub use jobs::jobs_table;
+pub use control::{AskControl, ControlFile, FIND, WriteControl};
+pub use jobs::{found_table, jobs_table};
+pub use meter::take_calls;
 pub use mount::{
     AddControl, MountFlags, MountOptions, Mounted, Recall, SessionKind, detach_dead, fusermount, mount,
 };

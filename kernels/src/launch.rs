@@ -1,5 +1,5 @@
 //! The launcher: a small process with one thread that forks, so that agents do not. It reads orders from
-//! standard input, a JSON object a line, and writes ends to standard output. When its input ends or its lease is
+//! standard input, a JSON object a line, and writes starts and ends to standard output. When its input ends or its lease is
 //! over, so does everything it started.
 
 use std::io::{self, Read, Write};
@@ -38,6 +38,14 @@ pub(crate) enum Order {
     Stop(Attempt, Stop),
     /// Go on until then, by CLOCK_BOOTTIME; or for as long as orders come.
     Lease(Option<Duration>),
+}
+
+/// What the launcher tells.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum News {
+    /// An attempt has this for its first process.
+    Began(Attempt, u32),
+    Ended(Ended),
 }
 
 /// Why there are no more orders.
@@ -118,7 +126,7 @@ impl Launcher {
             }
             while let Some(at) = self.running.iter().position(|job| is_readable(job.leader.ended.as_fd())) {
                 let job = self.running.swap_remove(at);
-                tell(&mut ends, &self.finish(&job)?)?;
+                tell(&mut ends, &News::Ended(self.finish(&job)?))?;
                 self.means.take_back(job.leader);
             }
             if has_orders {
@@ -149,10 +157,15 @@ impl Launcher {
                 renew(&self.lease, until)?;
             }
             Order::Start(mut task) => match self.start(&mut task) {
-                Ok(leader) => self.running.push(Running { task, leader }),
+                Ok(leader) => {
+                    let began = News::Began(task.attempt, leader.pid.as_raw_pid().cast_unsigned());
+                    self.running.push(Running { task, leader });
+                    tell(ends, &began)?;
+                }
                 Err(e) => {
                     let (exit, reason) = (CANNOT_RUN, format!("cannot start: {e}"));
-                    tell(ends, &Ended { attempt: task.attempt, exit, reason, usage: Usage::default() })?;
+                    let usage = Usage::default();
+                    tell(ends, &News::Ended(Ended { attempt: task.attempt, exit, reason, usage }))?;
                 }
             },
             Order::Stop(attempt, how) => {
@@ -221,8 +234,8 @@ fn is_readable(fd: BorrowedFd<'_>) -> bool {
     poll(&mut [PollFd::from_borrowed_fd(fd, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
 }
 
-fn tell(ends: &mut impl Write, ended: &Ended) -> io::Result<()> {
-    let mut line = serde_json::to_vec(ended)?;
+fn tell(ends: &mut impl Write, news: &News) -> io::Result<()> {
+    let mut line = serde_json::to_vec(news)?;
     line.push(b'\n');
     ends.write_all(&line)?;
     ends.flush()

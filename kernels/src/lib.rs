@@ -6,6 +6,7 @@ pub mod gpu_memory;
 mod gpus;
 mod home;
 mod image;
+mod in_use;
 pub mod launch;
 mod native;
 mod program;
@@ -17,6 +18,7 @@ use kos_types::{Result, Usage};
 use serde::{Deserialize, Serialize};
 
 pub use gpus::Gpu;
+pub use in_use::{Attempts, InUse};
 pub use kos_types::Sandbox;
 pub use native::Native;
 

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use kos_types::{Error, Kind, Result};
 
-use crate::launch::Order;
-use crate::{Attempt, Event, Executor, Stop, Task};
+use crate::launch::{News, Order};
+use crate::{Attempt, Attempts, Event, Executor, Stop, Task};
 
 /// The launcher kills and reaps what is left; far more than that takes.
 const END_DEADLINE: Duration = Duration::from_secs(10);
@@ -25,6 +25,7 @@ pub struct Native {
     launcher: Child,
     orders: Mutex<Option<UnixStream>>,
     reader: Option<JoinHandle<()>>,
+    attempts: Attempts,
 }
 
 impl fmt::Debug for Native {
@@ -49,15 +50,23 @@ impl Native {
         // It has the other end of the orders, which the command would keep open.
         drop(command);
         let ends = launcher.stdout.take();
+        let attempts = Attempts::default();
+        let known = attempts.clone();
         let reader = move || {
             if let Some(ends) = ends {
-                read(ends, &report);
+                read(ends, &known, &report);
             }
             report(Event::Gone);
         };
         let reader = thread::Builder::new().name("launcher".into()).spawn(reader);
         let reader = Some(reader.map_err(|e| Error::io("launcher: thread", &e))?);
-        Ok(Self { launcher, orders: Mutex::new(Some(orders)), reader })
+        Ok(Self { launcher, orders: Mutex::new(Some(orders)), reader, attempts })
+    }
+
+    /// What it runs, to be looked at from another thread.
+    #[must_use]
+    pub fn attempts(&self) -> Attempts {
+        self.attempts.clone()
     }
 
     /// What runs may go on until then, by CLOCK_BOOTTIME: then it is killed and the launcher ends, whatever has become of this
@@ -106,11 +115,15 @@ fn ended() -> Error {
     Error::new(Kind::Io, "launcher: it has ended")
 }
 
-fn read(ends: ChildStdout, report: &impl Fn(Event)) {
+fn read(ends: ChildStdout, attempts: &Attempts, report: &impl Fn(Event)) {
     for line in BufReader::new(ends).lines() {
         let ended = line.map_err(|e| e.to_string());
         match ended.and_then(|line| serde_json::from_str(&line).map_err(|e| e.to_string())) {
-            Ok(ended) => report(Event::Ended(ended)),
+            Ok(News::Began(attempt, leader)) => attempts.began(attempt, leader),
+            Ok(News::Ended(ended)) => {
+                attempts.ended(ended.attempt);
+                report(Event::Ended(ended));
+            }
             Err(e) => return eprintln!("kos-kernels: reading from the launcher: {e}"),
         }
     }

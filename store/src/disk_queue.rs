@@ -17,6 +17,7 @@ use kos_types::{Error, Kind, Result, patience};
 use crate::limits::{QUESTIONS_MAX, READERS, SLOW, SYNCERS, WRITERS};
 pub use crate::limits::{SYNC_LIMIT, WRITE_LIMIT};
 use crate::lock;
+use crate::times::{DiskTimes, Times};
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -106,6 +107,13 @@ impl DiskQueues {
         self.silence.times.load(Ordering::Relaxed)
     }
 
+    /// How long its reads, its writes and its syncs took.
+    #[must_use]
+    pub fn times(&self) -> [DiskTimes; 3] {
+        [&self.reads, &self.writes, &self.syncs]
+            .map(|queue| lock(&queue.shared.state).times.at(since_start()))
+    }
+
     /// Since when the disk is silent.
     #[must_use]
     pub fn silent_since(&self) -> Option<Instant> {
@@ -186,6 +194,7 @@ struct State {
     idle: usize,
     threads: usize,
     ended: bool,
+    times: Times,
 }
 
 impl fmt::Debug for DiskQueue {
@@ -277,8 +286,11 @@ fn work(shared: &Shared) {
             state.running.push(began);
             shared.note(&state);
             drop(state);
+            let asked = Instant::now();
             job();
+            let took = asked.elapsed();
             state = lock(&shared.state);
+            state.times.note(began, took);
             if let Some(at) = state.running.iter().position(|&other| other == began) {
                 state.running.swap_remove(at);
             }

@@ -19,6 +19,7 @@ mod segment;
 mod store;
 #[cfg(test)]
 mod tests;
+mod times;
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -27,6 +28,7 @@ pub use location::Location;
 pub use log::SegmentUsage;
 pub use place::Medium;
 pub use store::{Disk, PlaceStatus, Store, Usage};
+pub use times::DiskTimes;
 
 /// The guard of a mutex under which nothing panics.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -18,6 +18,7 @@ use crate::limits::{
 };
 use crate::log::{Log, SegmentUsage};
 use crate::place::{Medium, Opening, Place};
+use crate::times::DiskTimes;
 
 /// Shards at rest. Every method may be called from many threads at once.
 #[derive(Debug)]
@@ -357,6 +358,15 @@ impl Store {
             (number, status)
         };
         self.all().into_iter().map(status).collect()
+    }
+
+    /// How long the reads, the writes and the syncs of a place took that its disk was asked for.
+    #[must_use]
+    pub fn times(&self, place: usize) -> [DiskTimes; 3] {
+        self.place(place)
+            .ok()
+            .and_then(|place| place.queues.as_ref().map(DiskQueues::times))
+            .unwrap_or_default()
     }
 
     /// The segments of a place, oldest first.

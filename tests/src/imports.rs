@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 const CRATES: [&str; 3] = ["fabricd/src", "fabricd/core/src", "fuse/src"];
 
 /// Files of a crate that begin so must not import those that begin so.
-const MUST_NOT_KNOW: [(&str, &str, &[&str]); 6] = [
+const MUST_NOT_KNOW: [(&str, &str, &[&str]); 7] = [
     ("fabricd/src", "storage/", &["committer", "maintenance/", "node/", "sessions/", "jobs/"]),
     ("fabricd/src", "metadata/", &["storage/", "committer", "maintenance/", "node/", "sessions/", "jobs/"]),
     (
@@ -18,6 +18,7 @@ const MUST_NOT_KNOW: [(&str, &str, &[&str]); 6] = [
     ),
     ("fabricd/src", "maintenance/", &["node/", "sessions/", "jobs/"]),
     ("fabricd/src", "jobs/", &["node/", "sessions/", "maintenance/"]),
+    ("fabricd/src", "figures/", &["node/", "sessions/", "maintenance/"]),
     ("fabricd/src", "node/", &["sessions/"]),
 ];
 

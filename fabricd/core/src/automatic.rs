@@ -4,6 +4,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use core::ops::Range;
 use core::time::Duration;
 
 use kos_types::{Error, Kind, ROOT, Reply, Result, Seq, StripeId, Time, utc};
@@ -24,7 +25,7 @@ const YOUNG_SECS: i64 = 3600;
 /// Records of the history read at once.
 const SCAN: usize = 1024;
 /// Stripes of which references are counted. What is held of more is not told.
-const STRIPES_MAX: usize = 1 << 20;
+pub(crate) const STRIPES_MAX: usize = 1 << 20;
 
 /// A line: one snapshot in each hour, day or week, and how many are kept.
 #[derive(Debug, Clone, Copy)]
@@ -79,7 +80,7 @@ pub(crate) fn set_rules<T: Tables>(txn: &mut Txn<'_, T>, text: &str) -> Result<(
 }
 
 /// All snapshots, oldest first: those taken by themselves, and people's.
-fn all<T: Tables>(tables: &T) -> Result<[Vec<SnapshotRecord>; 2]> {
+pub(crate) fn all<T: Tables>(tables: &T) -> Result<[Vec<SnapshotRecord>; 2]> {
     let marks = tables.get(keys::AUTOMATIC)?.unwrap_or_default();
     // By their commits: views are used again, and earlier programs drop snapshots without a look at this.
     let marks: BTreeSet<u64> = marks.as_chunks::<8>().0.iter().map(|seq| u64::from_le_bytes(*seq)).collect();
@@ -183,30 +184,21 @@ pub fn held<T: Tables>(tables: &T) -> Result<Held> {
     let mut inline = BTreeMap::<usize, u64>::new();
     // Of each stripe the references of old records, and when the last of them goes.
     let mut refs = BTreeMap::<StripeId, (u32, usize)>::new();
-    let (mut from, end) = ([keys::HISTORY, keys::EXTENTS].concat(), keys::end_of(keys::EXTENTS));
-    let end = [keys::HISTORY, &end].concat();
-    loop {
-        let page = tables.scan(&from, &end, SCAN)?;
-        let Some((last, _)) = page.last() else { break };
-        from = last.clone();
-        from.push(0);
-        for (key, value) in page {
-            let (birth, death) = (birth(&value)?, keys::death(&key));
-            let shows = |record: &SnapshotRecord| birth <= record.seq && record.seq < death;
-            if own.iter().any(shows) {
-                continue;
-            }
-            let after = automatic.iter().rposition(shows).map_or(0, |at| at + 1);
-            match ExtentRecord::decode(&value)?.place {
-                Place::Inline(bytes) => *inline.entry(after).or_default() += bytes.len() as u64,
-                Place::Stripe(id, _) if refs.len() < STRIPES_MAX || refs.contains_key(&id) => {
-                    let (count, last) = refs.entry(id).or_default();
-                    (*count, *last) = (*count + 1, after.max(*last));
-                }
-                Place::Stripe(..) => {}
-            }
+    each_old_extent(tables, |life, place| {
+        let shows = |record: &SnapshotRecord| life.contains(&record.seq);
+        if own.iter().any(shows) {
+            return;
         }
-    }
+        let after = automatic.iter().rposition(shows).map_or(0, |at| at + 1);
+        match place {
+            Place::Inline(bytes) => *inline.entry(after).or_default() += bytes.len() as u64,
+            Place::Stripe(id, _) if refs.len() < STRIPES_MAX || refs.contains_key(&id) => {
+                let (count, last) = refs.entry(id).or_default();
+                (*count, *last) = (*count + 1, after.max(*last));
+            }
+            Place::Stripe(..) => {}
+        }
+    })?;
     found.inline = inline.into_iter().collect();
     for (id, (count, after)) in refs {
         if let Some(stripe) = read::stripe(tables, id)?.filter(|stripe| stripe.refs == count) {
@@ -214,4 +206,19 @@ pub fn held<T: Tables>(tables: &T) -> Result<Held> {
         }
     }
     Ok(found)
+}
+
+/// Look at each extent that only the history has: the commits that showed it, and where its bytes are.
+pub(crate) fn each_old_extent<T: Tables>(tables: &T, mut look: impl FnMut(Range<Seq>, Place)) -> Result<()> {
+    let (mut from, end) = ([keys::HISTORY, keys::EXTENTS].concat(), keys::end_of(keys::EXTENTS));
+    let end = [keys::HISTORY, &end].concat();
+    loop {
+        let page = tables.scan(&from, &end, SCAN)?;
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        from = last.clone();
+        from.push(0);
+        for (key, value) in page {
+            look(birth(&value)?..keys::death(&key), ExtentRecord::decode(&value)?.place);
+        }
+    }
 }

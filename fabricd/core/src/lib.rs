@@ -10,6 +10,7 @@ mod attributes;
 pub mod automatic;
 pub mod cluster;
 mod extents;
+mod held;
 mod history;
 pub mod job;
 pub mod keys;
@@ -31,6 +32,7 @@ mod usage;
 
 pub use apply::{Applied, apply, initialise, initialise_for};
 pub use as_of::AsOf;
+pub use held::{HeldBy, held_by_snapshots};
 pub use history::snapshots;
 pub use site::shares;
 pub use tables::{Changes, MemTables, Overlay, Pair, Tables};

@@ -314,6 +314,14 @@ impl Client {
         self.ask(&Request::WriteControl(path.to_owned(), bytes.to_vec())).map(drop)
     }
 
+    /// Tell the server of the calls that the mount has answered, if it is there.
+    ///
+    /// # Errors
+    /// `NotFound` from one of an earlier build; `NotPermitted` for guests; `Io`.
+    pub fn report_calls(&self, json: Vec<u8>) -> Result<()> {
+        self.ask_once(&Request::WriteControl(kos_types::calls::REPORT.to_owned(), json)).map(drop)
+    }
+
     /// The mount is gone: the session ends now, and not only when it is missed for long.
     ///
     /// # Errors

@@ -17,8 +17,8 @@ pub(crate) use kos_rpc::own_host as host;
 use kos_rpc::{MachinePart, Token, rack};
 use kos_types::{Error, Fabric, Kind, NodeId, Result, SpaceUsage, limits, utf8_text};
 
-use super::commands;
 use super::finish::Finish;
+use super::{commands, figure_files};
 
 /// What a healthy node says.
 const OK: &str = "ok\n";
@@ -296,7 +296,7 @@ impl View {
         ] {
             let _ = writeln!(text, "# TYPE {name} gauge\n{name} {value}");
         }
-        text + &gpus::metrics(&self.state)
+        text + &gpus::metrics(&self.state) + &self.node.figures()
     }
 
     fn usage(&self) -> Result<String> {
@@ -384,7 +384,7 @@ impl View {
         let file = |name: &str, make: Box<dyn Fn(&Self) -> String + Send + Sync>| {
             let view = Arc::clone(self);
             let read = Box::new(move || make(&view).into_bytes());
-            ControlFile { path: format!("nodes/{dir}/{name}"), read, live: false, write: None }
+            ControlFile { path: format!("nodes/{dir}/{name}"), read, live: false, write: None, ask: None }
         };
         let view = Arc::clone(self);
         let ctl: WriteControl = Box::new(move |bytes: &[u8], sync: &dyn Fn() -> Result<()>| {
@@ -466,7 +466,7 @@ impl View {
         let file = |name: &str, make: fn(&Node) -> String, write| {
             let view = Arc::clone(self);
             let read = Box::new(move || make(&view.node).into_bytes());
-            ControlFile { path: format!("sched/{name}"), read, live: false, write }
+            ControlFile { path: format!("sched/{name}"), read, live: false, write, ask: None }
         };
         let set = |name: &'static str, set: fn(&Node, &str) -> Result<()>| {
             let write = self.takes_text(name, set);
@@ -500,8 +500,8 @@ impl View {
         });
         let help = Box::new(|| commands::AGENT_HELP.as_bytes().to_vec());
         [
-            ControlFile { path: path("status"), read: status, live: false, write: None },
-            ControlFile { path: path("ctl"), read: help, live: false, write: Some(ctl) },
+            ControlFile { path: path("status"), read: status, live: false, write: None, ask: None },
+            ControlFile { path: path("ctl"), read: help, live: false, write: Some(ctl), ask: None },
         ]
     }
 
@@ -510,7 +510,7 @@ impl View {
         let file = |path: String, make: fn(&Self) -> String| {
             let view = Arc::clone(self);
             let read = Box::new(move || make(&view).into_bytes());
-            ControlFile { path, read, live: false, write: None }
+            ControlFile { path, read, live: false, write: None, ask: None }
         };
         let own = |name: &str| format!("nodes/{}/{name}", host());
         let events = Arc::clone(self.node.events());
@@ -529,7 +529,7 @@ impl View {
             file(gpu_memory::FILE.into(), Self::gpu_memory),
             file("sys/metrics".into(), Self::metrics),
             file("sys/usage".into(), |view| view.usage().unwrap_or_else(|e| format!("error {e}\n"))),
-            ControlFile { path: "sys/events".into(), read: events, live: true, write: None },
+            ControlFile { path: "sys/events".into(), read: events, live: true, write: None, ask: None },
             ControlFile {
                 write: Some(self.takes_text("snapshots", Node::schedule_snapshots)),
                 ..file("sys/snapshots".into(), |view| view.node.snapshot_rules())
@@ -565,6 +565,7 @@ impl View {
         }
         files.extend(self.directories().into_iter().flat_map(|(id, dir)| self.other_files(id, &dir)));
         files.extend(self.sched_files());
+        files.extend(figure_files::all(&self.node, &self.workers));
         // One that has all of the machine is described by its node's.
         let agents = self.workers.expected().iter().filter(|name| **name != host());
         files.extend(agents.flat_map(|name| self.agent_files(name)));

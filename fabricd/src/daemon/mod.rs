@@ -4,6 +4,7 @@ pub(crate) mod agent;
 mod allocator;
 mod commands;
 pub(crate) mod control_files;
+mod figure_files;
 mod finish;
 mod first_here;
 pub(crate) mod go_back;
@@ -200,6 +201,7 @@ fn mount(args: &Args, view: &Arc<View>, supervised: &mut Supervised, ends: Sende
             let _ = ends.send(End::Unmounted);
         })?;
     sessions.set_local(Some(local(&mounted)));
+    view.node.count_calls_of(kos_fuse::take_calls);
     Ok(mounted)
 }
 

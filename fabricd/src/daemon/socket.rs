@@ -5,7 +5,7 @@ use std::sync::Arc;
 use fabricd::{Node, Session, Sessions, Who, Workers, agent_connection};
 use kos_fuse::ControlFile;
 use kos_rpc::{Claim, ControlInfo, Host, Line, Peer};
-use kos_types::{Error, Fabric, Kind, Result};
+use kos_types::{Error, Fabric, Kind, Result, calls};
 
 pub(crate) struct SocketHost {
     pub(crate) sessions: Arc<Sessions>,
@@ -45,7 +45,13 @@ impl Host for SocketHost {
     }
 
     fn control(&self, path: &str) -> Result<Vec<u8>> {
-        Ok((self.file(path)?.read)())
+        let asked = || {
+            let (dir, name) = path.rsplit_once('/')?;
+            let is_beside =
+                |file: &&ControlFile| file.path.rsplit_once('/').is_some_and(|(own, _)| own == dir);
+            Some(self.control.iter().filter(is_beside).find_map(|file| file.ask.as_ref())?(name))
+        };
+        self.file(path).map(|file| (file.read)()).or_else(|e| asked().ok_or(e))
     }
 
     fn work(&self, line: &Line) -> Result<()> {
@@ -53,6 +59,12 @@ impl Host for SocketHost {
     }
 
     fn write_control(&self, path: &str, bytes: &[u8]) -> Result<()> {
+        if path == calls::REPORT {
+            let calls = serde_json::from_slice(bytes)
+                .map_err(|e| Error::new(Kind::Invalid, format!("calls: {e}")))?;
+            self.node.count_calls(&calls);
+            return Ok(());
+        }
         let refused = || Error::new(Kind::NotPermitted, "this control file takes no writes");
         let write = self.file(path)?.write.as_ref().ok_or_else(refused)?;
         write(bytes, &|| self.node.sync())

@@ -42,6 +42,7 @@ pub fn serve(workers: &Workers, line: &Line, leads_for: &dyn Fn() -> Duration) -
             Said::Ended(ended) => workers.report(id, Event::Ended(ended)),
             Said::Gone => workers.report(id, Event::Gone),
             Said::Serving(serving) => workers.serves(id, serving),
+            Said::InUse(in_use) => workers.uses(id, in_use),
         }
     });
     // Before others are given its attempts: it is told nothing more.
@@ -61,9 +62,12 @@ fn join(workers: &Workers, line: &Line, lease: Duration) -> Result<(u64, Words)>
         return Err(Error::new(Kind::Busy, "another machine may lead"));
     }
     let outbox = line.outbox()?;
-    let is_far = line.is_remote();
+    let (is_far, measures) = (line.is_remote(), about.measures);
     let id = workers.join(about, is_far, line.ends(), || {
         outbox.send(Json(Ok(Told::Welcome(lease))));
+        if measures {
+            outbox.send(Json(Ok(Told::Measure)));
+        }
         Arc::new(Agent { outbox: outbox.clone(), is_far })
     })?;
     Ok((id, outbox))

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kos_kernels::{Attempt, Ended, Gpu, Stop, Task};
+use kos_kernels::{Attempt, Ended, Gpu, InUse, Stop, Task};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -90,6 +90,9 @@ pub struct About {
     /// Whether it runs services and leads to them: only then is it told of any.
     #[serde(default)]
     pub has_services: bool,
+    /// Whether it measures what attempts use: only then is it asked for that.
+    #[serde(default)]
+    pub measures: bool,
     /// Attempts that it runs, or whose ends may not be on record, and how long each stood still.
     pub running: Vec<(Attempt, Duration)>,
 }
@@ -118,6 +121,8 @@ pub enum Said {
     Gone,
     /// How its copies of services are now. Only a daemon that has told of services hears this.
     Serving(Serving),
+    /// What the tasks of each job use there now. Only a daemon that has asked for it hears this.
+    InUse(Vec<(u64, InUse)>),
 }
 
 /// What an agent has of services.
@@ -189,6 +194,8 @@ pub enum Told {
     Leave,
     /// All services that there are now.
     Services(Routes),
+    /// Say from now on what attempts use.
+    Measure,
 }
 
 #[cfg(test)]

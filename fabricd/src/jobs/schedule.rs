@@ -1,12 +1,14 @@
 //! Whose task it is: the scheduler's view of the last round, which also says why a job still waits.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use kos_core::job::sched::{self, Act, DataOf, Item, Memory, NodeView, Policy, Request, Round, State};
-use kos_core::job::spec;
+use kos_core::job::sched::{
+    self, Act, DataOf, Item, Memory, NodeView, Policy, Request, Resources, Round, State,
+};
+use kos_core::job::{spec, why_kind};
 use kos_types::{Job, JobId, JobState};
 
 use super::active_jobs::{millis, request};
@@ -34,6 +36,25 @@ pub(super) struct Sums {
     /// Thousandths of a second that cores were given, and had.
     pub(super) busy_ms: u64,
     pub(super) had_ms: u64,
+}
+
+/// Cores of all workers.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Cores {
+    pub(crate) count: u64,
+    /// Thousandths of a second for which tasks had one, since the daemon started.
+    pub(crate) busy_ms: u64,
+}
+
+/// The tasks of a job that one worker runs.
+pub(crate) struct Running {
+    pub(crate) id: JobId,
+    pub(crate) node: String,
+    pub(crate) tasks: u64,
+    /// Of each.
+    pub(crate) need: Resources,
+    /// Until the last of them will have ended.
+    pub(crate) left_ms: Option<u64>,
 }
 
 /// See the module.
@@ -156,6 +177,36 @@ impl Schedule {
         let new = (0..tasks).map(|index| Item { request: &request, index, state: State::Queued, ran_ms: 0 });
         let items: Vec<_> = self.items().into_iter().chain(new).collect();
         sched::why(&self.policy, &self.memory, self.now_ms, &items, &self.nodes, items.len() - 1)
+    }
+
+    /// Why each job waits that the last round knew, and the kind of that reason, in the order of their numbers.
+    pub(crate) fn reasons_of_jobs(&self) -> Vec<(JobId, &'static str, String)> {
+        let waiting = self.tasks.iter().filter(|task| !matches!(task.state, State::Running { .. }));
+        let jobs: BTreeSet<_> =
+            waiting.map(|task| task.request.job).chain(self.later.keys().copied()).collect();
+        let reason = |job| self.why_known(job).and_then(|line| Some((job, why_kind(&line)?, line)));
+        jobs.into_iter().filter_map(reason).collect()
+    }
+
+    /// What ran in the last round, by job and worker.
+    pub(crate) fn running(&self) -> Vec<Running> {
+        let mut all = BTreeMap::new();
+        for item in self.items() {
+            let State::Running { node, .. } = item.state else { continue };
+            let (id, need) = (item.request.job, item.request.need);
+            let new = || Running { id, node: self.nodes[node].name.clone(), tasks: 0, need, left_ms: None };
+            let running = all.entry((id, node)).or_insert_with(new);
+            running.tasks += 1;
+            running.left_ms = running.left_ms.max(sched::left_ms(&self.memory, self.now_ms, &item));
+        }
+        all.into_values().collect()
+    }
+
+    pub(crate) fn cores(&self) -> Cores {
+        Cores {
+            count: self.nodes.iter().map(|node| u64::from(node.capacity.cpus)).sum(),
+            busy_ms: self.sums.busy_ms,
+        }
     }
 
     /// The newest job that the last round knew.

@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use kos_core::job::sched::{NodeView, Resources, name_by_host};
-use kos_kernels::{Attempt, Event, Executor, KERNEL};
+use kos_kernels::{Attempt, Event, Executor, InUse, KERNEL};
 use kos_rpc::limits::NODES_MAX;
 use kos_rpc::site::DRAINED;
-use kos_types::{Error, Kind, NodeId, Result, lock};
+use kos_types::{Error, JobId, Kind, NodeId, Result, lock};
 use serde::Serialize;
 
 use crate::jobs::agent_lock;
@@ -66,6 +66,8 @@ pub(crate) struct Worker {
     pub(crate) executor: Arc<dyn Remote>,
     /// What it has last said of services.
     pub(crate) serving: Option<Arc<Serving>>,
+    /// What the tasks of each job use there, as it has said last.
+    in_use: Arc<[(u64, InUse)]>,
     /// Attempts that it was given and has not ended.
     busy: usize,
 }
@@ -182,7 +184,17 @@ impl Workers {
         let (id, name, running) = (table.last, about.name.clone(), about.running.clone());
         let is_old = !is_far && is_of_another_program(about.pid);
         let (about, executor) = (Arc::new(about), make());
-        let worker = Worker { id, about, is_far, ends, is_old, executor, serving: None, busy: 0 };
+        let worker = Worker {
+            id,
+            about,
+            is_far,
+            ends,
+            is_old,
+            executor,
+            serving: None,
+            in_use: Arc::default(),
+            busy: 0,
+        };
         table.present.insert(name, worker);
         table.news.push(WorkerEvent::Joined(id, running));
         drop(table);
@@ -202,6 +214,22 @@ impl Workers {
             worker.serving = Some(Arc::new(serving));
         }
         self.jobs_changed.increase();
+    }
+
+    /// A worker says what jobs use there.
+    pub(crate) fn uses(&self, id: u64, in_use: Vec<(u64, InUse)>) {
+        if let Some(worker) = self.table().present.values_mut().find(|worker| worker.id == id) {
+            worker.in_use = in_use.into();
+        }
+    }
+
+    /// What each job uses at each worker.
+    pub(crate) fn in_use(&self) -> BTreeMap<(JobId, String), InUse> {
+        let mut all = BTreeMap::new();
+        for (name, worker) in &self.table().present {
+            all.extend(worker.in_use.iter().map(|&(job, in_use)| ((JobId(job), name.clone()), in_use)));
+        }
+        all
     }
 
     /// Those that run services and lead to them.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kos_types::Result;
+use kos_types::{Result, lock};
 
 use crate::committer::NodeState;
 use crate::storage::redundancy::Redundancy;
@@ -30,6 +30,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                 tried = Instant::now();
             }
             round(&node, stop, &mut said);
+            *lock(&node.rebuilding) = None;
         }
     })
 }
@@ -60,6 +61,7 @@ fn round(node: &NodeState, stop: &Stop, said: &mut Redundancy) {
         node.counters.rebuild_bytes.fetch_add(healed.bytes, Ordering::Relaxed);
         node.counters.rebuilds_failed.fetch_add(healed.failed.len() as u64, Ordering::Relaxed);
         failure = failure.or_else(|| healed.failed.into_iter().next());
+        lock(&node.rebuilding).get_or_insert((start, 0)).1 += ids.len() as u64;
         let wait = Duration::from_secs_f64(healed.bytes as f64 / BYTES_PER_SEC as f64);
         if !stop.sleep(wait.saturating_sub(start.elapsed())) {
             return;

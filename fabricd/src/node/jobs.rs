@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use kos_core::job::{self, sched};
+use kos_core::job::{self, JUST_CAME, sched};
 use kos_types::{Job, JobOp, JobState, Op, Result};
 
 use super::Node;
@@ -17,8 +17,6 @@ const LISTED_MAX: u64 = 10_000;
 const ACCOUNTS_MAX: usize = 10_000;
 /// Jobs in `sched/queue` that came after the scheduler's last round.
 const NEW_MAX: usize = 1000;
-/// Why they wait.
-const NEW: &str = "it has just come";
 
 impl Node {
     /// The table of those who run its jobs: none yet. `state` has who is drained, and locks; `expected` are beside the daemon;
@@ -75,7 +73,7 @@ impl Node {
             let schedule = self.state.schedule();
             (schedule.queue(), schedule.newest())
         };
-        let line = |job: &Job| format!("{}\t{}\t{NEW}\n", job.id.0, String::from_utf8_lossy(&job.name));
+        let line = |job: &Job| format!("{}\t{}\t{JUST_CAME}\n", job.id.0, String::from_utf8_lossy(&job.name));
         let new = job::active(&*self.state.db, newest, NEW_MAX).map_or_else(
             |e| format!("# {e}\n"),
             |jobs| jobs.iter().filter(|job| job.state == JobState::Ready).map(line).collect(),
@@ -92,7 +90,7 @@ impl Node {
         let schedule = self.state.schedule();
         let why = |job: &Job| match job.state {
             state if state.is_ended() || state == JobState::Running => String::new(),
-            _ => job::why(job).or_else(|| schedule.why_known(job.id)).unwrap_or_else(|| NEW.to_owned()),
+            _ => job::why(job).or_else(|| schedule.why_known(job.id)).unwrap_or_else(|| JUST_CAME.to_owned()),
         };
         let with_why = |job| {
             let why = why(&job);

@@ -3,6 +3,7 @@
 mod accounts;
 mod disks;
 mod fabric;
+mod figures;
 mod jobs;
 mod leaving;
 mod near;
@@ -27,6 +28,7 @@ pub use self::open::Begins;
 use crate::committer::NodeState;
 use crate::counters::Counters;
 use crate::events::Events;
+use crate::figures::Figures;
 use crate::maintenance::{destage, garbage};
 use crate::metadata::Watched;
 use crate::status::Away;
@@ -98,6 +100,7 @@ impl Other {
 /// One node in this process.
 pub struct Node {
     state: Arc<NodeState>,
+    figures: Arc<Figures>,
     workers: Vec<Worker>,
     /// Files without a name that other mounts may have open since before the start.
     pub(crate) unnamed: Vec<Ino>,

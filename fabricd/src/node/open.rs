@@ -17,6 +17,7 @@ use super::{Node, Options};
 use crate::committer::{NodeState, now};
 use crate::counters::Counters;
 use crate::events::Events;
+use crate::figures::Figures;
 use crate::jobs::changes::Changed;
 use crate::maintenance::{
     backups, balance, compaction, copying, destage, disks, garbage, hung_disks, near, nodes, rebuild, scrub,
@@ -38,6 +39,7 @@ use crate::storage::snapshots::Snapshots;
 use crate::storage::stripes::{Ids, Stripes};
 use crate::storage::tiers::{Tiers, Volatile};
 use crate::sync::taken_along::Turns;
+use crate::sync::thread::Worker;
 use crate::sync::timed_lock::TimedLock;
 
 /// For machines that have copies to start.
@@ -227,6 +229,7 @@ impl Node {
             counters,
             jobs_changed: Arc::default(),
             changed: Changed::default(),
+            changed_for_lists: Changed::default(),
             schedule: Mutex::default(),
             events: Arc::clone(events),
             collecting: TimedLock::default(),
@@ -242,6 +245,7 @@ impl Node {
             // The last end may have interrupted it.
             prune: AtomicBool::new(true),
             partly_deleted: Mutex::default(),
+            rebuilding: Mutex::default(),
             compact: AtomicBool::new(false),
             scrub: AtomicBool::new(false),
             backup: AtomicBool::new(false),
@@ -264,7 +268,18 @@ impl Node {
         state.stripes.survey(&index)?;
         let late = Arc::downgrade(&state);
         state.db.when_late(move || drop(late.upgrade().inspect(|state| state.in_force_late())));
-        let workers = [
+        let (figures, keeper) = Figures::start(Arc::clone(&state))?;
+        let mut workers = Self::chores(&state)?;
+        workers.extend([keeper, watch.start()?]);
+        workers.extend(nodes::start(&state, options.cluster.listen.map(|listen| listen.port()))?);
+        workers.extend(near::start(&state)?);
+        workers.extend([disks::start(&state, disks, copied)?, backups::start(&state, first)?]);
+        Ok(Self { state, figures, workers, unnamed, own: leads.map(|leads| leads.own) })
+    }
+
+    /// The background work that every node has.
+    fn chores(state: &Arc<NodeState>) -> Result<Vec<Worker>> {
+        let starts = [
             garbage::start,
             compaction::start,
             destage::start,
@@ -275,13 +290,8 @@ impl Node {
             hung_disks::start,
             spill::start,
             snapshots::start,
-        ]
-        .map(|start| start(Arc::clone(&state)));
-        let mut workers = workers.into_iter().chain([watch.start()]).collect::<Result<Vec<_>>>()?;
-        workers.extend(nodes::start(&state, options.cluster.listen.map(|listen| listen.port()))?);
-        workers.extend(near::start(&state)?);
-        workers.extend([disks::start(&state, disks, copied)?, backups::start(&state, first)?]);
-        Ok(Self { state, workers, unnamed, own: leads.map(|leads| leads.own) })
+        ];
+        starts.into_iter().map(|start| start(Arc::clone(state))).collect()
     }
 
     /// Skip numbers that may be lost. Answers which shards of the index are here.

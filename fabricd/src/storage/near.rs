@@ -168,6 +168,11 @@ impl Near {
         self.state().table.holders(ino)
     }
 
+    /// The files of which other nodes are to have copies.
+    pub(crate) fn files(&self) -> Vec<Ino> {
+        self.state().table.files()
+    }
+
     /// Which nodes are to have a copy of a file, and how many bytes are there.
     pub(crate) fn copies(&self, ino: Ino) -> Vec<(NodeId, u64)> {
         self.state().table.copies(ino).collect()

@@ -151,6 +151,8 @@ struct State {
     /// What could not be put right lately.
     parked: BTreeSet<StripeId>,
     counts: Redundancy,
+    /// Those that lack shards and are not lost, by how many more they may lose.
+    by_spare: Vec<u64>,
 }
 
 impl State {
@@ -174,6 +176,10 @@ impl State {
         change(&mut self.counts.lost, u64::from(defect.spare < 0));
         change(&mut self.counts.under_spread, u64::from(defect.crowded));
         change(&mut self.counts.exposed, u64::from(defect.exposed));
+        if let (Ok(spare), 1..) = (usize::try_from(defect.spare), defect.lacking) {
+            self.by_spare.resize(self.by_spare.len().max(spare + 1), 0);
+            change(&mut self.by_spare[spare], 1);
+        }
     }
 }
 
@@ -188,6 +194,14 @@ impl Defects {
 
     pub(crate) fn counts(&self) -> Redundancy {
         self.state().counts
+    }
+
+    /// Stripes that lack shards, by how many more they may lose: none, one and maybe more. And those that are to be put right now.
+    pub(crate) fn standing(&self) -> (Vec<u64>, u64) {
+        let state = self.state();
+        let mut by_spare = state.by_spare.clone();
+        by_spare.resize(by_spare.len().max(2), 0);
+        (by_spare, state.queue.len() as u64)
     }
 
     /// Other nodes that may fail before the most endangered stripe is lost; none where all are whole. What is lost counts
@@ -384,6 +398,7 @@ mod tests {
         assert_eq!((counts.under_replicated, counts.lost, counts.under_spread), (3, 1, 1));
         assert_eq!(standings.next(9), [4, 2, 1, 3].map(StripeId));
         standings.park(StripeId(4));
+        assert_eq!(standings.standing(), (vec![1, 1], 3));
         assert_eq!(standings.next(1), [StripeId(2)]);
         assert_eq!(standings.counts(), counts, "what is parked still counts");
         standings.unpark();
@@ -393,5 +408,6 @@ mod tests {
             standings.forget(StripeId(id));
         }
         assert!(standings.counts().is_full() && standings.next(9).is_empty());
+        assert_eq!(standings.standing(), (vec![0, 0], 0));
     }
 }

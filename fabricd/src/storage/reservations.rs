@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use kos_core::quota::{self, Account};
 use kos_core::{Tables, read};
-use kos_types::{Error, FileKind, Ino, Kind, Op, Pin, Policy, Reply, Result, limits, lock, xattr};
+use kos_types::{Error, FileKind, Ino, Kind, Op, Pin, Policy, Reply, Result, Share, limits, lock, xattr};
 
 use super::location::Target;
 use super::tiers::Tiers;
@@ -113,6 +113,15 @@ impl Reservations {
         let state = &mut *self.state();
         state.renew_outdated(tables, tiers, policies);
         state.accounts.get(&account).copied().unwrap_or(0)
+    }
+
+    /// Bytes that are set aside for files that are meant for memory, of each share.
+    pub(crate) fn for_memory(&self) -> BTreeMap<Share, u64> {
+        let mut all = BTreeMap::new();
+        for room in self.state().files.values().filter(|room| Target::from(room.policy) != Target::Disk) {
+            *all.entry(room.policy.share).or_default() += room.coded;
+        }
+        all
     }
 
     /// A command was applied: what is buffered may count against other limits from now on.

@@ -192,6 +192,11 @@ impl SealedCopies {
         self.state().whole.values().map(|copy| copy.bytes).sum()
     }
 
+    /// The files that have one.
+    pub(crate) fn files(&self) -> Vec<Ino> {
+        self.state().whole.keys().copied().collect()
+    }
+
     /// The next file to copy, and whether others may make way for it.
     pub(crate) fn begin(&self) -> Option<(Ino, bool)> {
         let mut state = self.state();

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use kos_rpc::Disks;
-use kos_store::{Disk, Location, Medium, PlaceStatus, Store, Usage};
+use kos_store::{Disk, DiskTimes, Location, Medium, PlaceStatus, Store, Usage};
 use kos_types::{Error, Geometry, Kind, Result, Share};
 
 use super::layout::{Layout, uneven};
@@ -31,6 +31,8 @@ pub struct PlaceUsage {
     pub failed: Option<Error>,
     /// Bytes of the shards in it.
     pub bytes_shards: u64,
+    /// How long its reads, its writes and its syncs took.
+    pub times: [DiskTimes; 3],
 }
 
 /// What the tiers that a reboot clears are in.
@@ -384,6 +386,7 @@ impl Tiers {
             dir: status.dir,
             failed: status.failed,
             bytes_shards: live(place),
+            times: self.disk.times(place),
         };
         self.disk.numbered().into_iter().map(usage).collect()
     }

@@ -6,11 +6,13 @@
 mod attr;
 mod cache;
 mod calendar;
+pub mod calls;
 mod command;
 mod dir;
 mod error;
 pub mod fabric;
 mod haste;
+pub mod histogram;
 mod ids;
 mod job;
 pub mod lease;
@@ -37,6 +39,7 @@ pub use dir::make_dir;
 pub use error::{Error, Kind, Result};
 pub use fabric::{Access, Extent, ExtentMap, Fabric, Source};
 pub use haste::{make_haste, patience};
+pub use histogram::Histogram;
 pub use ids::{Ino, ROOT, Seal, Seq, SessionId, StripeId, VIEWS};
 pub use job::{
     Cause, HOMES, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Job, JobId, JobOp, JobState, JobTask,

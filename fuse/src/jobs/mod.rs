@@ -14,7 +14,7 @@ pub(crate) use self::drops::{Dropped, Drops, Verdict};
 pub(crate) use self::files::{COOKIE_BASE, JobFile, file_of};
 pub(crate) use self::left::KEPT;
 pub(crate) use self::outputs::{Outputs, is_output};
-pub use self::status::jobs_table;
+pub use self::status::{found_table, jobs_table};
 pub(crate) use self::tree::{
     check_file, check_name, check_place, is_ignored, is_ours, names_ttl, not_permitted,
 };

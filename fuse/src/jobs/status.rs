@@ -16,16 +16,25 @@ pub(crate) fn text(job: &Job) -> String {
 /// the last of them first, as many as fit.
 #[must_use]
 pub fn jobs_table(jobs: &[(Job, String)]) -> String {
+    rows(jobs.iter().rev().map(|(job, why)| (job, [("why", quoted(why))])))
+}
+
+/// The same in their order, and with the word that `kind` has for each reason.
+#[must_use]
+pub fn found_table(jobs: &[(Job, String)], kind: fn(&str) -> Option<&'static str>) -> String {
+    let more = |why| [("why", quoted(why)), ("why_kind", quoted(kind(why).unwrap_or("")))];
+    rows(jobs.iter().map(|(job, why)| (job, more(why))))
+}
+
+fn rows<'a, const N: usize>(jobs: impl Iterator<Item = (&'a Job, [(&'static str, String); N])>) -> String {
     let mut text = String::new();
-    for (job, why) in jobs.iter().rev() {
-        let (fields, why) = (fields(job), quoted(why));
+    for (job, more) in jobs {
+        let (keys, values): (Vec<_>, Vec<_>) = fields(job).into_iter().chain(more).unzip();
         if text.is_empty() {
-            fields.iter().for_each(|(key, _)| text.extend([key, "\t"]));
-            text += "why\n";
+            text = keys.join("\t") + "\n";
         }
         let whole = text.len();
-        fields.iter().for_each(|(_, value)| text.extend([value, "\t"]));
-        text.extend([&why, "\n"]);
+        text.extend([&values.join("\t"), "\n"]);
         if text.len() > TABLE_BYTES_MAX {
             text.truncate(whole);
             break;

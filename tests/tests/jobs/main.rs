@@ -5,6 +5,7 @@ mod agents;
 mod data;
 mod dropping;
 mod examples;
+mod figures;
 mod gpu_programs;
 mod gpus;
 mod images;

@@ -8,6 +8,7 @@ mod control;
 mod damage;
 mod disks;
 mod errors;
+mod figures;
 mod files;
 mod footprint;
 mod full;

@@ -4,6 +4,7 @@
 
 mod args;
 mod leases;
+mod report;
 mod serve;
 
 use std::fs::File;

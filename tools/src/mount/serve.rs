@@ -13,7 +13,7 @@ use std::thread;
 use std::time::Duration;
 
 use kos_fuse::supervisor::{Kept, Link};
-use kos_fuse::{AddControl, ControlFile, MountOptions, Mounted, WriteControl};
+use kos_fuse::{AddControl, AskControl, ControlFile, FIND, MountOptions, Mounted, WriteControl};
 use kos_kernels::gpu_memory;
 use kos_rpc::{Address, Client, ControlInfo, Identity, Options, site};
 use kos_types::gone;
@@ -24,7 +24,7 @@ use signal_hook::iterator::Signals;
 
 use crate::READY;
 use crate::args::{Args, Server, WATCH};
-use crate::leases;
+use crate::{leases, report};
 
 /// How long a mount waits for a daemon of this machine that is just starting.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
@@ -134,6 +134,7 @@ fn serve(args: &Args, client: &Arc<Client>, (dir, takes_over): (PathBuf, bool), 
         return Err(format!("cannot say that it is ready: {e}"));
     }
     follow_control(Arc::clone(client), args.own_state().to_owned(), mounted.add_control());
+    let _reports = report::start(Arc::clone(client));
     let failed = |e: kos_types::Error| e.to_string();
     match ended.recv() {
         Ok(End::Unmounted) => mounted.finish().map_err(failed),
@@ -156,7 +157,7 @@ fn control(client: &Arc<Client>, state: &Path) -> Outcome<Vec<ControlFile>> {
     let state = state.to_owned();
     let file = |info: ControlInfo| {
         let (reader, name) = (Arc::clone(client), info.path.clone());
-        let read = move || reader.control(&name).unwrap_or_else(|e| format!("error {e}\n").into_bytes());
+        let read = move || read_control(&reader, &name);
         let (writer, name) = (Arc::clone(client), info.path.clone());
         // What is to be stable then is stable with the daemon: nothing waits here.
         let write: WriteControl = Box::new(move |bytes, _sync| writer.write_control(&name, bytes));
@@ -165,11 +166,19 @@ fn control(client: &Arc<Client>, state: &Path) -> Outcome<Vec<ControlFile>> {
             // Of this machine, wherever the others are.
             let state = state.clone();
             let read = Box::new(move || gpu_memory::line(&state).into_bytes());
-            return ControlFile { path: info.path, read, live: info.live, write };
+            return ControlFile { path: info.path, read, live: info.live, write, ask: None };
         }
-        ControlFile { path: info.path, read: Box::new(read), live: info.live, write }
+        let ask = (info.path == FIND).then(|| {
+            let client = Arc::clone(client);
+            Box::new(move |name: &str| read_control(&client, &FIND.replace("help", name))) as AskControl
+        });
+        ControlFile { path: info.path, read: Box::new(read), live: info.live, write, ask }
     };
     Ok(files.into_iter().map(file).collect())
+}
+
+fn read_control(client: &Client, path: &str) -> Vec<u8> {
+    client.control(path).unwrap_or_else(|e| format!("error {e}\n").into_bytes())
 }
 
 /// Nodes that belong to the cluster later have files, too: the daemon that knows them is another one.

@@ -5,6 +5,7 @@ mod address;
 mod after;
 mod callback;
 mod environment;
+mod filter;
 mod image;
 mod inputs;
 mod life;
@@ -27,15 +28,16 @@ use kos_types::{JobId, JobOp, Reply, Result};
 
 pub use address::{SERVICES_MAX, port};
 pub use environment::{Variables, environment};
+pub use filter::Filter;
 pub use image::{find_image, lacks_image};
 pub use inputs::{Finder, Found, NAMES_MAX, part_of_data};
 pub(crate) use read::skip;
-pub use read::{active, all, job, newest_open, of_dir, policy, spec as spec_of, task, tasks, text};
+pub use read::{active, all, is_open, job, newest_open, of_dir, policy, spec as spec_of, task, tasks, text};
 pub(crate) use record::{decode, encode};
 pub(crate) use remove::rmdir;
 pub use used::{Account, Sums, used};
 pub use whole::over;
-pub use why::{unmet, why};
+pub use why::{JUST_CAME, WHY_KINDS, state_kind, unmet, why, why_kind};
 
 pub use crate::site::{quotas, quotas_text};
 

@@ -90,12 +90,17 @@ pub fn all<T: Tables>(tables: &T, after: JobId, max: usize) -> Result<Vec<Job>> 
     Ok(out)
 }
 
+/// Whether everybody may enter a job's directory. One that is gone is being removed.
+pub fn is_open<T: Tables>(tables: &T, dir: Ino) -> bool {
+    const ENTERED_BY_ALL: u32 = 0o001;
+    read::inode(tables, dir).is_ok_and(|dir| dir.attr.mode & ENTERED_BY_ALL != 0)
+}
+
 /// Of the last `max` jobs those whose directories everybody may enter, in order.
 ///
 /// # Errors
 /// `Io`.
 pub fn newest_open<T: Tables>(tables: &T, max: u64) -> Result<Vec<Job>> {
-    const ENTERED_BY_ALL: u32 = 0o001;
     let (mut jobs, mut left, mut id) = (Vec::new(), max, counters(tables)?.last);
     while left > 0 && id > 0 {
         let Some(record) = tables.get(&keys::job(JobId(id)))? else {
@@ -105,8 +110,7 @@ pub fn newest_open<T: Tables>(tables: &T, max: u64) -> Result<Vec<Job>> {
             continue;
         };
         let job = record::decode(JobId(id), &record)?;
-        // One whose directory is gone is being removed.
-        if read::inode(tables, job.dir).is_ok_and(|dir| dir.attr.mode & ENTERED_BY_ALL != 0) {
+        if is_open(tables, job.dir) {
             jobs.push(job);
         }
         (left, id) = (left - 1, id - 1);

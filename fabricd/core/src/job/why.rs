@@ -7,11 +7,54 @@ use alloc::vec::Vec;
 
 use kos_types::{Job, JobId, JobState, Result};
 
-use super::{environment, lacks_image, read, spec};
+use super::{environment, lacks_image, read, sched, spec};
 use crate::Tables;
 
 /// Jobs named in the line.
 const NAMED_MAX: usize = 8;
+
+/// Why a job waits that the scheduler has not seen yet.
+pub const JUST_CAME: &str = "it has just come";
+/// Words for the reasons why jobs wait.
+pub const WHY_KINDS: [&str; 9] =
+    ["never", "quota", "room", "turn", "data", "retry", "after", "suspended", "open"];
+/// How lines of each kind begin, but for those of [`sched::is_nowhere`] and of tasks that stand in line.
+const BEGINNINGS: [(&str, &str); 8] = [
+    ("sched/quotas: ", "quota"),
+    ("it waits for ", "data"),
+    ("its last attempt failed", "retry"),
+    ("it begins after ", "after"),
+    ("suspended: ", "suspended"),
+    ("its file is still open", "open"),
+    ("it is to be started next", "turn"),
+    (JUST_CAME, "turn"),
+];
+
+/// The one of [`WHY_KINDS`] for the line that says why a job waits; none for that of a job that runs or has ended.
+#[must_use]
+pub fn why_kind(line: &str) -> Option<&'static str> {
+    let (first, rest) = line.split_once("; ").unwrap_or((line, ""));
+    if let Some((_, kind)) = BEGINNINGS.iter().find(|(begins, _)| line.starts_with(begins)) {
+        Some(kind)
+    } else if first == "it is next"
+        || !first.starts_with("it ") && (first.ends_with(" it is next") || first.ends_with(" ahead of it"))
+    {
+        Some(if rest.starts_with("needs ") { "room" } else { "turn" })
+    } else {
+        (!line.starts_with("it is ") && sched::is_nowhere(line)).then_some("never")
+    }
+}
+
+/// The same where the state says it.
+#[must_use]
+pub const fn state_kind(state: JobState) -> Option<&'static str> {
+    match state {
+        JobState::New => Some("open"),
+        JobState::Waiting => Some("after"),
+        JobState::Suspended => Some("suspended"),
+        _ => None,
+    }
+}
 
 /// What the record tells. None for a job that only waits for its turn: the scheduler knows why.
 #[must_use]
@@ -61,4 +104,26 @@ pub fn unmet<T: Tables>(tables: &T, id: JobId, text: &[u8]) -> Result<String> {
         unmet += &format!("\nit has the machine's files: {image}");
     }
     Ok(unmet)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_have_their_kinds() {
+        for (line, kind) in [
+            ("it is next", Some("turn")),
+            ("3 ahead of it; about 40 s", Some("turn")),
+            ("frozen on n1, it is next; needs 4 cpus, 2 are free on n1", Some("room")),
+            ("no node is large enough; needs 9 cpus, 2 are free on n1", Some("never")),
+            ("its 3 tasks start together, and the nodes are too small for that", Some("never")),
+            ("it waits for n1, which has its data, until 2026-01-01T00:00:00Z at the latest", Some("data")),
+            ("it is failed: 3 ahead of it", None),
+            ("2 of 9 tasks run, 1 are done", None),
+            ("", None),
+        ] {
+            assert_eq!(why_kind(line), kind, "{line}");
+        }
+    }
 }

@@ -8,6 +8,7 @@ mod beside;
 mod discover;
 mod far;
 mod keep;
+mod measure;
 mod mount_probe;
 mod next;
 mod services;
@@ -23,7 +24,7 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use fabricd::agent_lock;
 use fabricd::agent_protocol::{About, Answer, Json, MARGIN, RENEWAL, Said, Serving, Told};
-use kos_kernels::{Attempt, Ended, Event, Executor as _, KERNEL, Native, Stop};
+use kos_kernels::{Attempt, Ended, Event, Executor as _, InUse, KERNEL, Native, Stop};
 use kos_rpc::{Address, Identity, Line, Refused};
 use kos_types::{Error, Kind, Result};
 use rustix::time::{ClockId, clock_gettime};
@@ -109,6 +110,8 @@ enum News {
     Signal,
     /// A copy of a service is otherwise than it was.
     Serving,
+    /// What jobs use now.
+    InUse(Vec<(u64, InUse)>),
 }
 
 /// The connection, and when it was asked for.
@@ -120,6 +123,8 @@ struct Link {
     /// Its daemon knows of services, and what it was last told of them.
     has_services: bool,
     serving: Option<Serving>,
+    /// Its daemon wants to know what jobs use.
+    measures: bool,
 }
 
 struct Agent {
@@ -237,6 +242,8 @@ fn work(args: Args) -> Result<()> {
     let launcher = Native::start("/proc/self/exe".as_ref(), &words, report)?;
     // The launcher has it.
     drop(lock);
+    let measured = news.clone();
+    measure::start(launcher.attempts(), move |in_use| measured.send(News::InUse(in_use)).is_ok())?;
     let mut labels = discover::labels();
     labels.extend(args.label);
     let (pid, running) = (std::process::id(), Vec::new());
@@ -252,6 +259,7 @@ fn work(args: Args) -> Result<()> {
         has_images,
         has_ranks,
         has_services,
+        measures: true,
         running,
     };
     let changes = news.clone();
@@ -318,7 +326,13 @@ impl Agent {
                 }
                 Ok(News::Signal) if self.is_far() => return Ok(()),
                 Ok(News::Signal) => return Err(Error::new(Kind::Io, "asked to end by a signal")),
-                Ok(News::Serving) => {}
+                // Not to one that owes an answer: it may stand still.
+                Ok(News::InUse(in_use))
+                    if self.link.as_ref().is_some_and(|link| link.measures && link.waits.is_none()) =>
+                {
+                    self.say(Said::InUse(in_use));
+                }
+                Ok(News::Serving | News::InUse(_)) => {}
                 // This end of the channel has another one here.
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {}
             }
@@ -376,7 +390,7 @@ impl Agent {
         };
         let thread = thread::Builder::new().name("listen".into()).spawn(listen);
         thread.map_err(|e| Error::io("thread", &e))?;
-        self.link = Some(Link { line, asked, waits, has_services: false, serving: None });
+        self.link = Some(Link { line, asked, waits, has_services: false, serving: None, measures: false });
         Ok(())
     }
 
@@ -477,6 +491,7 @@ impl Agent {
                 self.services.route(routes);
                 self.services.listen(|| self.place.is_alone());
             }
+            Told::Measure => self.link.iter_mut().for_each(|link| link.measures = true),
             // The loop ends with it.
             Told::Leave => {}
         }

@@ -10,6 +10,7 @@ use super::copies::Copies;
 use super::deferred::Deferred;
 use super::device::Channels;
 use super::reply::Reply;
+use super::timed;
 use super::unanswered::Inherited;
 use crate::session::protocol::{
     self, Agreed, HEADER_BYTES, Header, Operation, Setattr, decode, reply as encode, split,
@@ -75,7 +76,7 @@ impl<F: Fabric + 'static> Dispatch<F> {
     /// Answer a request, here or later in another thread.
     pub(super) fn handle(&self, header: &Header, args: &[u8], payload: &[u8], reply: Reply) {
         match decode(header, args, payload, &self.agreed) {
-            Ok(operation) => self.ask(header, operation, reply),
+            Ok(operation) => self.ask(header, operation, reply.timed(timed::begin(header, payload))),
             Err(e) => {
                 kos_types::log!("kos-fuse: request {} of the kernel: {e}", header.opcode);
                 reply.error(libc::EIO);

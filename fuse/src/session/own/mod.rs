@@ -13,6 +13,7 @@ mod ringed;
 mod serve;
 mod slow;
 mod threads;
+mod timed;
 mod unanswered;
 
 use std::collections::HashMap;

@@ -9,6 +9,7 @@ use rustix::io::Errno;
 use super::device::Channel;
 use super::ring::RingReply;
 use super::unanswered::Unanswered;
+use crate::meter::Timed;
 use crate::session::protocol::OutHeader;
 use crate::session::read_buffer;
 use crate::session::requests::Answer;
@@ -48,6 +49,7 @@ enum Way {
 pub(super) struct Reply {
     unique: u64,
     to: Option<Way>,
+    timed: Option<Timed>,
 }
 
 impl Reply {
@@ -58,15 +60,25 @@ impl Reply {
         may_end: bool,
         unanswered: Arc<Unanswered>,
     ) -> Self {
-        Self { unique, to: Some(Way::Device { channel: Arc::clone(channel), may_end, unanswered }) }
+        Self {
+            unique,
+            to: Some(Way::Device { channel: Arc::clone(channel), may_end, unanswered }),
+            timed: None,
+        }
     }
 
     pub(super) const fn to_ring(unique: u64, ring: RingReply) -> Self {
-        Self { unique, to: Some(Way::Ring(ring)) }
+        Self { unique, to: Some(Way::Ring(ring)), timed: None }
     }
 
     pub(super) const fn to_shared(unique: u64, shared: SharedReply) -> Self {
-        Self { unique, to: Some(Way::Shared(shared)) }
+        Self { unique, to: Some(Way::Shared(shared)), timed: None }
+    }
+
+    /// The call ends with this answer.
+    pub(super) const fn timed(mut self, timed: Option<Timed>) -> Self {
+        self.timed = timed;
+        self
     }
 
     /// There is none for this request.
@@ -97,6 +109,9 @@ impl Reply {
 
     /// Have up to `len` bytes filled in, and answer with as many of them as that says.
     pub(super) fn fill(mut self, len: usize, fill: impl FnOnce(&mut [u8]) -> Answer<usize>) {
+        let mut timed = self.timed.take();
+        let fill =
+            |out: &mut [u8]| fill(out).inspect(|&len| timed.iter_mut().for_each(|timed| timed.bytes = len));
         match self.to.take() {
             Some(Way::Ring(ring)) => ring.fill(len, fill),
             Some(Way::Shared(shared)) => {
@@ -117,9 +132,12 @@ impl Reply {
                 read_buffer::with(len, |out| self.answer(fill(out).map(|len| &out[..len])));
             }
         }
+        timed.into_iter().for_each(|timed| timed.end(true));
     }
 
     fn give(&mut self, answer: Answer<&[u8]>) {
+        // Before the answer: a program that looks at the figures next finds its call there.
+        self.timed.take().into_iter().for_each(|timed| timed.end(answer.is_ok()));
         match self.to.take() {
             Some(Way::Device { channel, may_end, unanswered }) if !may_end || channel.forget(self.unique) => {
                 send(&channel, self.unique, answer);

@@ -43,6 +43,12 @@ fn readers_draw_copies_while_one_that_feeds_them_dies_and_an_upgrade_keeps_them(
         drop(begun.join());
     });
     wait_for("copies on the others", || have(first, &[3, 4, 5]));
+    let shown = machines[3].expect(&["cat", "/kos/sys/copies"]);
+    assert!((3..=5).all(|node| shown.contains(&format!("\t{LEN}\t\"node-{node}\"\t{LEN}\n"))), "{shown}");
+    let written = format!("\nkos_call_written_bytes_total {LEN}\n");
+    wait_for("the same calls elsewhere", || {
+        machines[4].expect(&["cat", "/kos/sys/metrics"]).contains(&written)
+    });
 
     let other = &machines[2];
     let copy = || other.expect(&["sh", "-c", "ls -i /var/lib/kosfs/ram/near"]);

@@ -38,7 +38,7 @@ pub use priority::Priority;
 pub use reserve::Reservation;
 pub use resources::Resources;
 pub use view::{Act, Decision, Held, Item, NodeView, Preempt, Request, Round, State, Wishes};
-pub use why::{is_nowhere, reasons, span, why};
+pub use why::{is_nowhere, left_ms, reasons, span, why};
 
 pub use crate::site::{Owner, PRESETS, Preset, Quotas, USER, with_numbers};
 

@@ -168,7 +168,8 @@ fn ends(memory: &Memory, now_ms: u64, items: &[Item<'_>]) -> BinaryHeap<Reverse<
 }
 
 /// How long it will still run: as others of its workload did, else as long as it may.
-pub(super) fn left_ms(memory: &Memory, now_ms: u64, item: &Item<'_>) -> Option<u64> {
+#[must_use]
+pub fn left_ms(memory: &Memory, now_ms: u64, item: &Item<'_>) -> Option<u64> {
     let whole = memory.learned_ms(&item.request.workload).or(item.request.limit_ms)?;
     Some(whole.saturating_sub(item.ran_ms + item.ran_since(0, now_ms)))
 }

@@ -1,0 +1,182 @@
+//! All jobs by what people choose them by, in memory: some 100 bytes for each. It is read from the tables once, and kept by what
+//! changes.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use kos_core::Tables;
+use kos_core::job::{self, Filter, JUST_CAME, WHY_KINDS, why_kind};
+use kos_types::{Ino, Job, JobId, JobState, Kind, Result};
+
+use crate::jobs::changes::Changed;
+
+/// Records taken from the tables at once; and jobs that others may not look at, of which that is checked again at once.
+const SCAN: usize = 256;
+const DAY_SECS: i64 = 86_400;
+
+/// Why jobs that are ready wait, with the kind of each reason, in the order of their numbers.
+pub(super) type Reasons = Vec<(JobId, &'static str, String)>;
+
+struct Entry {
+    state: JobState,
+    uid: u32,
+    /// In small letters.
+    name: Box<str>,
+    ended: i64,
+    dir: Ino,
+    /// Everybody might look at it when that was checked last.
+    is_open: bool,
+}
+
+impl Entry {
+    fn kind(&self, id: JobId, reasons: &Reasons) -> Option<&'static str> {
+        match self.state {
+            JobState::Ready => {
+                reason(id, reasons).map_or_else(|| why_kind(JUST_CAME), |(kind, _)| Some(kind))
+            }
+            state => job::state_kind(state),
+        }
+    }
+
+    fn is_meant(&self, id: JobId, filter: &Filter, reasons: &Reasons) -> bool {
+        (filter.states.is_empty() || filter.states.contains(&self.state))
+            && filter.uid.is_none_or(|uid| uid == u64::from(self.uid))
+            && filter.id.is_none_or(|one| one == id)
+            && (filter.name.is_empty() || self.name.contains(&filter.name))
+            && (filter.kinds.is_empty()
+                || self.kind(id, reasons).is_some_and(|own| filter.kinds.contains(&own)))
+    }
+}
+
+fn reason(id: JobId, reasons: &Reasons) -> Option<(&'static str, &str)> {
+    let (_, kind, line) = &reasons[reasons.binary_search_by_key(&id, |(id, ..)| *id).ok()?];
+    Some((kind, line))
+}
+
+#[derive(Default)]
+pub(super) struct Index {
+    jobs: BTreeMap<JobId, Entry>,
+    /// The tables were read to their end.
+    is_whole: bool,
+    /// The last job of which it was checked again whether others may look at it.
+    checked: u64,
+}
+
+impl Index {
+    /// Be as the tables are, unless it is not to `go_on`.
+    pub(super) fn catch_up<T: Tables>(
+        &mut self,
+        tables: &T,
+        changed: &Changed,
+        go_on: impl Fn() -> bool,
+    ) -> Result<()> {
+        let read = match changed.take().filter(|_| self.is_whole) {
+            Some(records) => {
+                let mut jobs = records.into_iter().filter(|(_, task)| task.is_none());
+                jobs.try_for_each(|(id, _)| self.refresh(tables, id))
+            }
+            None => self.read(tables, go_on),
+        };
+        read.inspect_err(|_| self.is_whole = false)
+    }
+
+    fn read<T: Tables>(&mut self, tables: &T, go_on: impl Fn() -> bool) -> Result<()> {
+        *self = Self::default();
+        while !self.is_whole && go_on() {
+            let after = self.jobs.keys().next_back().copied().unwrap_or(JobId(0));
+            let jobs = job::all(tables, after, SCAN)?;
+            self.is_whole = jobs.len() < SCAN;
+            jobs.iter().for_each(|job| self.put(tables, job));
+        }
+        Ok(())
+    }
+
+    fn refresh<T: Tables>(&mut self, tables: &T, id: JobId) -> Result<()> {
+        match find(tables, id)? {
+            Some(job) => self.put(tables, &job),
+            None => drop(self.jobs.remove(&id)),
+        }
+        Ok(())
+    }
+
+    fn put<T: Tables>(&mut self, tables: &T, job: &Job) {
+        let Job { id, state, dir, .. } = *job;
+        let name = String::from_utf8_lossy(&job.name).to_lowercase().into();
+        let (uid, ended) = (job.submitter.uid, job.ended.map_or(0, |ended| ended.secs));
+        self.jobs.insert(id, Entry { state, uid, name, ended, dir, is_open: job::is_open(tables, dir) });
+    }
+
+    /// The mode of a job's directory changes without its record: those that were closed are looked at in turn.
+    fn check_closed<T: Tables>(&mut self, tables: &T) {
+        let from = JobId(std::mem::take(&mut self.checked));
+        let closed = self.jobs.range_mut((Excluded(from), Unbounded)).filter(|(_, entry)| !entry.is_open);
+        for (nth, (id, entry)) in (1..=SCAN).zip(closed) {
+            entry.is_open = job::is_open(tables, entry.dir);
+            self.checked = if nth == SCAN { id.0 } else { 0 };
+        }
+    }
+
+    /// Those that are meant and that everybody may look at, each with why it waits, if it does.
+    pub(super) fn find<T: Tables>(
+        &mut self,
+        tables: &T,
+        filter: &Filter,
+        reasons: &Reasons,
+    ) -> Result<Vec<(Job, String)>> {
+        self.check_closed(tables);
+        let after = filter.after.map_or(Unbounded, Excluded);
+        let all: Box<dyn Iterator<Item = _>> = if filter.oldest_first {
+            Box::new(self.jobs.range_mut((after, Unbounded)))
+        } else {
+            Box::new(self.jobs.range_mut((Unbounded, after)).rev())
+        };
+        let mut found = Vec::new();
+        for (&id, entry) in all.filter(|(id, entry)| entry.is_open && entry.is_meant(**id, filter, reasons)) {
+            entry.is_open = job::is_open(tables, entry.dir);
+            // It may have changed a moment ago.
+            let is_still = |job: &Job| filter.states.is_empty() || filter.states.contains(&job.state);
+            let Some(job) = find(tables, id)?.filter(|job| entry.is_open && is_still(job)) else { continue };
+            let why = match job.state {
+                JobState::Ready => reason(id, reasons).map_or(JUST_CAME, |(_, line)| line).to_owned(),
+                state => job::state_kind(state).and_then(|_| job::why(&job)).unwrap_or_default(),
+            };
+            found.push((job, why));
+            if found.len() == filter.max {
+                break;
+            }
+        }
+        Ok(found)
+    }
+
+    /// TOML: how many jobs there are in each state, and wait for each kind of reason.
+    pub(super) fn counts(&self, reasons: &Reasons, now: i64) -> String {
+        let (mut states, mut kinds) = ([0; JobState::ALL.len()], BTreeMap::<_, u64>::new());
+        let (mut done, mut failed) = (0, 0);
+        for (&id, entry) in &self.jobs {
+            states[entry.state as usize] += 1;
+            if let Some(kind) = entry.kind(id, reasons) {
+                *kinds.entry(kind).or_default() += 1;
+            } else if entry.state.is_ended() && entry.ended > now - DAY_SECS {
+                *(if entry.state == JobState::Done { &mut done } else { &mut failed }) += 1;
+            }
+        }
+        let mut text = format!("jobs = {}\n", self.jobs.len());
+        for state in JobState::ALL {
+            let _ = writeln!(text, "{state} = {}", states[state as usize]);
+        }
+        let _ = writeln!(text, "done_last_day = {done}\nfailed_last_day = {failed}");
+        for kind in WHY_KINDS {
+            let _ = writeln!(text, "why_{kind} = {}", kinds.get(kind).unwrap_or(&0));
+        }
+        text
+    }
+}
+
+/// None when it is removed.
+pub(super) fn find<T: Tables>(tables: &T, id: JobId) -> Result<Option<Job>> {
+    match job::job(tables, id) {
+        Err(e) if e.kind() == Kind::NotFound => Ok(None),
+        found => found.map(Some),
+    }
+}

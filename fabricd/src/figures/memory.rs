@@ -1,0 +1,96 @@
+//! The bytes of each type of memory, by their state.
+
+use std::collections::BTreeMap;
+
+use kos_core::keys;
+use kos_core::record::Stripe;
+use kos_types::{Class, Kind, Pin, Result, Share, StripeId};
+
+use super::copies;
+use super::table::{Known, Table, Text};
+use crate::committer::NodeState;
+use crate::storage::location::TierId;
+use crate::storage::reservations::coded;
+use crate::storage::shards;
+
+/// Bytes of shards that are meant for memory, and of copies.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Bytes {
+    stored: u64,
+    pinned: u64,
+    /// Of those on this node, what is in memory and what is on disk.
+    used: u64,
+    spilled: u64,
+    shared: u64,
+}
+
+pub(super) type Stored = BTreeMap<Share, Bytes>;
+
+/// Look at all stripes, and at all copies.
+pub(super) fn stored(node: &NodeState) -> Result<Stored> {
+    let (mut all, is_alone) = (Stored::new(), node.stripes.tiers().nodes.is_alone());
+    node.db.each(keys::STRIPES, |key, value| {
+        let Stripe { policy, len, .. } = Stripe::decode(value)?;
+        if policy.class == Class::Disk {
+            return Ok(());
+        }
+        let (sums, mut bytes) = (all.entry(policy.share).or_default(), 0);
+        if is_alone {
+            for (.., spot) in shards::of_stripe(&node.db, StripeId(keys::field(key, 1)))? {
+                *(if spot.tier == TierId::Memory { &mut sums.used } else { &mut sums.spilled }) +=
+                    spot.location.len;
+                bytes += spot.location.len;
+            }
+        } else {
+            bytes = coded(policy, len);
+        }
+        sums.stored += bytes;
+        sums.pinned += if policy.pin == Pin::Ram { bytes } else { 0 };
+        Ok(())
+    })?;
+    for (attr, _, bytes) in copies::all(node)? {
+        match node.policies.of(&*node.db, attr.ino) {
+            Err(e) if e.kind() == Kind::Stale => {}
+            policy => all.entry(policy?.share).or_default().shared += bytes,
+        }
+    }
+    Ok(all)
+}
+
+/// A row for each share, one for all else, and one for all.
+pub(super) fn table(node: &NodeState, stored: &Stored) -> Result<String> {
+    let tiers = node.stripes.tiers();
+    let (shares, dirty, is_alone) =
+        (tiers.shares.all(), node.reservations.for_memory(), tiers.nodes.is_alone());
+    let mut table =
+        Table::new(["type", "total", "free", "used", "pinned", "dirty", "shared", "spilled", "stored"]);
+    // Where a shard lies only its node knows, and that knows no types.
+    let here = |bytes| Some(bytes).filter(|_| is_alone);
+    let mut row = |name: &str, total: Option<u64>, used: Option<u64>, is_meant: &dyn Fn(Share) -> bool| {
+        let sum = |of: fn(&Bytes) -> u64| -> u64 {
+            stored.iter().filter(|(share, _)| is_meant(**share)).map(|(_, bytes)| of(bytes)).sum()
+        };
+        let used = used.or_else(|| here(sum(|bytes| bytes.used)));
+        let dirty: u64 = dirty.iter().filter(|(share, _)| is_meant(**share)).map(|(_, bytes)| bytes).sum();
+        table.row([
+            &Text(name),
+            &Known(total),
+            &Known(total.zip(used).map(|(total, used)| total.saturating_sub(used))),
+            &Known(used),
+            &sum(|bytes| bytes.pinned),
+            &dirty,
+            &sum(|bytes| bytes.shared),
+            &Known(here(sum(|bytes| bytes.spilled))),
+            &sum(|bytes| bytes.stored),
+        ]);
+    };
+    for (share, usage) in &shares {
+        row(&usage.name, here(usage.bytes_max), None, &|other| other == *share);
+    }
+    row("other", None, None, &|other| shares.iter().all(|(share, _)| *share != other));
+    let others = tiers.nodes.all().iter().filter(|other| other.answers()).map(|other| other.status());
+    let (used, total) = others
+        .fold(tiers.ram_usage()?, |(used, total), other| (used + other.ram_used, total + other.ram_total));
+    row("all", Some(total), Some(used), &|_| true);
+    Ok(table.text())
+}

@@ -1,0 +1,157 @@
+//! Figures for people who look: what is kept for them, and the thread that keeps it. Nothing here decides anything.
+
+mod copies;
+mod hour;
+mod jobs;
+mod measured;
+mod memory;
+mod running;
+mod table;
+
+use std::fmt::Write as _;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use kos_core::HeldBy;
+use kos_core::job::Filter;
+use kos_types::calls::Calls;
+use kos_types::{Job, Result, lock};
+
+use self::hour::Hour;
+use self::jobs::{Index, Reasons};
+use self::measured::Measured;
+use self::table::{Table, Text};
+use crate::committer::{NodeState, now};
+use crate::jobs::schedule::Running;
+use crate::jobs::workers::Workers;
+use crate::sync::thread::{Stop, Worker};
+
+pub(crate) use self::copies::copies;
+
+/// Time between two looks at what is to be measured anew.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Those of one node, since its start.
+pub(crate) struct Figures {
+    hour: Mutex<Hour>,
+    /// Takes the calls of this process's own mount.
+    pub(crate) own_calls: OnceLock<fn() -> Calls>,
+    index: Mutex<Index>,
+    reasons: Measured<NodeState, Reasons>,
+    running: Measured<NodeState, Vec<Running>>,
+    stored: Measured<NodeState, memory::Stored>,
+    held: Measured<NodeState, (Vec<HeldBy>, u64)>,
+}
+
+impl Figures {
+    pub(crate) fn start(node: Arc<NodeState>) -> Result<(Arc<Self>, Worker)> {
+        let figures = Arc::new(Self {
+            hour: Mutex::default(),
+            own_calls: OnceLock::new(),
+            index: Mutex::default(),
+            reasons: Measured::new(|node| Ok(node.schedule().reasons_of_jobs())),
+            running: Measured::new(|node| Ok(node.schedule().running())),
+            stored: Measured::new(memory::stored),
+            held: Measured::new(|node| kos_core::held_by_snapshots(&*node.db)),
+        });
+        let kept = Arc::clone(&figures);
+        Ok((figures, Worker::start("figures", move |stop| kept.keep(&node, stop))?))
+    }
+
+    fn keep(&self, node: &NodeState, stop: &Stop) {
+        let (began, mut sampled) = (Instant::now(), Instant::now());
+        while stop.sleep(PERIOD) {
+            if sampled.elapsed() >= hour::STEP {
+                let cores = node.schedule().cores();
+                let span = std::mem::replace(&mut sampled, Instant::now()).elapsed();
+                self.hour().close(now().secs, span, cores);
+            }
+            self.reasons.renew(node);
+            self.running.renew(node);
+            self.stored.renew(node);
+            self.held.renew(node);
+            // Not at once: a node that begins has more urgent work. Whoever asks next is told of an error.
+            if began.elapsed() >= hour::STEP {
+                drop(lock(&self.index).catch_up(&*node.db, &node.changed_for_lists, || !stop.is_set()));
+            }
+        }
+    }
+
+    /// With the calls of the own mount up to now.
+    fn hour(&self) -> std::sync::MutexGuard<'_, Hour> {
+        let mut hour = lock(&self.hour);
+        if let Some(take) = self.own_calls.get() {
+            hour.add(now().secs, &Calls { host: kos_rpc::own_host(), ..take() });
+        }
+        hour
+    }
+
+    /// Count what a mount has told.
+    pub(crate) fn add(&self, calls: &Calls) {
+        lock(&self.hour).add(now().secs, calls);
+    }
+
+    pub(crate) fn history(&self) -> String {
+        lock(&self.hour).history()
+    }
+
+    pub(crate) fn slow(&self) -> String {
+        self.hour().slow()
+    }
+
+    /// For Prometheus.
+    pub(crate) fn metrics(&self, node: &NodeState) -> String {
+        let mut text = self.hour().metrics() + "# TYPE kos_stripes_by_spare gauge\n";
+        let (by_spare, left) = node.stripes.defects.standing();
+        for (spare, count) in by_spare.iter().enumerate().filter(|&(spare, &count)| spare < 2 || count > 0) {
+            let _ = writeln!(text, "kos_stripes_by_spare{{shards=\"{spare}\"}} {count}");
+        }
+        let rebuilding = *lock(&node.rebuilding);
+        let seconds_left = |(began, done): (Instant, u64)| {
+            (began.elapsed().as_millis() as u64)
+                .saturating_mul(left)
+                .checked_div(done)
+                .map(|ms| ms.div_ceil(1000))
+        };
+        for (name, value) in [
+            ("kos_rebuild_stripes_left", Some(left)),
+            ("kos_rebuild_stripes_done", rebuilding.map(|(_, done)| done)),
+            ("kos_rebuild_seconds_left", rebuilding.and_then(seconds_left)),
+        ] {
+            text.extend(value.map(|value| format!("# TYPE {name} gauge\n{name} {value}\n")));
+        }
+        text
+    }
+
+    pub(crate) fn memory(&self, node: &NodeState) -> Result<String> {
+        memory::table(node, &*self.stored.get(node)?)
+    }
+
+    pub(crate) fn held(&self, node: &NodeState) -> Result<String> {
+        let held = self.held.get(node)?;
+        let mut table = Table::new(["name", "taken", "automatic", "bytes", "bytes_alone"]);
+        for HeldBy { name, taken, is_automatic, bytes, bytes_alone } in &held.0 {
+            table.row([&Text(&String::from_utf8_lossy(name)), &taken.secs, is_automatic, bytes, bytes_alone]);
+        }
+        table.row([&Text(""), &Text(""), &Text(""), &held.1, &held.1]);
+        Ok(table.text())
+    }
+
+    pub(crate) fn running(&self, node: &NodeState, workers: &Workers) -> Result<String> {
+        running::table(&*node.db, &self.running.get(node)?, &workers.in_use())
+    }
+
+    pub(crate) fn counts(&self, node: &NodeState) -> Result<String> {
+        let reasons = self.reasons.get(node)?;
+        let mut index = lock(&self.index);
+        index.catch_up(&*node.db, &node.changed_for_lists, || true)?;
+        Ok(index.counts(&reasons, now().secs))
+    }
+
+    pub(crate) fn find(&self, node: &NodeState, filter: &Filter) -> Result<Vec<(Job, String)>> {
+        let reasons = self.reasons.get(node)?;
+        let mut index = lock(&self.index);
+        index.catch_up(&*node.db, &node.changed_for_lists, || true)?;
+        index.find(&*node.db, filter, &reasons)
+    }
+}

@@ -1,0 +1,126 @@
+//! What attempts use while they run, as /proc tells of their processes.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use kos_types::lock;
+use rustix::param::{clock_ticks_per_second, page_size};
+use serde::{Deserialize, Serialize};
+
+use crate::Attempt;
+
+/// Parents that are followed from a process to its attempt's first one.
+const DEPTH_MAX: usize = 256;
+/// The kernel counts in hundredths of a second: a shorter span would make too much of one.
+const SPAN_MS_MIN: u64 = 100;
+
+/// What all processes of a job's attempts use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct InUse {
+    /// Thousandths of a core, since the look before.
+    pub cpu_milli: u64,
+    /// Milliseconds of processors, since their starts.
+    pub cpu_ms: u64,
+    /// Resident bytes; what processes share counts for each.
+    pub mem_bytes: u64,
+}
+
+/// An attempt's first process, and its milliseconds of processors at the last look.
+#[derive(Debug, Clone, Copy)]
+struct Known {
+    leader: u32,
+    looked: Instant,
+    cpu_ms: u64,
+}
+
+/// The attempts that a launcher runs.
+#[derive(Debug, Clone, Default)]
+pub struct Attempts(Arc<Mutex<BTreeMap<Attempt, Known>>>);
+
+#[derive(Debug, PartialEq, Eq)]
+struct Process {
+    parent: u32,
+    session: u32,
+    /// Its own, and those of children that it has waited for.
+    ticks: u64,
+    pages: u64,
+}
+
+impl Process {
+    /// From its `stat`; see proc_pid_stat(5).
+    fn of(stat: &str) -> Option<Self> {
+        // The name in parentheses is the second field, and may hold anything.
+        let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
+        let number = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
+        let pid = |field| u32::try_from(number(field)?).ok();
+        let ticks = (14..=17).map(number).sum::<Option<_>>()?;
+        Some(Self { parent: pid(4)?, session: pid(6)?, ticks, pages: number(24)? })
+    }
+
+    /// Those that are there, but for those that end meanwhile.
+    fn all() -> HashMap<u32, Self> {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+        let stat = |pid| fs::read_to_string(format!("/proc/{pid}/stat")).ok();
+        pids.filter_map(|pid| Some((pid, Self::of(&stat(pid)?)?))).collect()
+    }
+}
+
+impl Attempts {
+    pub(crate) fn began(&self, attempt: Attempt, leader: u32) {
+        lock(&self.0).insert(attempt, Known { leader, looked: Instant::now(), cpu_ms: 0 });
+    }
+
+    pub(crate) fn ended(&self, attempt: Attempt) {
+        lock(&self.0).remove(&attempt);
+    }
+
+    /// What each job uses. It looks at all processes of the machine if any attempt runs, and waits for those that are about to
+    /// become another program: it needs a thread that nobody waits for.
+    #[must_use]
+    pub fn in_use(&self) -> Vec<(u64, InUse)> {
+        let leaders: HashMap<_, _> =
+            lock(&self.0).iter().map(|(&attempt, one)| (one.leader, attempt)).collect();
+        if leaders.is_empty() {
+            return Vec::new();
+        }
+        let (all, now) = (Process::all(), Instant::now());
+        let mut sums = BTreeMap::<Attempt, (u64, u64)>::new();
+        for (&pid, process) in &all {
+            let above = std::iter::successors(Some(pid), |pid| all.get(pid).map(|one| one.parent));
+            // What lost its parent in the light sandbox has only its session.
+            let mut signs = above.take(DEPTH_MAX).chain([process.session]);
+            if let Some(&attempt) = signs.find_map(|pid| leaders.get(&pid)) {
+                let (ticks, pages) = sums.entry(attempt).or_default();
+                (*ticks, *pages) = (*ticks + process.ticks, *pages + process.pages);
+            }
+        }
+        let (mut known, mut jobs) = (lock(&self.0), BTreeMap::<u64, InUse>::new());
+        for (attempt, (ticks, pages)) in sums {
+            let Some(before) = known.get_mut(&attempt) else { continue };
+            let (job, cpu_ms) =
+                (jobs.entry(attempt.job).or_default(), ticks * 1000 / clock_ticks_per_second());
+            let since_ms = now.duration_since(before.looked).as_millis() as u64;
+            job.cpu_milli += cpu_ms.saturating_sub(before.cpu_ms) * 1000 / since_ms.max(SPAN_MS_MIN);
+            job.cpu_ms += cpu_ms;
+            job.mem_bytes += pages * page_size() as u64;
+            (before.looked, before.cpu_ms) = (now, cpu_ms);
+        }
+        jobs.into_iter().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_may_hold_anything() {
+        let stat = "9 (a) 1 (b) S 4 5 6 0 -1 0 0 0 0 0 1 20 300 4000 20 0 1 0 7 8 24 0\n";
+        assert_eq!(Process::of(stat), Some(Process { parent: 4, session: 6, ticks: 4321, pages: 24 }));
+        assert_eq!(Process::of("9 (a) S 4"), None);
+    }
+}
