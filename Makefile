@@ -47,7 +47,7 @@ TEST_DEPS += googletest# an example: a real C++ project to compile
 # For the long suites only: it is large, and brings a server of its own
 SOAK_DEPS += postgresql# initdb, pgbench, recovery and checksums
 SOAK_DEPS += systemd-container mmdebstrap# a Debian of its own that boots with the package
-SOAK_DEPS += python3-venv# workflow tools that call Slurm's commands
+SOAK_DEPS += python3-venv# workflow tools that call Slurm's commands, and the linter of manifests
 SOAK_DEPS += openmpi-bin libopenmpi-dev python3-torch# programs over several machines
 # For the benchmark only
 BENCH_DEPS += task-spooler# a queue for programs of one machine
@@ -94,7 +94,7 @@ build: deps rocksdb
 	cargo build --release --locked --workspace
 
 install: build
-	$(INSTALL) -t "$(PREFIX)/bin" "$(BIN)/kos" "$(BIN)/fabricd" "$(BIN)/kos-kernel" "$(BIN)/kos-serve"
+	$(INSTALL) -t "$(PREFIX)/bin" "$(BIN)/kos" "$(BIN)/fabricd" "$(BIN)/kos-kernel" "$(BIN)/kos-serve" "$(BIN)/kos-csi"
 	$(INSTALL) "$(BIN)/mount-kosfs" "$(SBIN)/mount.kosfs"
 
 package: build
@@ -187,6 +187,7 @@ soak: build
 	@$(STEP) before tests/chaos/before.sh "$(CARGO_TARGET_DIR)/before"
 	@$(STEP) versions $(CHAOS) --before "$(CARGO_TARGET_DIR)/before/release" --faults upgrade,kill-daemon --minutes 4
 	@$(STEP) workflows $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" tests/slurm/workflows.py
+	@$(STEP) manifests tests/suites/manifests.sh
 	@$(STEP) parallel $(MACHINES) tests/slurm/parallel.sh
 	@$(STEP) package tools/package.sh
 	@$(STEP) boot tests/boot/run.sh kosfs_*.deb

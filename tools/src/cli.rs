@@ -66,6 +66,8 @@ pub(crate) enum Command {
     Sched(Sched),
     /// Show the cluster in a browser: what everybody may read below its mount
     Serve(Serve),
+    /// Give Kubernetes volumes: directories of the cluster, with their sizes as quotas
+    Csi(Csi),
     #[command(flatten)]
     Jobs(jobs::Command),
     /// Put sbatch, squeue and Slurm's other commands into a directory, for programs that call them
@@ -364,6 +366,15 @@ pub(crate) struct Serve {
     /// Where it listens [default: 127.0.0.1:7670, or another port where that is taken]
     #[arg(long, value_name = "ADDRESS[:PORT]")]
     pub(crate) web: Option<String>,
+    #[command(flatten)]
+    pub(crate) place: jobs::Place,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Csi {
+    /// The socket that it listens at [default: CSI_ENDPOINT, or /var/lib/kubelet/plugins/csi.kosfs/csi.sock]
+    #[arg(long, value_name = "PATH")]
+    pub(crate) endpoint: Option<String>,
     #[command(flatten)]
     pub(crate) place: jobs::Place,
 }

@@ -8,6 +8,7 @@ mod address;
 mod backup;
 mod cli;
 mod config;
+mod csi;
 mod daemon;
 mod disk;
 mod disks;
@@ -87,6 +88,7 @@ fn run(args: Args) -> Outcome {
         Command::Snap(args) => snap::run(&args),
         Command::Rescue(args) => rescue::run(&args),
         Command::Sched(Sched::Compare(args)) => sched::compare(&args),
+        Command::Csi(args) => csi::run(&args),
         Command::Serve(args) => serve::run(&args),
         Command::Jobs(command) => jobs::run(&command),
         Command::Slurm(args) => slurm::install(&args),

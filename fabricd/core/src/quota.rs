@@ -23,8 +23,11 @@ pub const USER_QUOTA: &[u8] = b"trusted.kos.quota.uid.";
 pub(crate) const PREFIX: &[u8] = b"trusted.kos.";
 /// Most entries that one command may move from one tree to another.
 const WALK_MAX: usize = 100_000;
-/// A limit: `bytes=` and `inodes=`, either or both, with K, M, G or T.
-fn parse(value: &[u8]) -> Result<(u64, u64)> {
+/// A limit: `bytes=` and `inodes=`, either or both, with K, M, G or T. `u64::MAX` stands for the one that is not said.
+///
+/// # Errors
+/// `Invalid`.
+pub fn parse(value: &[u8]) -> Result<(u64, u64)> {
     let bad = || Error::new(Kind::Invalid, "quota: bytes=N inodes=N, N with K, M, G or T");
     let text = core::str::from_utf8(value).map_err(|_| bad())?;
     let (mut bytes, mut inodes) = (None, None);

@@ -1,0 +1,208 @@
+//! What requests mean, and why one is refused. It looks at no file.
+
+use std::collections::BTreeMap;
+use std::path::{Component, Path};
+
+use kos_csi::{
+    CapacityRange, MULTI_NODE_MULTI_WRITER, MULTI_NODE_READER_ONLY, SINGLE_NODE_READER_ONLY,
+    SINGLE_NODE_WRITER, VolumeCapability,
+};
+use tonic::{Result, Status};
+
+/// Bytes of a name, as the specification has it.
+const NAME_MAX: usize = 128;
+/// Parameters of a class, which are attributes with `user.kos.` before them.
+const PARAMETERS: [&str; 7] = ["durability", "ec", "compress", "pin", "type", "near", "consistency"];
+/// Kubernetes adds parameters that begin so.
+const THEIRS: &str = "csi.storage.k8s.io/";
+
+/// The path of `unix:///PATH`, or of a path.
+pub(crate) fn socket(endpoint: &str) -> Result<&Path, String> {
+    let path = endpoint.strip_prefix("unix://").unwrap_or(endpoint);
+    if path.is_empty() || path.contains("://") {
+        return Err(format!("{endpoint:?} is no socket: say its path, or unix:///PATH"));
+    }
+    Ok(Path::new(path))
+}
+
+/// A field that must be there.
+pub(crate) fn given<'a>(field: &str, value: &'a str) -> Result<&'a str> {
+    if value.is_empty() { Err(missing(field)) } else { Ok(value) }
+}
+
+pub(crate) fn missing(field: &str) -> Status {
+    Status::invalid_argument(format!("{field} is missing"))
+}
+
+/// Which directory a volume is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Id<'a> {
+    /// One that the driver makes, by its name among those.
+    Made(&'a str),
+    /// One that was there, by its path below the mount.
+    Given(&'a Path),
+}
+
+impl<'a> Id<'a> {
+    /// `NotFound` for what no volume is called.
+    pub(crate) fn of(id: &'a str) -> Result<Self> {
+        let is_plain = |path: &Path| path.components().all(|part| matches!(part, Component::Normal(_)));
+        match given("volume_id", id)?.strip_prefix('/').map(Path::new) {
+            None if is_name(id.strip_prefix('_').unwrap_or(id)) => Ok(Self::Made(id)),
+            Some(path) if is_plain(path) && (path.starts_with("mem") || path.starts_with("snap")) => {
+                Ok(Self::Given(path))
+            }
+            _ => Err(Status::not_found(format!(
+                "{id:?} is no volume: a directory that is there is called /mem/… or /snap/…"
+            ))),
+        }
+    }
+}
+
+fn is_name(name: &str) -> bool {
+    name.len() <= NAME_MAX
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
+}
+
+/// The id of a new volume: its name, where that is good for a directory.
+pub(crate) fn id_for(name: &str) -> Result<String> {
+    if is_name(given("name", name)?) {
+        return Ok(name.to_owned());
+    }
+    Ok(format!("_{}", &blake3::hash(name.as_bytes()).to_hex()[..32]))
+}
+
+/// The bytes that a volume may have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Size {
+    least: u64,
+    most: u64,
+}
+
+impl Size {
+    pub(crate) fn of(range: Option<&CapacityRange>) -> Result<Self> {
+        let (least, most) = range.map_or((0, 0), |range| (range.required_bytes, range.limit_bytes));
+        match (u64::try_from(least), u64::try_from(most)) {
+            (Ok(least), Ok(0)) => Ok(Self { least, most: u64::MAX }),
+            (Ok(least), Ok(most)) if least <= most => Ok(Self { least, most }),
+            _ => Err(Status::invalid_argument(format!("no size is from {least} to {most} bytes"))),
+        }
+    }
+
+    /// The quota of a new one; `u64::MAX` for none.
+    pub(crate) const fn quota(self) -> u64 {
+        if self.least > 0 { self.least } else { self.most }
+    }
+
+    pub(crate) fn admits(self, quota: u64) -> bool {
+        (self.least..=self.most).contains(&quota)
+    }
+
+    /// The quota of one that has this one now. None shrinks.
+    pub(crate) fn grown(self, quota: u64) -> Result<u64> {
+        let smaller = || Status::out_of_range("the volume is larger than limit_bytes, and does not shrink");
+        Some(quota.max(self.least)).filter(|&quota| self.admits(quota)).ok_or_else(smaller)
+    }
+}
+
+/// The attributes that a class's parameters stand for.
+pub(crate) fn attributes(parameters: &BTreeMap<String, String>) -> Result<Vec<(String, &str)>> {
+    let mut attributes = Vec::new();
+    for (key, value) in parameters.iter().filter(|(key, _)| !key.starts_with(THEIRS)) {
+        if !PARAMETERS.contains(&key.as_str()) {
+            let known = PARAMETERS.join(", ");
+            return Err(Status::invalid_argument(format!("{key:?} is no parameter; there are {known}")));
+        }
+        attributes.push((format!("user.kos.{key}"), value.as_str()));
+    }
+    Ok(attributes)
+}
+
+/// How a volume is mounted. Setuid bits and devices never count there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Access {
+    pub(crate) reads_only: bool,
+    pub(crate) no_exec: bool,
+}
+
+impl Access {
+    pub(crate) fn of(capability: &VolumeCapability) -> Result<Self> {
+        let refused = |why: String| Err(Status::invalid_argument(why));
+        let Some(mount) = capability.mount.as_ref().filter(|_| capability.block.is_none()) else {
+            return refused("a volume is a directory: say volumeMode Filesystem".to_owned());
+        };
+        if !["", "kosfs"].contains(&mount.fs_type.as_str()) {
+            return refused(format!("a volume is no {:?}: leave fsType out", mount.fs_type));
+        }
+        let mode = capability.access_mode.as_ref().ok_or_else(|| missing("access_mode"))?.value;
+        if !(SINGLE_NODE_WRITER..=MULTI_NODE_MULTI_WRITER).contains(&mode) {
+            return refused(format!("access mode {mode} is not taken: say ReadWriteMany"));
+        }
+        let reads_only = [SINGLE_NODE_READER_ONLY, MULTI_NODE_READER_ONLY].contains(&mode);
+        let mut access = Self { reads_only, no_exec: false };
+        for flag in mount.mount_flags.iter().flat_map(|flags| flags.split(',')) {
+            match flag {
+                "ro" => access.reads_only = true,
+                "noexec" => access.no_exec = true,
+                "rw" | "nosuid" | "nodev" => {}
+                // Not which one: options may hold secrets.
+                _ => {
+                    return refused(
+                        "of mountOptions only ro, rw, noexec, nosuid and nodev are taken".to_owned(),
+                    );
+                }
+            }
+        }
+        Ok(access)
+    }
+
+    /// Whether a volume may be used in all these ways.
+    pub(crate) fn check(all: &[VolumeCapability]) -> Result<()> {
+        all.iter().try_for_each(|capability| Self::of(capability).map(drop))
+    }
+}
+
+/// Where a volume is to be mounted.
+pub(crate) fn target(path: &str) -> Result<&Path> {
+    let path = Path::new(given("target_path", path)?);
+    if path.is_absolute() { Ok(path) } else { Err(Status::invalid_argument("target_path is not absolute")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[test]
+    fn no_id_leads_out_of_the_tree_and_each_name_has_one() {
+        for id in ["..", ".new-a", "a/b", "_", "/", "//mem", "/jobs", "/memory", "/mem/../sys", "a\0"] {
+            assert_eq!(Id::of(id).map_err(|e| e.code()), Err(Code::NotFound), "{id:?}");
+        }
+        assert_eq!(Id::of("/mem/a b").ok(), Some(Id::Given(Path::new("mem/a b"))));
+        for name in ["pvc-1", "..", "/mem", "_a", "ä", &"a".repeat(NAME_MAX), &"a".repeat(999)] {
+            let id = id_for(name).expect(name);
+            assert_eq!(Id::of(&id).ok(), Some(Id::Made(&id)), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_size_is_the_least_that_is_asked_and_only_grows() {
+        let size =
+            |required_bytes, limit_bytes| Size::of(Some(&CapacityRange { required_bytes, limit_bytes }));
+        let quotas = [(5, 9), (0, 9), (0, 0), (9, 5), (-1, 0)]
+            .map(|(least, most)| size(least, most).ok().map(Size::quota));
+        assert_eq!(quotas, [Some(5), Some(9), Some(u64::MAX), None, None]);
+        assert_eq!(
+            [1, 7, 10].map(|has| size(5, 9).expect("a size").grown(has).ok()),
+            [Some(5), Some(7), None]
+        );
+    }
+
+    #[test]
+    fn an_endpoint_is_a_path() {
+        assert_eq!(["unix:///a/b", "/a/b"].map(socket), [Ok(Path::new("/a/b")), Ok(Path::new("/a/b"))]);
+        assert!(socket("tcp://127.0.0.1:1").is_err() && socket("").is_err());
+    }
+}

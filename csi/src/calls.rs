@@ -1,0 +1,163 @@
+//! The calls of the specification that the driver answers. Each may be repeated, and may wait for the mount.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Mutex;
+
+use kos_csi::{
+    CONTROLLER_SERVICE, CREATE_DELETE_VOLUME, Capabilities, Capability, Choice, Confirmed,
+    ControllerExpandVolumeRequest, ControllerExpandVolumeResponse, CreateVolumeRequest, CreateVolumeResponse,
+    DeleteVolumeRequest, EXPAND_VOLUME, Empty, GET_VOLUME_STATS, GetPluginInfoResponse, NodeGetInfoResponse,
+    NodeGetVolumeStatsResponse, NodePublishVolumeRequest, ONLINE, ProbeResponse,
+    ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse, Volume, VolumeAt,
+};
+use kos_types::lock;
+use tonic::{Code, Result, Status};
+
+use crate::asked::{self, Access, Id, Size, missing};
+use crate::mounts;
+use crate::volumes::Volumes;
+
+/// By which Kubernetes knows it.
+pub(crate) const NAME: &str = "csi.kosfs";
+
+/// The driver.
+#[derive(Debug)]
+pub(crate) struct Driver {
+    volumes: Volumes,
+    /// Names of volumes, and targets, that a call is at.
+    busy: Mutex<BTreeSet<String>>,
+}
+
+fn capabilities(values: &[i32]) -> Capabilities {
+    let one = |&value| Capability { service: Some(Choice { value }), volume_expansion: None };
+    Capabilities { capabilities: values.iter().map(one).collect() }
+}
+
+/// As the specification says a size: 0 where there is no limit.
+fn capacity(quota: u64) -> i64 {
+    i64::try_from(quota).unwrap_or(0)
+}
+
+fn not_its_own(path: &Path) -> Status {
+    Status::invalid_argument(format!("the driver has not made /{}, and leaves it as it is", path.display()))
+}
+
+impl Driver {
+    pub(crate) fn new(volumes: Volumes) -> Self {
+        Self { volumes, busy: Mutex::default() }
+    }
+
+    /// Who gave up waiting asks again while his first call goes on.
+    fn alone<T>(&self, at: &str, call: impl FnOnce() -> Result<T>) -> Result<T> {
+        if !lock(&self.busy).insert(at.to_owned()) {
+            return Err(Status::aborted(format!("another call is at {at}")));
+        }
+        let answer = call();
+        lock(&self.busy).remove(at);
+        answer
+    }
+
+    pub(crate) fn plugin_info(&self, _: Empty) -> Result<GetPluginInfoResponse> {
+        Ok(GetPluginInfoResponse {
+            name: NAME.to_owned(),
+            vendor_version: env!("CARGO_PKG_VERSION").to_owned(),
+        })
+    }
+
+    pub(crate) fn plugin_capabilities(&self, _: Empty) -> Result<Capabilities> {
+        let mut all = capabilities(&[CONTROLLER_SERVICE]);
+        all.capabilities.push(Capability { service: None, volume_expansion: Some(Choice { value: ONLINE }) });
+        Ok(all)
+    }
+
+    pub(crate) fn probe(&self, _: Empty) -> Result<ProbeResponse> {
+        self.volumes.root().map_err(|e| Status::failed_precondition(e.message()))?;
+        Ok(ProbeResponse { ready: Some(true) })
+    }
+
+    pub(crate) fn controller_capabilities(&self, _: Empty) -> Result<Capabilities> {
+        Ok(capabilities(&[CREATE_DELETE_VOLUME, EXPAND_VOLUME]))
+    }
+
+    pub(crate) fn create(&self, request: CreateVolumeRequest) -> Result<CreateVolumeResponse> {
+        let volume_id = asked::id_for(&request.name)?;
+        request.volume_capabilities.first().ok_or_else(|| missing("volume_capabilities"))?;
+        Access::check(&request.volume_capabilities)?;
+        if request.volume_content_source.is_some() {
+            return Err(Status::invalid_argument("a new volume is empty: leave dataSource out"));
+        }
+        let (size, attributes) =
+            (Size::of(request.capacity_range.as_ref())?, asked::attributes(&request.parameters)?);
+        let quota = self.alone(&volume_id, || self.volumes.create(&volume_id, size, &attributes))?;
+        Ok(CreateVolumeResponse { volume: Some(Volume { capacity_bytes: capacity(quota), volume_id }) })
+    }
+
+    pub(crate) fn delete(&self, request: DeleteVolumeRequest) -> Result<Empty> {
+        match Id::of(&request.volume_id) {
+            Ok(Id::Made(name)) => self.alone(name, || self.volumes.delete(name))?,
+            Ok(Id::Given(path)) => return Err(not_its_own(path)),
+            Err(e) if e.code() == Code::NotFound => {}
+            Err(e) => return Err(e),
+        }
+        Ok(Empty {})
+    }
+
+    pub(crate) fn validate(
+        &self,
+        request: ValidateVolumeCapabilitiesRequest,
+    ) -> Result<ValidateVolumeCapabilitiesResponse> {
+        let ValidateVolumeCapabilitiesRequest { volume_id, volume_capabilities } = request;
+        volume_capabilities.first().ok_or_else(|| missing("volume_capabilities"))?;
+        self.volumes.open(Id::of(&volume_id)?)?;
+        let (confirmed, message) = match Access::check(&volume_capabilities) {
+            Ok(()) => (Some(Confirmed { volume_capabilities }), String::new()),
+            Err(e) => (None, e.message().to_owned()),
+        };
+        Ok(ValidateVolumeCapabilitiesResponse { confirmed, message })
+    }
+
+    pub(crate) fn expand(
+        &self,
+        request: ControllerExpandVolumeRequest,
+    ) -> Result<ControllerExpandVolumeResponse> {
+        let size = Size::of(Some(request.capacity_range.as_ref().ok_or_else(|| missing("capacity_range"))?))?;
+        let quota = match Id::of(&request.volume_id)? {
+            Id::Made(name) => self.alone(name, || self.volumes.expand(name, size))?,
+            Id::Given(path) => return Err(not_its_own(path)),
+        };
+        // One without a quota has whatever is asked.
+        Ok(ControllerExpandVolumeResponse { capacity_bytes: capacity(quota).max(capacity(size.quota())) })
+    }
+
+    pub(crate) fn node_capabilities(&self, _: Empty) -> Result<Capabilities> {
+        Ok(capabilities(&[GET_VOLUME_STATS]))
+    }
+
+    pub(crate) fn node_info(&self, _: Empty) -> Result<NodeGetInfoResponse> {
+        Ok(NodeGetInfoResponse { node_id: rustix::system::uname().nodename().to_string_lossy().into_owned() })
+    }
+
+    pub(crate) fn publish(&self, request: NodePublishVolumeRequest) -> Result<Empty> {
+        let target = asked::target(&request.target_path)?;
+        let mut access =
+            Access::of(request.volume_capability.as_ref().ok_or_else(|| missing("volume_capability"))?)?;
+        access.reads_only |= request.readonly;
+        let id = Id::of(&request.volume_id)?;
+        self.alone(&request.target_path, || mounts::publish(&self.volumes.open(id)?, target, access))?;
+        Ok(Empty {})
+    }
+
+    pub(crate) fn unpublish(&self, request: VolumeAt) -> Result<Empty> {
+        asked::given("volume_id", &request.volume_id)?;
+        let target = asked::target(&request.path)?;
+        self.alone(&request.path, || mounts::unpublish(target))?;
+        Ok(Empty {})
+    }
+
+    pub(crate) fn stats(&self, request: VolumeAt) -> Result<NodeGetVolumeStatsResponse> {
+        let path = Path::new(asked::given("volume_path", &request.path)?);
+        let volume = self.volumes.open(Id::of(&request.volume_id)?)?;
+        Ok(NodeGetVolumeStatsResponse { usage: vec![mounts::usage(&volume, path)?] })
+    }
+}

@@ -1,0 +1,54 @@
+//! `kos-csi`, which `kos csi` executes: Kubernetes volumes as directories of the cluster. It knows only files below the mount, and
+//! keeps nothing of its own: it may end and begin again at any time.
+
+mod asked;
+mod calls;
+mod mounts;
+mod server;
+mod volumes;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Parser;
+
+use self::calls::Driver;
+use self::volumes::Volumes;
+
+/// Give Kubernetes volumes: directories of the cluster, with their sizes as quotas
+#[derive(Debug, Parser)]
+#[command(name = "kos-csi", version)]
+struct Args {
+    /// Where kosfs is mounted
+    #[arg(long, value_name = "DIR", env = "KOS_MOUNT", default_value = "/kos")]
+    mount: PathBuf,
+    /// The socket that it listens at
+    #[arg(long, value_name = "PATH", env = "CSI_ENDPOINT")]
+    #[arg(default_value = "/var/lib/kubelet/plugins/csi.kosfs/csi.sock")]
+    endpoint: String,
+}
+
+fn main() -> ExitCode {
+    match run(&Args::parse()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(why) => {
+            kos_types::log_line(format_args!("kos csi: {why}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(args: &Args) -> Result<(), String> {
+    if !rustix::process::geteuid().is_root() {
+        return Err("only root mounts and sets quotas: sudo kos csi".to_owned());
+    }
+    let mount = std::path::absolute(&args.mount).map_err(|e| format!("{}: {e}", args.mount.display()))?;
+    let socket = asked::socket(&args.endpoint)?;
+    let listener =
+        server::listen(socket).map_err(|e| format!("cannot listen at {}: {e}", socket.display()))?;
+    kos_types::log_line(format_args!("kos csi: {} listens at {}", calls::NAME, socket.display()));
+    let driver = Driver::new(Volumes::new(mount));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|e| format!("cannot start: {e}"))?;
+    runtime.block_on(server::serve(listener, driver)).map_err(|e| format!("cannot listen: {e}"))
+}

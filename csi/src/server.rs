@@ -1,0 +1,138 @@
+//! gRPC at a unix socket: which call a path is, and how many may go on at once.
+
+use std::convert::Infallible;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use rustix::fs::Mode;
+use tokio::sync::Semaphore;
+use tonic::body::Body;
+use tonic::server::{Grpc, UnaryService};
+use tonic::{Request, Response, Result, Status};
+use tonic_prost::ProstCodec;
+
+use crate::calls::Driver;
+
+/// Connections at once, and calls: each of these has a thread, which it keeps for as long as the mount holds it up.
+const CONNECTIONS_MAX: usize = 256;
+const CALLS_MAX: usize = 128;
+/// Less than the kubelet waits.
+const DEADLINE: Duration = Duration::from_secs(100);
+/// Far more than a request has.
+const REQUEST_BYTES_MAX: usize = 64 << 10;
+
+/// Listen where only root connects, in place of a driver that has ended.
+pub(crate) fn listen(socket: &Path) -> io::Result<UnixListener> {
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    socket.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let is_socket = fs::symlink_metadata(socket).is_ok_and(|found| found.file_type().is_socket());
+    if is_socket && UnixStream::connect(socket).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused) {
+        fs::remove_file(socket)?;
+    }
+    let listener = UnixListener::bind(socket)?;
+    listener.set_nonblocking(true)?;
+    Ok(listener)
+}
+
+struct Server {
+    driver: Driver,
+    calls: Arc<Semaphore>,
+}
+
+/// Serve for good.
+pub(crate) async fn serve(listener: UnixListener, driver: Driver) -> io::Result<()> {
+    let listener = tokio::net::UnixListener::from_std(listener)?;
+    let server = Arc::new(Server { driver, calls: Arc::new(Semaphore::new(CALLS_MAX)) });
+    let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    loop {
+        let room = Arc::clone(&connections).acquire_owned().await.map_err(io::Error::other)?;
+        let (stream, server) = (listener.accept().await?.0, Arc::clone(&server));
+        let service = service_fn(move |request| {
+            let server = Arc::clone(&server);
+            async move { Ok::<_, Infallible>(route(server, request).await) }
+        });
+        tokio::spawn(async move {
+            let served =
+                http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service);
+            // The kubelet hangs up after each call, in whatever way.
+            if let Some(e) = served.await.err().filter(hyper::Error::is_parse) {
+                kos_types::log_line(format_args!("kos csi: a connection: {e}"));
+            }
+            drop(room);
+        });
+    }
+}
+
+async fn route(server: Arc<Server>, request: hyper::Request<Incoming>) -> hyper::Response<Body> {
+    let path = request.uri().path().to_owned();
+    let asked = (server, request);
+    match path.strip_prefix("/csi.v1.").unwrap_or_default() {
+        "Identity/GetPluginInfo" => answer(asked, Driver::plugin_info).await,
+        "Identity/GetPluginCapabilities" => answer(asked, Driver::plugin_capabilities).await,
+        "Identity/Probe" => answer(asked, Driver::probe).await,
+        "Controller/ControllerGetCapabilities" => answer(asked, Driver::controller_capabilities).await,
+        "Controller/CreateVolume" => answer(asked, Driver::create).await,
+        "Controller/DeleteVolume" => answer(asked, Driver::delete).await,
+        "Controller/ValidateVolumeCapabilities" => answer(asked, Driver::validate).await,
+        "Controller/ControllerExpandVolume" => answer(asked, Driver::expand).await,
+        "Node/NodeGetCapabilities" => answer(asked, Driver::node_capabilities).await,
+        "Node/NodeGetInfo" => answer(asked, Driver::node_info).await,
+        "Node/NodePublishVolume" => answer(asked, Driver::publish).await,
+        "Node/NodeUnpublishVolume" => answer(asked, Driver::unpublish).await,
+        "Node/NodeGetVolumeStats" => answer(asked, Driver::stats).await,
+        _ => {
+            answer(asked, |_, (): ()| Err::<(), _>(Status::unimplemented("the driver does not offer it")))
+                .await
+        }
+    }
+}
+
+async fn answer<Asked, Told>(
+    (server, request): (Arc<Server>, hyper::Request<Incoming>),
+    call: fn(&Driver, Asked) -> Result<Told>,
+) -> hyper::Response<Body>
+where
+    Asked: Message + Default + 'static,
+    Told: Message + 'static,
+{
+    let mut grpc =
+        Grpc::new(ProstCodec::<Told, Asked>::default()).max_decoding_message_size(REQUEST_BYTES_MAX);
+    grpc.unary(InThread { server, call }, request).await
+}
+
+/// A call, made where it may block.
+struct InThread<Asked, Told> {
+    server: Arc<Server>,
+    call: fn(&Driver, Asked) -> Result<Told>,
+}
+
+impl<Asked: Send + 'static, Told: Send + 'static> UnaryService<Asked> for InThread<Asked, Told> {
+    type Response = Told;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<Told>>> + Send>>;
+
+    fn call(&mut self, request: Request<Asked>) -> Self::Future {
+        let (server, call) = (Arc::clone(&self.server), self.call);
+        Box::pin(async move {
+            let room = Arc::clone(&server.calls).try_acquire_owned();
+            let room = room.map_err(|_| Status::unavailable(format!("{CALLS_MAX} calls wait for kosfs")))?;
+            let made = tokio::task::spawn_blocking(move || {
+                let _room = room;
+                call(&server.driver, request.into_inner())
+            });
+            let made = tokio::time::timeout(DEADLINE, made).await;
+            let made = made.map_err(|_| Status::deadline_exceeded("it goes on: ask again"))?;
+            made.map_err(|e| Status::internal(e.to_string()))?.map(Response::new)
+        })
+    }
+}

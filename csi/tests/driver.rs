@@ -1,0 +1,347 @@
+//! The driver as Kubernetes calls it, over its socket and on real mounts. curl speaks HTTP/2 for the tests.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::{MetadataExt as _, chown, symlink};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+
+use kos_csi::*;
+use kos_tests::second::Second;
+use kos_tests::{Daemon, Rng, binary, is_mounted, repository, wait_for};
+use prost::Message;
+use rustix::fs::{StatVfsMountFlags, XattrFlags, getxattr, setxattr, statvfs};
+use rustix::mount::{UnmountFlags, unmount};
+use tempfile::TempDir;
+use tonic::Code;
+
+const MIB: i64 = 1 << 20;
+
+/// A driver, and the directory of its kubelet.
+struct Driver {
+    process: Child,
+    dir: TempDir,
+}
+
+fn command(mount: &Path, dir: &Path) -> Command {
+    let mut command = Command::new(binary("kos"));
+    command.args(["csi", "--mount"]).arg(mount).arg("--endpoint");
+    command.arg(format!("unix://{}/plugin/csi.sock", dir.display()));
+    command
+}
+
+fn spawn(mount: &Path, dir: &Path) -> Child {
+    let process = command(mount, dir).spawn().expect("kos csi");
+    wait_for("its socket", || UnixStream::connect(dir.join("plugin/csi.sock")).is_ok());
+    process
+}
+
+impl Driver {
+    fn start(mount: &Path) -> Self {
+        let dir = TempDir::new().expect("a directory");
+        Self { process: spawn(mount, dir.path()), dir }
+    }
+
+    fn kill(&mut self) {
+        self.process.kill().and_then(|()| self.process.wait()).expect("it ends");
+    }
+
+    fn call_with(&self, name: &str, message: &[u8]) -> Result<Vec<u8>, Code> {
+        let [asked, heads, told] = ["asked", "heads", "told"].map(|file| self.dir.path().join(file));
+        fs::write(&asked, [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat())
+            .expect("write");
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--http2-prior-knowledge", "--noproxy", "*", "--max-time", "60"]);
+        curl.args(["-H", "content-type: application/grpc", "-H", "te: trailers"]);
+        curl.arg("--unix-socket").arg(self.dir.path().join("plugin/csi.sock"));
+        curl.arg("--data-binary")
+            .arg(format!("@{}", asked.display()))
+            .arg("-D")
+            .arg(&heads)
+            .arg("-o")
+            .arg(&told);
+        let ran = curl.arg(format!("http://localhost/csi.v1.{name}")).output().expect("curl");
+        assert!(ran.status.success(), "{name}: {ran:?}");
+        let heads = fs::read_to_string(heads).expect("its heads");
+        let code = heads.lines().find_map(|line| line.strip_prefix("grpc-status: ")).expect(&heads);
+        match Code::from_bytes(code.as_bytes()) {
+            Code::Ok => Ok(fs::read(told).expect("its answer").split_off(5)),
+            code => {
+                assert!(heads.contains("grpc-message: "), "no reason: {heads}");
+                Err(code)
+            }
+        }
+    }
+
+    fn call<Told: Message + Default>(&self, name: &str, asked: &impl Message) -> Result<Told, Code> {
+        Ok(Told::decode(&self.call_with(name, &asked.encode_to_vec())?[..]).expect("an answer"))
+    }
+
+    fn create(&self, request: &CreateVolumeRequest) -> Result<Volume, Code> {
+        let told: CreateVolumeResponse = self.call("Controller/CreateVolume", request)?;
+        Ok(told.volume.expect("a volume"))
+    }
+
+    fn delete(&self, id: &str) -> Result<Empty, Code> {
+        self.call("Controller/DeleteVolume", &DeleteVolumeRequest { volume_id: id.into() })
+    }
+
+    fn expand(&self, id: &str, bytes: i64) -> Result<i64, Code> {
+        let request = ControllerExpandVolumeRequest { volume_id: id.into(), capacity_range: range(bytes) };
+        let told: ControllerExpandVolumeResponse =
+            self.call("Controller/ControllerExpandVolume", &request)?;
+        Ok(told.capacity_bytes)
+    }
+
+    fn target(&self, pod: &str) -> PathBuf {
+        self.dir.path().join(format!("pod-{pod}"))
+    }
+
+    fn publish(&self, id: &str, pod: &str, readonly: bool) -> Result<PathBuf, Code> {
+        let (volume_id, target_path) = (id.into(), self.target(pod).display().to_string());
+        let request =
+            NodePublishVolumeRequest { volume_id, target_path, volume_capability: Some(many()), readonly };
+        self.call("Node/NodePublishVolume", &request).map(|Empty {}| self.target(pod))
+    }
+
+    fn at<Told: Message + Default>(&self, name: &str, id: &str, pod: &str) -> Result<Told, Code> {
+        self.call(name, &VolumeAt { volume_id: id.into(), path: self.target(pod).display().to_string() })
+    }
+
+    fn unpublish(&self, id: &str, pod: &str) -> Result<Empty, Code> {
+        self.at("Node/NodeUnpublishVolume", id, pod)
+    }
+
+    fn stats(&self, id: &str, pod: &str) -> Result<NodeGetVolumeStatsResponse, Code> {
+        self.at("Node/NodeGetVolumeStats", id, pod)
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        self.kill();
+        // What a test that failed has left.
+        for entry in fs::read_dir(self.dir.path()).expect("lists").flatten() {
+            _ = unmount(entry.path(), UnmountFlags::DETACH);
+        }
+    }
+}
+
+fn many() -> VolumeCapability {
+    let access_mode = Some(Choice { value: MULTI_NODE_MULTI_WRITER });
+    VolumeCapability { block: None, mount: Some(MountVolume::default()), access_mode }
+}
+
+const fn range(required_bytes: i64) -> Option<CapacityRange> {
+    Some(CapacityRange { required_bytes, limit_bytes: 0 })
+}
+
+fn claim(name: &str, bytes: i64, parameters: &[(&str, &str)]) -> CreateVolumeRequest {
+    CreateVolumeRequest {
+        name: name.into(),
+        capacity_range: range(bytes),
+        volume_capabilities: vec![many()],
+        parameters: parameters
+            .iter()
+            .map(|&(key, value)| (key.into(), value.into()))
+            .collect::<BTreeMap<_, _>>(),
+        volume_content_source: None,
+    }
+}
+
+fn write(path: &Path, mib: i64) -> Result<(), ErrorKind> {
+    let data = Rng::new(1).bytes((mib * MIB) as usize);
+    File::create(path)
+        .and_then(|mut file| file.write_all(&data).and_then(|()| file.sync_all()))
+        .map_err(|e| e.kind())
+}
+
+fn attribute(path: &Path, name: &str) -> String {
+    let mut value = [0; 64];
+    let len = getxattr(path, name, &mut value).expect(name);
+    String::from_utf8_lossy(&value[..len]).into_owned()
+}
+
+#[test]
+fn a_volume_lives_as_the_specification_says_and_each_call_may_be_repeated() {
+    let mut daemon = Daemon::start();
+    let second = Second::mount(&daemon);
+    let (mut one, other) = (Driver::start(&daemon.mount()), Driver::start(second.dir()));
+    let info: GetPluginInfoResponse = one.call("Identity/GetPluginInfo", &Empty {}).expect("its name");
+    let manifest =
+        fs::read_to_string(repository().join("examples/kubernetes/driver.yaml")).expect("the example");
+    assert!(manifest.contains(&format!("\nprovisioner: {}\n", info.name)) && !info.vendor_version.is_empty());
+    // As protoc encodes them by the specification.
+    for (name, told) in [
+        ("Identity/GetPluginCapabilities", &[10, 4, 10, 2, 8, 1, 10, 4, 18, 2, 8, 1][..]),
+        ("Identity/Probe", &[10, 2, 8, 1]),
+        ("Controller/ControllerGetCapabilities", &[10, 4, 10, 2, 8, 1, 10, 4, 10, 2, 8, 9]),
+        ("Node/NodeGetCapabilities", &[10, 4, 10, 2, 8, 2]),
+    ] {
+        assert_eq!(one.call_with(name, &[]).as_deref(), Ok(told), "{name}");
+    }
+    assert!(
+        !one.call::<NodeGetInfoResponse>("Node/NodeGetInfo", &Empty {}).expect("its node").node_id.is_empty()
+    );
+
+    let request = claim("pvc-1", 4 * MIB, &[("ec", "2+1"), ("csi.storage.k8s.io/pv/name", "pvc-1")]);
+    for driver in [&one, &other] {
+        assert_eq!(
+            driver.create(&request),
+            Ok(Volume { capacity_bytes: 4 * MIB, volume_id: "pvc-1".into() })
+        );
+    }
+    let asked =
+        ValidateVolumeCapabilitiesRequest { volume_id: "pvc-1".into(), volume_capabilities: vec![many()] };
+    let told: ValidateVolumeCapabilitiesResponse =
+        one.call("Controller/ValidateVolumeCapabilities", &asked).expect("valid");
+    assert_eq!(told.confirmed, Some(Confirmed { volume_capabilities: vec![many()] }));
+    let [here, _, there, reads] =
+        [(&one, "a", false), (&one, "a", false), (&other, "b", false), (&other, "c", true)]
+            .map(|(driver, pod, readonly)| driver.publish("pvc-1", pod, readonly).expect("mounted"));
+    assert!(is_mounted(&here) && attribute(&here, "user.kos.ec") == "2+1");
+    assert!(
+        statvfs(&here)
+            .expect("statvfs")
+            .f_flag
+            .contains(StatVfsMountFlags::NOSUID | StatVfsMountFlags::NODEV)
+    );
+
+    // Pods of any user on two machines, and one quota for them.
+    let mut pod = Command::new("sh");
+    pod.args(["-c", "echo one > shared"]).current_dir(&here).uid(4001).gid(4001);
+    fs::set_permissions(one.dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("chmod");
+    assert!(pod.status().expect("sh").success());
+    File::options()
+        .append(true)
+        .open(there.join("shared"))
+        .and_then(|mut file| file.write_all(b"two\n"))
+        .expect("append");
+    assert_eq!(fs::read_to_string(reads.join("shared")).expect("read"), "one\ntwo\n");
+    assert_eq!(write(&reads.join("new"), 1), Err(ErrorKind::ReadOnlyFilesystem));
+    assert_eq!(
+        (write(&here.join("three"), 3), write(&there.join("two"), 2)),
+        (Ok(()), Err(ErrorKind::QuotaExceeded))
+    );
+    let usage = one.stats("pvc-1", "a").expect("its usage").usage.remove(0);
+    assert!(usage.total == 4 * MIB && usage.used >= 3 * MIB && usage.available <= MIB, "{usage:?}");
+
+    // It keeps nothing, and pods do not need it.
+    one.kill();
+    assert_eq!(fs::metadata(here.join("three")).expect("stat").len(), 3 << 20);
+    one.process = spawn(&daemon.mount(), one.dir.path());
+    setxattr(&here, "trusted.kos.quota", b"bytes=4M inodes=99", XattrFlags::empty())
+        .expect("a quota by hand");
+    assert_eq!([8, 8, 6].map(|mib| one.expand("pvc-1", mib * MIB)), [Ok(8 * MIB); 3]);
+    assert!(attribute(&here, "trusted.kos.quota").ends_with(" inodes=99"));
+    assert_eq!(write(&there.join("two"), 2), Ok(()));
+
+    for (driver, pod) in [(&one, "a"), (&one, "a"), (&other, "b"), (&other, "c")] {
+        assert_eq!(driver.unpublish("pvc-1", pod), Ok(Empty {}));
+        assert!(!driver.target(pod).exists());
+    }
+    assert!(daemon.mem().join("volumes/pvc-1/shared").exists());
+    assert_eq!([other.delete("pvc-1"), one.delete("pvc-1")], [Ok(Empty {}), Ok(Empty {})]);
+    assert_eq!(fs::read_dir(daemon.mem().join("volumes")).expect("lists").count(), 0);
+    assert_eq!(fs::metadata(daemon.mem().join("volumes")).expect("stat").mode() & 0o777, 0o700);
+    second.umount(false);
+    daemon.stop();
+}
+
+#[test]
+fn what_cannot_be_is_refused_with_the_code_of_the_specification() {
+    let mut daemon = Daemon::start();
+    let (driver, all) = (Driver::start(&daemon.mount()), daemon.mem().join("volumes"));
+    let good = claim("good", MIB, &[]);
+    fs::create_dir(&all).and_then(|()| chown(&all, Some(4001), None)).expect("a user's");
+    assert_eq!(driver.create(&good), Err(Code::FailedPrecondition));
+    fs::remove_dir(&all).expect("rmdir");
+    driver.create(&good).expect("made");
+
+    let with =
+        |capability| CreateVolumeRequest { volume_capabilities: vec![capability], ..claim("new", MIB, &[]) };
+    let mount = |fs_type: &str, flag: &str| {
+        Some(MountVolume { fs_type: fs_type.into(), mount_flags: vec![flag.into()] })
+    };
+    for request in [
+        claim("", MIB, &[]),
+        claim("new", -1, &[]),
+        claim("new", MIB, &[("colour", "red")]),
+        claim("new", MIB, &[("durability", "wood")]),
+        CreateVolumeRequest { volume_capabilities: Vec::new(), ..good.clone() },
+        CreateVolumeRequest { volume_content_source: Some(Empty {}), ..good.clone() },
+        with(VolumeCapability { block: Some(Empty {}), mount: None, ..many() }),
+        with(VolumeCapability { access_mode: None, ..many() }),
+        with(VolumeCapability { mount: mount("ext4", "rw"), ..many() }),
+        with(VolumeCapability { mount: mount("", "suid"), ..many() }),
+    ] {
+        assert_eq!(driver.create(&request), Err(Code::InvalidArgument), "{request:?}");
+    }
+    assert_eq!(fs::read_dir(&all).expect("lists").count(), 1, "nothing is left of them");
+    for request in [claim("good", 2 * MIB, &[]), claim("good", MIB, &[("ec", "1+1")])] {
+        assert_eq!(driver.create(&request), Err(Code::AlreadyExists), "{request:?}");
+    }
+    assert_eq!(driver.call_with("Controller/CreateSnapshot", &[]), Err(Code::Unimplemented));
+    assert_eq!(driver.call_with("Controller/CreateVolume", &[0xff]), Err(Code::Internal));
+    assert_eq!(
+        (driver.expand("none", MIB), driver.delete("")),
+        (Err(Code::NotFound), Err(Code::InvalidArgument))
+    );
+
+    // A directory that was there is mounted, and never deleted.
+    fs::create_dir(daemon.mem().join("data"))
+        .and_then(|()| symlink("data", daemon.mem().join("link")))
+        .expect("made");
+    for id in ["none", "/mem/none", "/mem/link", "/mem/../jobs"] {
+        assert_eq!(driver.publish(id, "a", false), Err(Code::NotFound), "{id}");
+    }
+    let target = driver.publish("/mem/data", "a", false).expect("mounted");
+    fs::write(target.join("file"), "kept").expect("write");
+    assert_eq!(
+        [driver.publish("good", "a", false), driver.publish("/mem/data", "a", true)],
+        [Err(Code::AlreadyExists), Err(Code::AlreadyExists)]
+    );
+    assert_eq!(
+        [driver.stats("good", "a"), driver.stats("good", "b")],
+        [Err(Code::NotFound), Err(Code::NotFound)]
+    );
+    let open = File::open(target.join("file")).expect("open");
+    assert_eq!(driver.unpublish("/mem/data", "a"), Err(Code::FailedPrecondition));
+    drop(open);
+    // Children of other tests have its descriptor for a moment.
+    wait_for("the unmount", || driver.unpublish("/mem/data", "a").is_ok());
+    assert_eq!(driver.delete("/mem/data"), Err(Code::InvalidArgument));
+    assert_eq!(fs::read_to_string(daemon.mem().join("data/file")).expect("read"), "kept");
+
+    let twice = command(&daemon.mount(), driver.dir.path()).output().expect("kos csi");
+    assert!(
+        !twice.status.success() && String::from_utf8_lossy(&twice.stderr).contains("in use"),
+        "{twice:?}"
+    );
+    assert_eq!(fs::metadata(driver.dir.path().join("plugin/csi.sock")).expect("stat").mode() & 0o077, 0);
+    daemon.stop();
+}
+
+#[test]
+fn without_kosfs_nothing_is_made_and_pods_can_go_or_get_their_volume_anew() {
+    let mut daemon = Daemon::start();
+    let driver = Driver::start(&daemon.mount());
+    driver.create(&claim("kept", MIB, &[])).expect("made");
+    let [stays, _] = ["stays", "goes"].map(|pod| driver.publish("kept", pod, false).expect("mounted"));
+    fs::write(stays.join("file"), "kept").expect("write");
+    daemon.stop();
+    assert_eq!(driver.call_with("Identity/Probe", &[]), Err(Code::FailedPrecondition));
+    assert_eq!(
+        (driver.create(&claim("new", MIB, &[])), driver.delete("kept")),
+        (Err(Code::Unavailable), Err(Code::Unavailable))
+    );
+    assert_eq!(driver.unpublish("kept", "goes"), Ok(Empty {}));
+    daemon.spawn();
+    driver.publish("kept", "stays", false).expect("mounted anew");
+    assert_eq!(fs::read_to_string(stays.join("file")).expect("read"), "kept");
+    assert_eq!(driver.unpublish("kept", "stays"), Ok(Empty {}));
+    daemon.stop();
+}

@@ -1,0 +1,18 @@
+//! `kos csi`: goes on as the program that does it.
+
+use crate::cli::{Csi, Failure, Outcome};
+use crate::up;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+const PROGRAM: &str = "kos-csi";
+
+pub(crate) fn run(args: &Csi) -> Outcome {
+    let program = up::program()?.with_file_name(PROGRAM);
+    let mut command = Command::new(&program);
+    command.arg("--mount").arg(args.place.dir()?);
+    if let Some(endpoint) = &args.endpoint {
+        command.arg("--endpoint").arg(endpoint);
+    }
+    Err(Failure::at("start", &program, &command.exec()))
+}
