@@ -43,6 +43,7 @@ TEST_DEPS += iproute2# machines of a test, each with a network of its own
 TEST_DEPS += nftables# a cable that loses some of what goes over it
 TEST_DEPS += python3-numpy# examples: arrays mapped from regions
 TEST_DEPS += squashfs-tools# packs images as Apptainer does
+TEST_DEPS += chromium fonts-dejavu-core tmux# the console in a browser and in a terminal
 TEST_DEPS += googletest# an example: a real C++ project to compile
 # For the long suites only: it is large, and brings a server of its own
 SOAK_DEPS += postgresql# initdb, pgbench, recovery and checksums
@@ -112,8 +113,9 @@ run: $(if $(IS_FIRST),first-build,install)
 	@$(KOS) up
 	@$(AS_ROOT) KOS="$(BIN)/kos" tools/demo.sh
 ifdef IS_FIRST
-	@printf '\nmake: it can be used now. What runs kernels and wasm programs, and kos serve, is built meanwhile:\n'
+	@printf '\nmake: it can be used now. What runs kernels and wasm programs, and the console, is built meanwhile:\n'
 	@$(MAKE) --no-print-directory install
+	@$(KOS) up
 endif
 
 # Six nodes in a directory of their own, two of which are killed under the main job.

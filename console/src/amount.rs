@@ -16,6 +16,16 @@ pub(crate) fn size(bytes: u64) -> String {
     format!("{value:.digits$} {}", UNITS[unit])
 }
 
+/// A short time with two digits or so.
+pub(crate) fn duration(seconds: f64) -> String {
+    let (value, unit) = match seconds {
+        ..0.000_999_5 => (seconds * 1e6, "µs"),
+        ..0.999_5 => (seconds * 1e3, "ms"),
+        _ => (seconds, "s"),
+    };
+    format!("{value:.*} {unit}", usize::from(value < 9.95))
+}
+
 /// A number with a comma between thousands.
 pub(crate) fn count(number: u64) -> String {
     let digits = number.to_string();
@@ -42,6 +52,17 @@ impl Bar {
     pub(crate) fn new(parts: &[(&'static str, u64)], whole: u64) -> Self {
         let percent = |part: u64| (part as f64 * 100.0 / whole.max(1) as f64).min(100.0);
         Self(parts.iter().map(|&(class, part)| (class, percent(part))).collect())
+    }
+
+    /// In so many cells of a terminal: the class of each, and none where it is free.
+    pub(crate) fn cells(&self, cells: usize) -> Vec<Option<&'static str>> {
+        let (mut all, mut until) = (Vec::new(), 0.0);
+        for (class, percent) in &self.0 {
+            until += percent;
+            all.resize(all.len().max((until * cells as f64 / 100.0).round() as usize), Some(*class));
+        }
+        all.resize(cells, None);
+        all
     }
 
     /// How much is used, in another colour where little is left.

@@ -5,7 +5,13 @@ use crate::source::Source;
 use kos_view::status::Status;
 use serde::Deserialize;
 use std::collections::BTreeMap;
-use std::io;
+use std::{io, thread};
+
+/// Nodes that a sentence names.
+const NAMED_MAX: usize = 4;
+/// Machines that one thread asks, one after the other.
+const ASKED_IN_A_ROW: usize = 8;
+const THREADS_MAX: usize = 16;
 
 /// `sys/status`, as far as it is shown.
 #[derive(Debug, Deserialize)]
@@ -13,6 +19,8 @@ pub(crate) struct Cluster {
     pub(crate) health: String,
     pub(crate) nodes: Vec<Node>,
     pub(crate) nodes_may_fail: Option<u64>,
+    #[serde(default)]
+    leader_may_fail: bool,
     pub(crate) workers: Vec<Worker>,
     pub(crate) leader: u64,
     pub(crate) under_replicated_stripes: u64,
@@ -29,6 +37,9 @@ pub(crate) struct Node {
     pub(crate) addr: String,
     pub(crate) host: String,
     pub(crate) state: String,
+    pub(crate) rack: Option<String>,
+    /// How its copy of the metadata is, if it has one.
+    pub(crate) copy: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -83,7 +94,9 @@ impl Cluster {
         }
         if !away.is_empty() {
             let verb = if away.len() == 1 { "does" } else { "do" };
-            return bad(format!("{} {verb} not answer. Nothing is lost.", away.join(", ")), "");
+            let who =
+                if away.len() > NAMED_MAX { counted(away.len() as u64, "node") } else { away.join(", ") };
+            return bad(format!("{who} {verb} not answer. Nothing is lost."), "");
         }
         if self.under_replicated_stripes > 0 {
             let lack = counted(self.under_replicated_stripes, "stripe");
@@ -105,6 +118,10 @@ impl Cluster {
         match self.nodes_may_fail {
             _ if self.nodes.len() < 2 => String::new(),
             None => String::new(),
+            Some(1) if self.leader_may_fail => "Any one of the nodes may fail now without a loss.".to_owned(),
+            Some(nodes @ 2..) if self.leader_may_fail => {
+                format!("Any {nodes} nodes may fail now without a loss.")
+            }
             Some(0) => format!("If one of the nodes beside {leader} failed now, data would be lost."),
             Some(1) => format!("Any one of the nodes beside {leader} may fail now without a loss."),
             Some(nodes) => format!("Any {nodes} of the nodes beside {leader} may fail now without a loss."),
@@ -171,7 +188,23 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    pub(crate) fn of(source: &Source, node: &Node) -> Self {
+    /// Of each of these nodes. New threads have the rights of the one that starts them.
+    pub(crate) fn all<'a>(source: &Source, nodes: &'a [Node]) -> Vec<(&'a Node, Self)> {
+        let ask =
+            |nodes: &'a [Node]| nodes.iter().map(|node| (node, Self::of(source, node))).collect::<Vec<_>>();
+        if nodes.len() <= ASKED_IN_A_ROW {
+            return ask(nodes);
+        }
+        thread::scope(|scope| {
+            let parts = nodes.chunks(ASKED_IN_A_ROW.max(nodes.len().div_ceil(THREADS_MAX)));
+            let asked: Vec<_> = parts.map(|nodes| scope.spawn(move || ask(nodes))).collect();
+            let told =
+                asked.into_iter().map(|asked| asked.join().unwrap_or_else(|e| std::panic::resume_unwind(e)));
+            told.flatten().collect()
+        })
+    }
+
+    fn of(source: &Source, node: &Node) -> Self {
         if !node.answers() {
             return Self::default();
         }
@@ -192,25 +225,18 @@ impl Machine {
     }
 }
 
-/// Which running jobs are on which worker, the names of each with how many of them.
+/// Which running jobs are on which worker, the names of each with how many tasks.
 pub(crate) fn runs(source: &Source, jobs: &[Status]) -> BTreeMap<String, BTreeMap<String, (u64, u64)>> {
-    /// Jobs of several tasks that are asked where these run.
-    const ASKED_MAX: usize = 50;
+    let names: BTreeMap<_, _> = jobs.iter().map(|job| (job.count("id"), job.word("name"))).collect();
+    let places = source.rows("sched/running");
+    // An earlier leader tells one node of each.
+    let (places, tasks) = if places.is_empty() { (jobs, "tasks_running") } else { (&places[..], "tasks") };
     let mut runs: BTreeMap<String, BTreeMap<String, (u64, u64)>> = BTreeMap::new();
-    let mut asked = 0;
-    for job in jobs.iter().filter(|job| job.word("state") == "running") {
-        let id = job.count("id");
-        let mut workers = vec![job.word("node")];
-        if job.count("tasks_running") > 1 && asked < ASKED_MAX {
-            asked += 1;
-            if let Ok(text) = source.read(&format!("jobs/{id}/nodes")) {
-                workers = text.lines().map(str::to_owned).collect();
-            }
-        }
-        for worker in workers {
-            let known = runs.entry(worker).or_default().entry(job.word("name")).or_insert((0, id));
-            *known = (known.0 + 1, id);
-        }
+    for place in places {
+        let id = place.count("id");
+        let name = names.get(&id).cloned().unwrap_or_else(|| format!("job {id}"));
+        let known = runs.entry(place.word("node")).or_default().entry(name).or_insert((0, id));
+        *known = (known.0 + place.count(tasks), id);
     }
     runs
 }

@@ -1,17 +1,16 @@
 //! One job: the files of its directory.
 
 use crate::output::{first_lines, last_lines};
-use crate::source::{Source, end_of, start_of};
+use crate::source::{Source, bytes};
 use kos_core::job::spec::{self, Spec};
 use kos_view::status::Status;
-use std::fs;
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
+use std::io;
 
 /// Of what it printed, and of what was dropped.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
 /// Specifications are no larger.
 const SPEC_BYTES_MAX: u64 = 1 << 20;
+const ADDRESS_BYTES_MAX: u64 = 64;
 /// Of its tasks and results, those that are named.
 const NAMED_MAX: usize = 10;
 /// Results that are counted.
@@ -29,7 +28,12 @@ pub(crate) struct Job {
     /// What it asked for, if that can be read.
     pub(crate) asked: Option<Spec>,
     pub(crate) nodes: Vec<String>,
+    /// Those that did not go well.
     pub(crate) tasks: Vec<Task>,
+    /// Ranks and copies that run, each with its node.
+    pub(crate) places: Vec<(String, String)>,
+    /// Of a service.
+    pub(crate) address: Option<String>,
     pub(crate) results: Results,
 }
 
@@ -54,16 +58,20 @@ pub(crate) struct Results {
 impl Job {
     /// `PermissionDenied` where only its owner may look at it, `NotFound` where there is none.
     pub(crate) fn of(source: &Source, id: u64) -> io::Result<Self> {
-        let path = |file: &str| source.path(&format!("jobs/{id}/{file}"));
-        let status = Status::parse(&start_of(&path("status"), TEXT_BYTES_MAX)?);
+        let path = |file: &str| format!("jobs/{id}/{file}");
+        let status = Status::parse(&source.start_of(&path("status"), TEXT_BYTES_MAX)?);
         // The others may be missing: it can be removed meanwhile.
-        let text = |file: &str, max| start_of(&path(file), max).unwrap_or_default();
+        let text = |file: &str, max| source.start_of(&path(file), max).unwrap_or_default();
         let printed = |file: &str| {
-            let end = end_of(&path(file), TEXT_BYTES_MAX);
+            let end = source.end_of(&path(file), TEXT_BYTES_MAX);
             end.map_or_else(|_| String::new(), |(text, is_cut)| last_lines(&text, is_cut))
         };
-        let dropped = fs::read(path("spec")).unwrap_or_default();
-        let asked = (dropped.len() as u64 <= SPEC_BYTES_MAX).then(|| spec::parse(&dropped).ok()).flatten();
+        let dropped =
+            source.open(&path("spec")).and_then(|spec| bytes(&spec, SPEC_BYTES_MAX)).unwrap_or_default();
+        let asked = spec::parse(&dropped).ok();
+        let tasks = text("tasks", SPEC_BYTES_MAX);
+        let is_placed = asked.as_ref().is_some_and(|asked| asked.ranks.is_some() || asked.service.is_some());
+        let places = all_tasks(&tasks).filter(|task| is_placed && task.state == "running");
         let is_text = !dropped.contains(&0);
         Ok(Self {
             why: text("why", TEXT_BYTES_MAX).lines().map(str::to_owned).collect(),
@@ -73,40 +81,50 @@ impl Job {
             spec: if is_text { first_lines(&String::from_utf8_lossy(&dropped)) } else { String::new() },
             asked,
             nodes: text("nodes", TEXT_BYTES_MAX).lines().map(str::to_owned).collect(),
-            tasks: troubled(&text("tasks", SPEC_BYTES_MAX)),
+            tasks: troubled(&tasks),
+            places: places.map(|task| (task.index, task.node)).collect(),
+            address: address_of(source, id),
             results: results(source, id).unwrap_or_default(),
             status,
         })
     }
 }
 
+/// Where a job answers, if it is a service.
+pub(crate) fn address_of(source: &Source, id: u64) -> Option<String> {
+    let text = source.start_of(&format!("jobs/{id}/address"), ADDRESS_BYTES_MAX).ok()?;
+    text.trim_end().parse::<std::net::SocketAddr>().ok().map(|address| address.to_string())
+}
+
 /// The first tasks that did not go well, of a table.
 fn troubled(table: &str) -> Vec<Task> {
+    all_tasks(table).filter(|task| task.state != "running").take(NAMED_MAX).collect()
+}
+
+fn all_tasks(table: &str) -> impl Iterator<Item = Task> {
     let task = |line: &str| {
         let [index, state, _, exit, node, _, reason] =
             <[&str; 7]>::try_from(line.splitn(7, '\t').collect::<Vec<_>>()).ok()?;
         let [index, state, exit, node, reason] = [index, state, exit, node, reason].map(str::to_owned);
         Some(Task { index, state, exit, node, reason })
     };
-    let tasks = table.lines().skip(1).filter_map(task);
-    tasks.filter(|task| task.state != "running").take(NAMED_MAX).collect()
+    table.lines().skip(1).filter_map(task)
 }
 
 fn results(source: &Source, id: u64) -> io::Result<Results> {
     let mut results = Results::default();
-    for entry in fs::read_dir(source.path(&format!("jobs/{id}/result")))? {
+    let dir = source.dir(&format!("jobs/{id}/result"))?;
+    for name in dir.names()? {
         if results.count == RESULTS_MAX {
             results.is_more = true;
             break;
         }
         results.count += 1;
-        let entry = entry?;
-        if results.files.len() < NAMED_MAX {
-            let size = match entry.metadata() {
-                Err(e) if e.kind() == ErrorKind::NotFound => continue,
-                found => found?.size(),
-            };
-            results.files.push((entry.file_name().to_string_lossy().into_owned(), size));
+        let name = name?;
+        if results.files.len() < NAMED_MAX
+            && let Some(found) = dir.stat(&name)?
+        {
+            results.files.push((name.to_string_lossy().into_owned(), found.st_size.unsigned_abs()));
         }
     }
     results.files.sort();

@@ -1,17 +1,24 @@
-//! Lists of jobs: `sched/jobs` has the newest of those that everybody may look at, and the directories of `jobs/` the older ones.
+//! Lists of jobs, as `sched/find` and `sched/counts` have them. Of an earlier leader `sched/jobs` has the newest of those that
+//! everybody may look at, and the directories of `jobs/` the older ones.
 
 use crate::source::Source;
 use kos_core::job::sched::is_nowhere;
 use kos_view::status::{Status, unix_seconds};
 use kos_view::{uid_of, users};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::fmt::Write as _;
 use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
+use utoipa::IntoParams;
 
 /// Jobs of a page.
 pub(crate) const ROWS: usize = 50;
+/// `sched/find` answers no more at once.
+const FOUND_MAX: usize = 1000;
+/// In the place of a state: those that not everybody may look at, and the reader may.
+pub(crate) const CLOSED: &str = "closed";
 /// Older jobs that are looked at one by one for a page.
 const LOOKED_MAX: usize = 500;
 /// `sched/jobs` has no more jobs than this, and no more bytes; a line of it has fewer than the difference.
@@ -27,14 +34,15 @@ pub(crate) const VIEWS: [(&str, &[&str]); 4] = [
 ];
 
 /// Which jobs somebody wants to see: all of them, where nothing is said.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(default)]
+#[into_params(parameter_in = Query)]
 pub(crate) struct Wanted {
-    /// A state, or a directory of `jobs/` that has those of several.
+    /// A state, or a directory of `jobs/` that has those of several; or `closed`: one's own that not everybody may look at.
     pub(crate) state: String,
     /// By name or number.
     pub(crate) user: String,
-    /// A part of it.
+    /// A part of its name.
     pub(crate) name: String,
     /// Only jobs that are older than this one.
     pub(crate) after: Option<u64>,
@@ -45,7 +53,7 @@ impl Wanted {
     fn states(&self) -> Option<Vec<&str>> {
         let all = || VIEWS.iter().flat_map(|(_, states)| states.iter().copied());
         match VIEWS.iter().find(|(view, _)| *view == self.state) {
-            _ if self.state.is_empty() => Some(all().collect()),
+            _ if self.state.is_empty() || self.state == CLOSED => Some(all().collect()),
             // `failed` is both: the directory has more.
             Some((_, states)) => Some(states.to_vec()),
             None => all().find(|state| *state == self.state).map(|state| vec![state]),
@@ -62,7 +70,7 @@ pub(crate) struct Found {
 }
 
 /// The jobs of `sched/jobs`, the newest first.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Table {
     pub(crate) jobs: Vec<Status>,
     /// There may be older ones.
@@ -78,26 +86,97 @@ impl Table {
     }
 
     /// Jobs in a directory of `jobs/`.
-    pub(crate) fn count(&self, view: &str) -> usize {
+    fn count(&self, view: &str) -> usize {
         let states = VIEWS.iter().find(|(name, _)| *name == view).map_or(&[][..], |(_, states)| states);
         self.jobs.iter().filter(|job| states.contains(&&*job.word("state"))).count()
     }
 
     /// Those that wait: first those that will never run as things are, then who waits longest.
-    pub(crate) fn waiting(&self) -> Vec<&Status> {
+    fn waiting(&self) -> Vec<&Status> {
         let mut jobs: Vec<_> =
             self.jobs.iter().filter(|job| ["ready", "waiting"].contains(&&*job.word("state"))).collect();
         jobs.sort_by_key(|job| (!will_never_run(job), job.count("id")));
         jobs
     }
+}
 
-    /// Seconds from the drop to the start, of those that began, in order.
-    pub(crate) fn waits(&self) -> Vec<u64> {
-        let wait = |job: &Status| Some(time(job, "started")?.saturating_sub(time(job, "submitted")?));
-        let mut waits: Vec<_> = self.jobs.iter().filter_map(wait).collect();
-        waits.sort_unstable();
-        waits
+/// The answer of `sched/find`, where there is one.
+fn search(source: &Source, query: &str) -> Option<Vec<Status>> {
+    source.newer(&format!("sched/find/{query}")).map(|text| Status::rows(&text).collect())
+}
+
+/// How many jobs there are.
+#[derive(Debug)]
+pub(crate) struct Counts {
+    /// In each of [`VIEWS`].
+    pub(crate) views: [u64; 4],
+    /// Of those that wait, how many for each kind of reason.
+    pub(crate) why: Vec<(String, u64)>,
+    /// There may be more.
+    pub(crate) is_cut: bool,
+}
+
+impl Counts {
+    pub(crate) fn of(source: &Source) -> io::Result<Self> {
+        let Some(counts) = source.newer("sched/counts").map(|text| Status::parse(&text)) else {
+            let table = Table::of(source)?;
+            let why = vec![(
+                "never".to_owned(),
+                table.jobs.iter().filter(|job| will_never_run(job)).count() as u64,
+            )];
+            return Ok(Self {
+                views: VIEWS.map(|(view, _)| table.count(view) as u64),
+                why,
+                is_cut: table.is_cut,
+            });
+        };
+        let why =
+            counts.0.keys().filter_map(|key| Some((key.strip_prefix("why_")?.to_owned(), counts.count(key))));
+        let views = VIEWS.map(|(_, states)| states.iter().map(|state| counts.count(state)).sum());
+        Ok(Self { views, why: why.collect(), is_cut: false })
     }
+
+    /// Those that no node can run as things are.
+    pub(crate) fn never(&self) -> u64 {
+        self.why.iter().find(|(kind, _)| kind == "never").map_or(0, |(_, number)| *number)
+    }
+}
+
+/// Some that wait: first those that will never run as things are, then who waits longest.
+pub(crate) fn waiting(source: &Source, most: usize) -> io::Result<Vec<Status>> {
+    let oldest = |term| search(source, &format!("{term},order=oldest,max={most}"));
+    let mut jobs = match oldest("why=never").zip(oldest("state=ready+waiting")) {
+        Some((never, all)) => {
+            never.into_iter().chain(all.into_iter().filter(|job| !will_never_run(job))).collect()
+        }
+        None => Table::of(source)?.waiting().into_iter().take(most).cloned().collect::<Vec<_>>(),
+    };
+    jobs.truncate(most);
+    Ok(jobs)
+}
+
+/// Some that run, the oldest first.
+pub(crate) fn running(source: &Source, most: usize) -> io::Result<Vec<Status>> {
+    if let Some(jobs) = search(source, &format!("state=running,order=oldest,max={}", most.min(FOUND_MAX))) {
+        return Ok(jobs);
+    }
+    Ok(Table::of(source)?
+        .jobs
+        .into_iter()
+        .rev()
+        .filter(|job| job.word("state") == "running")
+        .take(most)
+        .collect())
+}
+
+/// Seconds from the drop to the start, of the newest that began, in order.
+pub(crate) fn waits(source: &Source) -> io::Result<Vec<u64>> {
+    let begun = search(source, &format!("state=running+done+failed,max={FOUND_MAX}"));
+    let jobs = begun.map_or_else(|| Table::of(source).map(|table| table.jobs), Ok)?;
+    let wait = |job: &Status| Some(time(job, "started")?.saturating_sub(time(job, "submitted")?));
+    let mut waits: Vec<_> = jobs.iter().filter_map(wait).collect();
+    waits.sort_unstable();
+    Ok(waits)
 }
 
 /// Whether no node can run it as things are.
@@ -110,13 +189,49 @@ pub(crate) fn time(job: &Status, key: &str) -> Option<u64> {
     unix_seconds(job.0.get(key)?.as_str()?)
 }
 
+/// Seconds since 1970.
+pub(crate) fn now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs())
+}
+
 /// Seconds since a moment.
 pub(crate) fn since(at: u64) -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs()).saturating_sub(at)
+    now().saturating_sub(at)
 }
 
 /// A page of those that are wanted. Nothing where no such state or user is known.
-pub(crate) fn find(source: &Source, table: &Table, wanted: &Wanted) -> io::Result<Found> {
+pub(crate) fn find(source: &Source, wanted: &Wanted) -> io::Result<Found> {
+    find_by(source, wanted, || Table::of(source))
+}
+
+fn query(states: &[&str], uid: Option<u64>, wanted: &Wanted) -> String {
+    let mut query = format!("max={},state={}", ROWS + 1, states.join("+"));
+    query.extend(uid.map(|uid| format!(",uid={uid}")));
+    query.extend(wanted.after.map(|after| format!(",after={after}")));
+    if !wanted.name.is_empty() {
+        query += ",name=";
+        for c in wanted.name.chars() {
+            // Text takes all that is written.
+            let _ = if ",/%+=\0".contains(c) {
+                write!(query, "%{:02X}", u32::from(c))
+            } else {
+                query.write_char(c)
+            };
+        }
+    }
+    query
+}
+
+impl Found {
+    /// Of one more than a page has, if there are so many.
+    fn page(mut jobs: Vec<Status>) -> Self {
+        let next = jobs.get(ROWS).map(|_| jobs[ROWS - 1].count("id"));
+        jobs.truncate(ROWS);
+        Self { jobs, next }
+    }
+}
+
+fn find_by(source: &Source, wanted: &Wanted, table: impl FnOnce() -> io::Result<Table>) -> io::Result<Found> {
     let Some(states) = wanted.states() else { return Ok(Found::default()) };
     let users = if wanted.user.is_empty() { HashMap::new() } else { users() };
     let uid = uid_of(&wanted.user, &users);
@@ -130,14 +245,17 @@ pub(crate) fn find(source: &Source, table: &Table, wanted: &Wanted) -> io::Resul
             && (name.is_empty() || job.word("name").to_lowercase().contains(&name))
     };
     let before = wanted.after.unwrap_or(u64::MAX);
+    if wanted.state == CLOSED {
+        return find_closed(source, before, is_meant);
+    }
+    if let Some(jobs) = search(source, &query(&states, uid, wanted)) {
+        return Ok(Found::page(jobs));
+    }
+    let table = table()?;
     let known = table.jobs.iter().filter(|job| job.count("id") < before && is_meant(job));
     let mut jobs: Vec<_> = known.take(ROWS + 1).cloned().collect();
-    if jobs.len() > ROWS {
-        jobs.truncate(ROWS);
-        return Ok(Found { next: jobs.last().map(|job| job.count("id")), jobs });
-    }
-    if !table.is_cut {
-        return Ok(Found { jobs, next: None });
+    if jobs.len() > ROWS || !table.is_cut {
+        return Ok(Found::page(jobs));
     }
     let oldest = table.jobs.last().map_or(u64::MAX, |job| job.count("id"));
     let next = find_older(source, &states, before.min(oldest), is_meant, &mut jobs)?;
@@ -159,18 +277,45 @@ fn find_older(
     older.retain(|&id| id < before);
     older.sort_unstable_by(|one, other| other.cmp(one));
     older.dedup();
+    Ok(look_at(source, &older, is_meant, jobs))
+}
+
+/// No list has them: of the next jobs in `jobs/`, those are looked at that the list of all leaves out.
+fn find_closed(source: &Source, before: u64, is_meant: impl Fn(&Status) -> bool) -> io::Result<Found> {
+    let mut ids = source.numbers("jobs")?;
+    ids.retain(|&id| id < before);
+    ids.sort_unstable_by(|one, other| other.cmp(one));
+    let rest = ids.get(FOUND_MAX).map(|id| id + 1);
+    ids.truncate(FOUND_MAX);
+    // Not as it was a moment ago: a new one would seem closed.
+    let all = format!("sched/find/after={},max={FOUND_MAX}", ids.first().map_or(1, |id| id + 1));
+    let all = source.read_now(&all).or_else(|_earlier| source.read_now("sched/jobs"))?;
+    let open: HashSet<u64> = all.lines().filter_map(|line| line.split('\t').next()?.parse().ok()).collect();
+    ids.retain(|id| !open.contains(id));
+    let mut jobs = Vec::new();
+    let next = look_at(source, &ids, is_meant, &mut jobs).or(rest);
+    Ok(Found { jobs, next })
+}
+
+/// Adds those of these jobs that are meant, and answers behind which it has stopped.
+fn look_at(
+    source: &Source,
+    older: &[u64],
+    is_meant: impl Fn(&Status) -> bool,
+    jobs: &mut Vec<Status>,
+) -> Option<u64> {
     for (looked, &id) in older.iter().enumerate() {
         if jobs.len() == ROWS || looked == LOOKED_MAX {
             // Behind the last that was looked at.
-            return Ok(Some(id + 1));
+            return Some(id + 1);
         }
         // Others may not look at it, or it was removed meanwhile.
-        let Ok(text) = crate::source::start_of(&source.path(&format!("jobs/{id}/status")), 64 << 10) else {
+        let Ok(text) = source.start_of(&format!("jobs/{id}/status"), 64 << 10) else {
             continue;
         };
         jobs.extend(Some(Status::parse(&text)).filter(&is_meant));
     }
-    Ok(None)
+    None
 }
 
 #[cfg(test)]
@@ -186,7 +331,7 @@ mod tests {
     }
 
     fn ids(table: &Table, wanted: &Wanted) -> (Vec<u64>, Option<u64>) {
-        let found = find(&Source::new("/none".into()), table, wanted).expect("found");
+        let found = find_by(&Source::new("/none".into(), None), wanted, || Ok(table.clone())).expect("found");
         (found.jobs.iter().map(|job| job.count("id")).collect(), found.next)
     }
 

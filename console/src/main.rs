@@ -1,29 +1,31 @@
-//! `kos-serve`, which `kos serve` executes: shows a cluster in a browser. It reads only files below the mount, as nobody, and
-//! changes nothing.
+//! `kos-serve`, which `kos serve`, `login`, `logout` and `top` execute: shows a cluster in a browser or a terminal, and to programs.
+//! It knows only files below the mount.
 
 mod amount;
+mod answer;
 mod api;
+mod ask;
+mod change;
 mod cluster;
-mod guard;
+mod door;
+mod events;
+mod figures;
 mod job;
 mod jobs;
-mod listen;
+mod keeper;
+mod keys;
+mod login;
 mod output;
 mod pages;
-mod server;
+mod rights;
 mod source;
+mod top;
 
-use clap::Parser;
-use rustix::process::{Gid, Uid, chdir, geteuid};
-use rustix::thread::{set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
-use std::io;
+use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Whom the kernel takes for nobody, unless it is told otherwise.
-const NOBODY: u32 = 65534;
-
-/// Show the cluster in a browser: what everybody may read below its mount
+/// Show the cluster in a browser, and answer programs
 #[derive(Debug, Parser)]
 #[command(name = "kos-serve", version)]
 struct Args {
@@ -33,52 +35,53 @@ struct Args {
     /// Where it listens [default: 127.0.0.1:7670, or another port where that is taken]
     #[arg(long, value_name = "ADDRESS[:PORT]")]
     web: Option<String>,
+    /// The node that it belongs to, which keeps its certificate and its audit log; it ends with that node's mount
+    #[arg(long, value_name = "DIR")]
+    state: Option<PathBuf>,
+    /// A name in the abstract space of sockets, at which it says its address
+    #[arg(long, value_name = "NAME")]
+    beacon: Vec<String>,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// What kos login does
+    Login(login::Args),
+    /// What kos logout does
+    Logout { token: Option<String> },
+    /// What kos top does
+    Top,
+    /// Act for those who have a key (run by the server)
+    #[command(hide = true)]
+    Keep,
 }
 
 fn main() -> ExitCode {
-    match run(&Args::parse()) {
+    let args = Args::parse();
+    let name = match args.command {
+        None | Some(Command::Keep) => "serve",
+        Some(Command::Login(_)) => "login",
+        Some(Command::Logout { .. }) => "logout",
+        Some(Command::Top) => "top",
+    };
+    match run(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
-            kos_types::log_line(format_args!("kos serve: {why}"));
+            kos_types::log_line(format_args!("kos {name}: {why}"));
             ExitCode::FAILURE
         }
     }
 }
 
-fn run(args: &Args) -> Result<(), String> {
+fn run(args: Args) -> Result<(), String> {
     let mount = std::path::absolute(&args.mount).map_err(|e| format!("{}: {e}", args.mount.display()))?;
-    let (listener, own) = listen::listen(args.web.as_deref())?;
-    // Before there is a second thread, which would keep the rights.
-    be_nobody()?;
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .max_blocking_threads(server::READERS_MAX)
-        .enable_all()
-        .build()
-        .map_err(|e| format!("cannot start its threads: {e}"))?;
-    runtime.block_on(server::serve(listener, own, mount)).map_err(|e| format!("cannot listen: {e}"))
-}
-
-/// Gives up root's rights for good: from then on the kernel decides what everybody may read.
-fn be_nobody() -> Result<(), String> {
-    let user = geteuid();
-    if user.as_raw() != NOBODY && !user.is_root() {
-        return Err(
-            "only root starts it (sudo kos serve): it goes on as nobody, and so shows what everybody may \
-                    read. Of a node of your own others may read nothing"
-                .to_owned(),
-        );
+    match args.command {
+        None => door::run(mount, args.web.as_deref(), args.state.as_deref(), &args.beacon),
+        Some(Command::Login(login)) => login::run(mount, &login, &args.beacon),
+        Some(Command::Logout { token }) => login::end(mount, token.as_deref()),
+        Some(Command::Top) => top::run(mount),
+        Some(Command::Keep) => keeper::run(mount, args.state),
     }
-    let become_nobody = || -> io::Result<()> {
-        // Not to keep a directory of the caller's busy.
-        chdir("/")?;
-        if user.is_root() {
-            let (uid, gid) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
-            set_thread_groups(&[])?;
-            set_thread_res_gid(gid, gid, gid)?;
-            set_thread_res_uid(uid, uid, uid)?;
-        }
-        Ok(set_no_new_privs(true)?)
-    };
-    become_nobody().map_err(|e| format!("cannot give up root's rights: {e}"))
 }

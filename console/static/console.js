@@ -1,77 +1,111 @@
-// Every page works without this: it has pages stay as new as the cluster is, copies lines for the shell, and knows some keys.
-const period = 3000;
+// Every page works without this. It says when htmx may bring a page up to date, copies lines for the shell, and knows some keys.
 const find = (what, of = document) => of.querySelector(what);
-let seen = Date.now();
-let made = "";
+const all = what => [...document.querySelectorAll(what)];
+const on = (name, act) => document.addEventListener(name, act);
+const root = document.documentElement;
+if (localStorage.theme) root.dataset.theme = localStorage.theme;
 
 // What grows is read at its end.
 const atEnd = pre => pre.scrollHeight - pre.scrollTop - pre.clientHeight < 30;
-const toEnd = pre => { pre.scrollTop = pre.scrollHeight; };
-document.querySelectorAll("pre.end").forEach(toEnd);
+// What can have the focus, and what it is known by in the next page.
+const stops = () => all("main :is(a, button, pre, .sh)");
+const nameOf = stop => stop.getAttribute("href") ?? stop.dataset.key ?? (stop.id || stop.textContent);
 
-// Copying takes a page that the browser trusts, as those of localhost.
-const offer = () => {
-  if (!navigator.clipboard) return;
-  for (const line of document.querySelectorAll(".sh")) {
-    line.role = "button";
-    line.tabIndex = 0;
-    line.title = "Copy";
-  }
-};
-offer();
+let seen = Date.now();
+let last = "";
+let before = { scrolled: new Map() };
 
-async function refresh() {
-  const main = find("main");
-  // Who marks text or types keeps what he sees.
-  if (document.hidden || getSelection().type === "Range" || document.activeElement?.matches("input")) return;
-  const answer = await fetch(location.href, { signal: AbortSignal.timeout(15000) });
-  const page = new DOMParser().parseFromString(await answer.text(), "text/html");
-  if (!answer.ok || !find("#how", page)) return;
-  seen = Date.now();
-  find("#how").replaceWith(find("#how", page));
-  const next = find("main", page);
-  if (next.innerHTML === made) return;
-  made = next.innerHTML;
-  const focus = document.activeElement?.getAttribute("href");
-  const scrolled = new Map([...document.querySelectorAll("pre.end")].map(pre => [pre.id, atEnd(pre) ? -1 : pre.scrollTop]));
-  main.replaceWith(next);
-  for (const pre of document.querySelectorAll("pre.end")) {
-    const at = scrolled.get(pre.id) ?? -1;
-    at < 0 ? toEnd(pre) : pre.scrollTop = at;
-  }
-  offer();
-  if (focus) find(`main a[href="${CSS.escape(focus)}"]`)?.focus({ preventScroll: true });
+function restore() {
+  for (const pre of all("pre.end")) pre.scrollTop = before.scrolled.get(pre.id) ?? pre.scrollHeight;
+  all(".wide").forEach((table, nth) => { table.scrollLeft = before.left?.[nth] ?? 0; });
+  // Copying takes a page that the browser trusts, as those of localhost.
+  if (navigator.clipboard) for (const line of all(".sh")) Object.assign(line, { role: "button", tabIndex: 0, title: "Copy" });
+  stops().find(stop => nameOf(stop) === before.focus)?.focus({ preventScroll: true });
 }
+restore();
 
-async function again() {
-  await refresh().catch(() => {});
+// Who marks text or types keeps what he sees.
+const isBusy = () => getSelection().type === "Range" || document.activeElement?.matches("input");
+const isRefresh = ({ detail }) => detail.requestConfig.elt.id === "again";
+
+on("htmx:beforeRequest", event => {
+  if (isRefresh(event) && (document.hidden || isBusy())) event.preventDefault();
+});
+on("htmx:beforeSwap", event => {
+  const { detail } = event;
+  if (isRefresh(event)) {
+    // The job is gone, or the login has ended.
+    if ([401, 403, 404].includes(detail.xhr.status)) location.reload();
+    // Else what was known stays, and says its age.
+    if (detail.isError) return;
+    seen = Date.now();
+    detail.shouldSwap = detail.serverResponse !== last && !isBusy();
+    if (!detail.shouldSwap) return;
+  } else {
+    // A refusal of a button is a page that says why.
+    detail.shouldSwap = true;
+  }
+  last = detail.serverResponse;
+  before = {
+    focus: stops().includes(document.activeElement) ? nameOf(document.activeElement) : undefined,
+    scrolled: new Map(all("pre.end").filter(pre => !atEnd(pre)).map(pre => [pre.id, pre.scrollTop])),
+    left: all(".wide").map(table => table.scrollLeft),
+  };
+});
+on("htmx:afterSwap", restore);
+// The address of a button is no page to come back to.
+on("htmx:beforeOnLoad", ({ detail }) => {
+  if (detail.xhr.status >= 400) detail.boosted = false;
+});
+
+setInterval(() => {
   const late = find("#late");
   const age = Math.round((Date.now() - seen) / 1000);
-  if (late) {
-    late.hidden = age < 10;
-    late.textContent = `${age} s old`;
-  }
-  setTimeout(again, period);
-}
-if (find("#how")) setTimeout(again, period);
+  if (late) Object.assign(late, { hidden: age < 10, textContent: `${age} s old` });
+}, 1000);
 
 function copy(line) {
+  if (!line) return;
   navigator.clipboard?.writeText(line.textContent).then(() => {
     line.classList.add("copied");
     setTimeout(() => line.classList.remove("copied"), 1200);
   });
 }
-document.addEventListener("click", ({ target }) => {
-  const line = target.closest(".sh");
-  if (line) copy(line);
-});
-document.addEventListener("keydown", event => {
-  if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input")) return;
-  if (event.key === "Enter" && event.target.matches(".sh")) return copy(event.target);
-  if (event.key === "/") {
-    const name = find("input[name=name]");
-    event.preventDefault();
-    name ? name.focus() : location.assign("/jobs");
-  }
-  if ("12345".includes(event.key)) document.querySelectorAll("nav a")[event.key - 1]?.click();
+on("click", ({ target }) => copy(target.closest(".sh")));
+
+function move(by) {
+  const names = all("main a.name");
+  names[Math.max(0, names.indexOf(document.activeElement) + by)]?.focus();
+}
+
+function search() {
+  const name = find("input[name=name]");
+  name ? name.focus() : location.assign("/jobs#find");
+}
+if (location.hash === "#find") find("input[name=name]")?.focus();
+
+function theme() {
+  const isDark = root.dataset.theme ? root.dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  localStorage.theme = root.dataset.theme = isDark ? "light" : "dark";
+}
+
+const keys = {
+  j: () => move(1),
+  k: () => move(-1),
+  "/": search,
+  ":": search,
+  f: search,
+  y: () => copy(find(".sh:focus") ?? find(".sh")),
+  t: theme,
+  "?": () => find("#keys")?.showModal(),
+};
+on("keydown", event => {
+  const { key, target } = event;
+  if (key === "Escape" && target.matches("input")) return target.blur();
+  if (event.ctrlKey || event.metaKey || event.altKey || event.repeat && !"jk".includes(key) || target.matches("input")) return;
+  if (key === "Enter") return copy(target.closest(".sh"));
+  const pressed = /^[1-5]$/.test(key) ? all("nav a")[key - 1] : all("button").find(button => button.dataset.key === key);
+  if (!pressed && !keys[key]) return;
+  event.preventDefault();
+  pressed ? pressed.click() : keys[key]();
 });

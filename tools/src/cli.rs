@@ -64,8 +64,14 @@ pub(crate) enum Command {
     /// Look at scheduling
     #[command(subcommand)]
     Sched(Sched),
-    /// Show the cluster in a browser: what everybody may read below its mount
+    /// Show the cluster in a browser until Ctrl-C, where kos up has started no console
     Serve(Serve),
+    /// Print an address at which a browser is you in the console; or a token for programs
+    Login(Login),
+    /// End all your logins in browsers; or a token
+    Logout(Logout),
+    /// Show the cluster in this terminal, and keep it up to date
+    Top(jobs::Place),
     /// Give Kubernetes volumes: directories of the cluster, with their sizes as quotas
     Csi(Csi),
     #[command(flatten)]
@@ -180,6 +186,9 @@ pub(crate) struct Up {
     /// The rack that this machine is in: no stripe and no two copies of the metadata depend on one, where there are enough. '' for none
     #[arg(long, value_name = "NAME", value_parser = rack::parse)]
     pub(crate) rack: Option<String>,
+    /// Where the console listens, or off; beyond loopback it speaks TLS [default: 127.0.0.1:7670, or another port where that is taken]
+    #[arg(long, value_name = "ADDRESS[:PORT]")]
+    pub(crate) web: Option<String>,
     /// Where metadata is damaged: go on without what is lost
     #[arg(long)]
     pub(crate) accept_loss: bool,
@@ -237,6 +246,9 @@ pub(crate) struct Join {
     /// The rack that this machine is in: no stripe and no two copies of the metadata depend on one, where there are enough. '' for none
     #[arg(long, value_name = "NAME", value_parser = rack::parse)]
     pub(crate) rack: Option<String>,
+    /// Where the console listens, or off; beyond loopback it speaks TLS [default: 127.0.0.1:7670, or another port where that is taken]
+    #[arg(long, value_name = "ADDRESS[:PORT]")]
+    pub(crate) web: Option<String>,
     /// Memory of each of its GPUs for sealed files, e.g. 40G
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "0")]
     pub(crate) tier_gpu: u64,
@@ -366,6 +378,31 @@ pub(crate) struct Serve {
     /// Where it listens [default: 127.0.0.1:7670, or another port where that is taken]
     #[arg(long, value_name = "ADDRESS[:PORT]")]
     pub(crate) web: Option<String>,
+    #[command(flatten)]
+    pub(crate) place: jobs::Place,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Login {
+    /// Print a token of this name instead, for `Authorization: Bearer TOKEN`
+    #[arg(long, value_name = "NAME")]
+    pub(crate) token: Option<String>,
+    /// For how long the token is good
+    #[arg(long, value_name = "N", default_value_t = 90, requires = "token",
+        value_parser = clap::value_parser!(u16).range(1..=3650))]
+    pub(crate) days: u16,
+    /// Only list your logins and tokens
+    #[arg(long, conflicts_with = "token")]
+    pub(crate) list: bool,
+    #[command(flatten)]
+    pub(crate) place: jobs::Place,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Logout {
+    /// End your tokens of this name instead
+    #[arg(long, value_name = "NAME")]
+    pub(crate) token: Option<String>,
     #[command(flatten)]
     pub(crate) place: jobs::Place,
 }

@@ -89,7 +89,8 @@ fn unsaid(name: &str, matches: &ArgMatches) -> Vec<String> {
     let finds = |arg: &Arg| arg.get_long().is_some_and(|key| PLACE.contains(&key));
     let completes = |arg: &&Arg| match name {
         "up" | "init" => arg.get_action().takes_values(),
-        "join" | "units" => finds(arg),
+        "join" => finds(arg) || is(arg, "web"),
+        "units" => finds(arg),
         _ => finds(arg) && !arg.get_default_values().is_empty(),
     };
     open.filter(completes).filter_map(Arg::get_long).map(str::to_owned).collect()

@@ -2,6 +2,7 @@
 //! It never kills, and deletes data only with `--wipe`.
 
 use crate::cli::{self, Exit, Failure, Outcome, say};
+use crate::console;
 use crate::daemon::{self, Daemon};
 use crate::flush;
 use crate::gpu_memory;
@@ -40,8 +41,9 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
         return nothing_there(&node, args.wipe);
     }
     let daemon = Daemon::find(&node)?;
-    // It may be reading files.
+    // These may be reading files.
     let held = gpu_memory::stop(&node)?;
+    console::stop(&node);
     let did_something = if let Some(joined) = Joined::of(&node)? {
         if let Some(first) = recover::first_here(&node)?
             && let Some(daemon) = Daemon::find(&first)?

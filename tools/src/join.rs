@@ -8,6 +8,7 @@ mod mount;
 
 use crate::address;
 use crate::cli::{self, Args, Exit, Failure, Outcome, say, shell_word};
+use crate::console;
 use crate::daemon::Daemon;
 use crate::disks;
 use crate::gpu_memory;
@@ -62,7 +63,9 @@ pub(crate) struct Joined {
 
 pub(crate) fn run(args: &cli::Join) -> Outcome {
     let done = join_cluster(args)?;
-    gpu_memory::start(&State::of_node(&args.place)?, args.tier_gpu)?;
+    let node = State::of_node(&args.place)?;
+    gpu_memory::start(&node, args.tier_gpu)?;
+    console::start(&node, args.web.as_deref());
     Ok(done)
 }
 

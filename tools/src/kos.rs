@@ -1,4 +1,4 @@
-//! `kos`, the command a user types: `up`, `init`, `join`, `recover`, `forget`, `down`, `status`, `disk`, `sync`, `upgrade`, `seal`, `unseal`, `near`, `history`, `restore`, `snap`, `rescue`, `sched`, `serve`, and those about jobs.
+//! `kos`, the command a user types: `up`, `init`, `join`, `recover`, `forget`, `down`, `status`, `disk`, `sync`, `upgrade`, `seal`, `unseal`, `near`, `history`, `restore`, `snap`, `rescue`, `sched`, `serve`, `login`, `logout`, `top`, and those about jobs.
 //!
 //! It starts and asks the daemon through files of the state directory and signals, and never links it. It never
 //! touches a mounted directory itself, but where the user names files or jobs in it: a process of its own does (`probe`), so
@@ -8,6 +8,7 @@ mod address;
 mod backup;
 mod cli;
 mod config;
+mod console;
 mod csi;
 mod daemon;
 mod disk;
@@ -90,6 +91,9 @@ fn run(args: Args) -> Outcome {
         Command::Sched(Sched::Compare(args)) => sched::compare(&args),
         Command::Csi(args) => csi::run(&args),
         Command::Serve(args) => serve::run(&args),
+        Command::Login(args) => serve::login(&args),
+        Command::Logout(args) => serve::logout(&args),
+        Command::Top(place) => serve::top(&place),
         Command::Jobs(command) => jobs::run(&command),
         Command::Slurm(args) => slurm::install(&args),
         Command::SlurmCall(call) => slurm::run(&call),

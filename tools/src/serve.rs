@@ -1,18 +1,39 @@
-//! `kos serve`: goes on as the program that does it.
+//! `kos serve`, `login`, `logout` and `top`: each goes on as the program that does it.
 
-use crate::cli::{Failure, Outcome, Serve};
-use crate::up;
+use crate::cli::{Failure, Login, Logout, Outcome, Serve};
+use crate::{console, jobs};
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 
-const PROGRAM: &str = "kos-serve";
-
 pub(crate) fn run(args: &Serve) -> Outcome {
-    let program = up::program()?.with_file_name(PROGRAM);
-    let mut command = Command::new(&program);
-    command.arg("--mount").arg(args.place.dir()?);
-    if let Some(web) = &args.web {
-        command.arg("--web").arg(web);
-    }
-    Err(Failure::at("start", &program, &command.exec()))
+    let mut command = console::command(&args.place.dir()?, None)?;
+    command.args(args.web.iter().map(|web| format!("--web={web}")));
+    go_on(command)
+}
+
+pub(crate) fn login(args: &Login) -> Outcome {
+    let mount = args.place.dir()?;
+    let mut command = console::command(&mount, None)?;
+    command.args(["login", "--days", &args.days.to_string()]).args(args.list.then_some("--list"));
+    command.args(args.token.iter().map(|name| format!("--token={name}")));
+    command.args(console::of_mount(&mount).map(|address| format!("--address={address}")));
+    go_on(command)
+}
+
+pub(crate) fn logout(args: &Logout) -> Outcome {
+    let mut command = console::command(&args.place.dir()?, None)?;
+    command.args(["logout", "--"]).args(&args.token);
+    go_on(command)
+}
+
+pub(crate) fn top(place: &jobs::Place) -> Outcome {
+    let mut command = console::command(&place.dir()?, None)?;
+    command.arg("top");
+    go_on(command)
+}
+
+fn go_on(mut command: Command) -> Outcome {
+    let error = command.exec();
+    Err(Failure::at("start", Path::new(command.get_program()), &error))
 }

@@ -1,6 +1,7 @@
 //! `kos status`: what the daemon last wrote about itself, checked against whether it lives and its mount answers.
 
 use crate::cli::{self, Exit, Failure, Outcome, say};
+use crate::console;
 use crate::daemon::Daemon;
 use crate::join::{Joined, Standing};
 use crate::mounts;
@@ -23,7 +24,9 @@ const STATUS: &str = "sys/status";
 pub(crate) fn run(args: &cli::Status) -> Outcome {
     let report = match report(args) {
         // What everybody may read of a mount says the same.
-        Err(failure) if failure.denied => of_mount(&args.at.mount()).ok_or(failure)?,
+        Err(failure) if failure.denied => {
+            with_console(of_mount(&args.at.mount()).ok_or(failure)?, console::of_mount(&args.at.mount()))
+        }
         known => known?,
     };
     let body = Value::Object(report.body);
@@ -48,7 +51,12 @@ fn report(args: &cli::Status) -> Outcome<Report> {
         (None, None) => of_stopped(&node).map_err(failed)?,
     };
     add_gpus(&mut report, &node);
-    Ok(report)
+    Ok(with_console(report, console::of_node(&node)))
+}
+
+fn with_console(mut report: Report, address: Option<String>) -> Report {
+    report.body.extend(address.map(|address| ("web".to_owned(), address.into())));
+    report
 }
 
 /// How full the GPUs of this machine are, where some of their memory is held.
@@ -319,6 +327,7 @@ fn as_text(body: &Value, remarks: &[String]) -> String {
         lines.push(format!("leader   {leader}  (pid {pid})"));
         lines.push(format!("stripes  {replicas} under-replicated, {spread} under-spread"));
     }
+    lines.extend(body["web"].as_str().map(|address| format!("web      {address}")));
     lines.extend(remarks.iter().map(|remark| format!("note     {remark}")));
     lines.join("\n")
 }

@@ -2,6 +2,7 @@
 
 use crate::backup;
 use crate::cli::{self, Exit, Failure, Outcome, say};
+use crate::console;
 use crate::daemon::{self, Daemon, Run};
 use crate::disk;
 use crate::disks;
@@ -43,6 +44,7 @@ pub(crate) fn run(args: &cli::Up) -> Outcome {
     })?;
     let node = State::of_node(&args.place)?;
     gpu_memory::start(&node, args.tier_gpu)?;
+    console::start(&node, args.web.as_deref());
     if notify::socket().is_some()
         && let Some(joined) = Joined::of(&node)?
     {

@@ -2,6 +2,7 @@
 //! waits and tells; what is done when the new program fails, the supervisor decides.
 
 use crate::cli::{self, Exit, Failure, Outcome, say};
+use crate::console;
 use crate::daemon::{self, Daemon, Run};
 use crate::finish;
 use crate::flush::{self, Flushed};
@@ -57,7 +58,7 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
                 ));
             }
         }
-        return joined.upgrade(&node);
+        return joined.upgrade(&node).inspect(|_| console::renew(&node));
     }
     allow_restarts(&node)?;
     let (old, new, version) = replace(&node, Without::These(&args.without))?;
@@ -66,6 +67,7 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
     if others > 0 {
         say(format_args!("upgraded {others} more nodes"));
     }
+    console::renew(&node);
     Ok(Exit::Done)
 }
 

@@ -1,87 +1,112 @@
 //! One job: what it prints; which tasks failed; what it used of what it asked for; its result.
 
 use super::jobs::{bar, sign};
-use super::{Frame, missing, other, short, shown};
+use super::{Frame, short};
 use crate::amount::{Bar, count, counted, size};
+use crate::answer::{Made, Refusal};
 use crate::cluster::Cluster;
+use crate::figures::{number, whole};
 use crate::job::{Job, Task};
 use crate::jobs::{since, time};
 use crate::source::Source;
 use askama::Template;
-use axum::http::StatusCode;
-use axum::response::Response;
 use kos_view::status::{Status, span};
 use kos_view::users;
 use serde_json::Value;
-use std::io::{self, ErrorKind};
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 const NAME_MAX: usize = 120;
+/// Nodes that are named, and ranks of each.
+const PLACES_MAX: usize = 16;
 
 #[derive(Debug, Template)]
 #[template(path = "job.html")]
-struct Page {
-    frame: Frame,
-    id: u64,
-    name: String,
-    sign: &'static str,
-    class: &'static str,
-    life: String,
-    why: Vec<String>,
+pub(crate) struct One {
+    pub(crate) frame: Frame,
+    pub(crate) id: u64,
+    pub(crate) name: String,
+    pub(crate) sign: &'static str,
+    pub(crate) class: &'static str,
+    pub(crate) life: String,
+    pub(crate) why: Vec<String>,
     /// What may be typed about it now.
-    commands: Vec<(&'static str, String)>,
-    stdout: String,
-    stderr: String,
-    spec: String,
+    pub(crate) commands: Vec<Action>,
+    /// Why they are no buttons.
+    pub(crate) may_not: String,
+    /// Of a service.
+    pub(crate) address: Option<String>,
+    /// `Ranks` or `Copies`, and those of each node.
+    pub(crate) places: Option<(&'static str, Vec<(String, String)>)>,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+    pub(crate) spec: String,
     /// Of an array.
-    tasks: Option<(Bar, String)>,
-    troubled: Vec<Task>,
-    used: Vec<Used>,
-    results: Vec<(String, String)>,
-    results_count: String,
+    pub(crate) tasks: Option<(Bar, String)>,
+    pub(crate) troubled: Vec<Task>,
+    pub(crate) used: Vec<Used>,
+    pub(crate) results: Vec<(String, String)>,
+    pub(crate) results_count: String,
+}
+
+/// Something to do about it.
+#[derive(Debug)]
+pub(crate) struct Action {
+    pub(crate) what: &'static str,
+    /// For the shell.
+    pub(crate) line: String,
+    /// Its word in an address, and its key; none where the reader may not do it here.
+    pub(crate) button: Option<(&'static str, char)>,
+    /// What is asked before, where something is lost by it.
+    pub(crate) question: String,
 }
 
 /// An amount that it used, beside what it asked for if that is known.
 #[derive(Debug)]
-struct Used {
-    name: &'static str,
-    text: String,
-    bar: Option<Bar>,
+pub(crate) struct Used {
+    pub(crate) name: &'static str,
+    pub(crate) text: String,
+    pub(crate) bar: Option<Bar>,
 }
 
-pub(crate) fn job(source: &Source, id: u64) -> io::Result<Response> {
-    let cluster = Cluster::of(source)?;
-    let job = match Job::of(source, id) {
-        Ok(job) => job,
-        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(missing(format!("There is no job {id}."))),
-        Err(e) if e.kind() == ErrorKind::PermissionDenied => {
-            let text = format!("Not everybody may look at job {id}.");
-            return Ok(other(StatusCode::FORBIDDEN, text, format!("Its owner types: kos logs {id}"), ""));
-        }
-        Err(e) => return Err(e),
-    };
-    let (status, state) = (&job.status, job.status.word("state"));
-    let (name, (sign, class)) = (short(&status.word("name"), NAME_MAX), sign(&state));
-    let (tasks, results) = (status.count("tasks"), &job.results);
-    let more = if results.is_more { "more than " } else { "" };
-    shown(&Page {
-        frame: Frame::new(source, &cluster, "/jobs", format!("{name} {id}")),
-        life: life(&job, &state),
-        why: why(&job, &state),
-        commands: commands(status, &state, source),
-        tasks: (tasks > 1).then(|| (bar(status), tasks_text(status))),
-        used: used(&job),
-        results: results.files.iter().map(|(name, bytes)| (short(name, NAME_MAX), size(*bytes))).collect(),
-        results_count: format!("{more}{}", counted(results.count as u64, "file")),
-        id,
-        name,
-        sign,
-        class,
-        stdout: job.stdout,
-        stderr: job.stderr,
-        spec: job.spec,
-        troubled: job.tasks,
-    })
+impl One {
+    pub(crate) fn of(source: &Source, id: u64) -> Made<Self> {
+        let cluster = Cluster::of(source)?;
+        let job = Job::of(source, id).map_err(|why| Refusal::at(&format!("job {id}"), why))?;
+        let (status, state) = (&job.status, job.status.word("state"));
+        let (name, (sign, class)) = (short(&status.word("name"), NAME_MAX), sign(&state));
+        let (tasks, results) = (status.count("tasks"), &job.results);
+        let more = if results.is_more { "more than " } else { "" };
+        Ok(Self {
+            frame: Frame::new(source, &cluster, "/jobs", format!("{name} {id}")),
+            life: life(&job, &state),
+            why: why(&job, &state),
+            commands: commands(status, &state, source),
+            may_not: may_not(status, source),
+            places: places(&job),
+            tasks: (tasks > 1 && job.address.is_none()).then(|| (bar(status), tasks_text(status))),
+            used: used_now(source, id).into_iter().chain(used(&job)).collect(),
+            results: results
+                .files
+                .iter()
+                .map(|(name, bytes)| (short(name, NAME_MAX), size(*bytes)))
+                .collect(),
+            results_count: format!("{more}{}", counted(results.count as u64, "file")),
+            id,
+            name,
+            sign,
+            class,
+            stdout: job.stdout,
+            stderr: job.stderr,
+            spec: job.spec,
+            troubled: job
+                .tasks
+                .into_iter()
+                .map(|task| Task { reason: short(&task.reason, 200), ..task })
+                .collect(),
+            address: job.address,
+        })
+    }
 }
 
 /// Why it does not run, or ended otherwise than it should; and what of it means nothing here.
@@ -89,7 +114,7 @@ fn why(job: &Job, state: &str) -> Vec<String> {
     // The first line says no more than its life of one that began.
     let has_begun = ["running", "done", "failed", "cancelled", "lost"].contains(&state);
     let reason = Some(job.status.word("reason")).filter(|reason| reason != "-");
-    let lines = job.why.iter().skip(usize::from(has_begun));
+    let lines = job.why.iter().skip(usize::from(has_begun)).take(PLACES_MAX);
     reason.iter().chain(lines).map(|line| short(line, 400)).collect()
 }
 
@@ -116,17 +141,83 @@ fn life(job: &Job, state: &str) -> String {
     }
 }
 
-/// A line for the shell each, with what it does.
-fn commands(status: &Status, state: &str, source: &Source) -> Vec<(&'static str, String)> {
-    let id = status.count("id");
-    let again = ("Run it again", format!("kos submit {}/jobs/{id}/spec", source.mount.display()));
+/// A line for the shell each. Which are buttons is only what is offered: the kernel decides when one is pressed.
+fn commands(status: &Status, state: &str, source: &Source) -> Vec<Action> {
+    let (id, uid) = (status.count("id"), source.uid.map(u64::from));
+    let is_own = uid == Some(status.count("uid"));
+    let action = |what, line: String, word, key, question: String| {
+        let may = is_own || (uid == Some(0) && word != "again");
+        Action { what, line, button: may.then_some((word, key)), question }
+    };
+    let by_kos = |what, word, key, question| action(what, format!("kos {word} {id}"), word, key, question);
+    let cancel = by_kos("Cancel", "cancel", 'x', cancel_question(status));
     match state {
         "done" | "failed" | "cancelled" | "lost" => {
-            vec![again, ("Remove it, with its results", format!("kos rm {id}"))]
+            let again = format!("kos submit {}/jobs/{id}/spec", source.mount.display());
+            let question = format!("Remove job {id}, with what it printed and its results?");
+            vec![
+                action("Run again", again, "again", 'a', String::new()),
+                action("Remove", format!("kos rm {id}"), "remove", 'd', question),
+            ]
         }
-        "suspended" => vec![("Go on", format!("kos resume {id}")), ("Cancel it", format!("kos cancel {id}"))],
-        _ => vec![("Follow it", format!("kos logs -f {id}")), ("Cancel it", format!("kos cancel {id}"))],
+        "suspended" => vec![by_kos("Resume", "resume", 's', String::new()), cancel],
+        _ => vec![by_kos("Suspend", "suspend", 's', String::new()), cancel],
     }
+}
+
+fn cancel_question(status: &Status) -> String {
+    let [id, all, running, done, failed] =
+        ["id", "tasks", "tasks_running", "tasks_done", "tasks_failed"].map(|key| status.count(key));
+    if all < 2 {
+        return format!("Cancel job {id}? What it has written stays.");
+    }
+    let never = count(all.saturating_sub(running + done + failed));
+    format!(
+        "Cancel job {id}? Of its tasks {} end and {never} never begin. What {} have done stays.",
+        count(running),
+        count(done)
+    )
+}
+
+fn may_not(status: &Status, source: &Source) -> String {
+    match source.uid.map(u64::from) {
+        None => "To do that here, log in: kos login".to_owned(),
+        Some(uid) if uid == 0 || uid == status.count("uid") => String::new(),
+        Some(_) => "Only its owner and root change it.".to_owned(),
+    }
+}
+
+fn places(job: &Job) -> Option<(&'static str, Vec<(String, String)>)> {
+    let mut nodes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    job.places.iter().for_each(|(task, node)| nodes.entry(node).or_default().push(task));
+    let line =
+        |(node, tasks): (&&str, &Vec<&str>)| ((*node).to_owned(), short(&tasks.join(", "), 4 * PLACES_MAX));
+    let mut lines: Vec<_> = nodes.iter().take(PLACES_MAX).map(line).collect();
+    if nodes.len() > PLACES_MAX {
+        lines.push((counted((nodes.len() - PLACES_MAX) as u64, "other node"), "the rest".to_owned()));
+    }
+    (!lines.is_empty()).then_some((if job.address.is_some() { "Copies" } else { "Ranks" }, lines))
+}
+
+/// What its tasks have together while they run, as far as it is measured.
+fn used_now(source: &Source, id: u64) -> Vec<Used> {
+    let mut places = source.rows("sched/running");
+    places.retain(|place| place.count("id") == id);
+    let sum = |key| places.iter().filter_map(|place| number(place, key)).reduce(|one, other| one + other);
+    let cores = sum("cores_used").zip(sum("cores_asked")).map(|(used, asked)| Used {
+        name: "Cores now",
+        // A service asks for none.
+        text: if asked > 0.0 { format!("{used:.1} of {asked}") } else { format!("{used:.1}") },
+        bar: (asked > 0.0).then(|| Bar::new(&[("", (used * 100.0) as u64)], (asked * 100.0) as u64)),
+    });
+    let memory = sum("memory_bytes").map(|used| used as u64).map(|used| {
+        let asked = sum("memory_bytes_asked").map(|asked| asked as u64);
+        let of = asked.map(|asked| format!(" of {}", size(asked))).unwrap_or_default();
+        Used { name: "Memory now", text: size(used) + &of, bar: asked.map(|asked| Bar::used(used, asked)) }
+    });
+    let left = places.iter().filter_map(|place| whole(place, "seconds_left")).max();
+    let left = left.map(|left| Used { name: "To go", text: format!("about {}", span(left)), bar: None });
+    [cores, memory, left].into_iter().flatten().collect()
 }
 
 fn tasks_text(status: &Status) -> String {

@@ -1,13 +1,14 @@
 //! What runs, why the rest waits, how far.
 
-use super::{Frame, short, shown};
+use super::{Frame, short};
 use crate::amount::{Bar, count, counted};
 use crate::cluster::Cluster;
-use crate::jobs::{Table, VIEWS, Wanted, find, will_never_run};
+use crate::figures::whole;
+use crate::job::address_of;
+use crate::jobs::{CLOSED, Counts, VIEWS, Wanted, find, will_never_run};
 use crate::source::Source;
 use askama::Template;
 use askama::filters::urlencode;
-use axum::response::{IntoResponse, Redirect, Response};
 use kos_view::status::{Status, span};
 use kos_view::users;
 use std::collections::HashMap;
@@ -19,40 +20,44 @@ const WHY_MAX: usize = 160;
 
 #[derive(Debug, Template)]
 #[template(path = "jobs.html")]
-struct Jobs {
-    frame: Frame,
-    sentence: String,
+pub(crate) struct Jobs {
+    pub(crate) frame: Frame,
+    pub(crate) sentence: String,
     /// How many of those that wait can never run.
-    never: usize,
-    wanted: Wanted,
-    chips: Vec<Chip>,
-    rows: Vec<Row>,
+    pub(crate) never: u64,
+    /// What the others wait for.
+    pub(crate) reasons: String,
+    pub(crate) wanted: Wanted,
+    pub(crate) chips: Vec<Chip>,
+    pub(crate) rows: Vec<Row>,
+    /// Behind which the next page begins.
+    pub(crate) after: Option<u64>,
     /// The address of the next page.
-    next: Option<String>,
+    pub(crate) next: Option<String>,
 }
 
 #[derive(Debug)]
-struct Chip {
-    href: String,
-    word: &'static str,
-    number: String,
-    is_on: bool,
+pub(crate) struct Chip {
+    pub(crate) href: String,
+    pub(crate) word: &'static str,
+    pub(crate) number: String,
+    pub(crate) is_on: bool,
 }
 
 /// A job in a list.
 #[derive(Debug)]
-pub(super) struct Row {
-    pub(super) id: u64,
-    pub(super) name: String,
-    pub(super) user: String,
-    pub(super) state: String,
-    pub(super) sign: &'static str,
-    pub(super) class: &'static str,
-    pub(super) bar: Option<Bar>,
-    pub(super) far: String,
-    pub(super) time: String,
-    pub(super) never: bool,
-    pub(super) why: String,
+pub(crate) struct Row {
+    pub(crate) id: u64,
+    pub(crate) name: String,
+    pub(crate) user: String,
+    pub(crate) state: String,
+    pub(crate) sign: &'static str,
+    pub(crate) class: &'static str,
+    pub(crate) bar: Option<Bar>,
+    pub(crate) far: String,
+    pub(crate) time: String,
+    pub(crate) never: bool,
+    pub(crate) why: String,
 }
 
 impl Row {
@@ -134,34 +139,72 @@ fn href(wanted: &Wanted, state: &str, after: Option<u64>) -> String {
     if words.is_empty() { "/jobs".to_owned() } else { format!("/jobs?{}", words.join("&")) }
 }
 
-pub(crate) fn jobs(source: &Source, wanted: Wanted) -> io::Result<Response> {
-    // Who types a number means that job.
-    if let Ok(id) = wanted.name.trim().parse::<u64>()
-        && source.path(&format!("jobs/{id}")).exists()
-    {
-        return Ok(Redirect::to(&format!("/jobs/{id}")).into_response());
+impl Jobs {
+    pub(crate) fn of(source: &Source, wanted: Wanted) -> io::Result<Self> {
+        let (cluster, counts) = (Cluster::of(source)?, Counts::of(source)?);
+        let (found, users) = (find(source, &wanted)?, users());
+        let more = if counts.is_cut { "+" } else { "" };
+        let chip = |view: &'static str, word, number: Option<u64>| Chip {
+            href: href(&wanted, view, None),
+            word,
+            number: number.map(|number| count(number) + more).unwrap_or_default(),
+            is_on: wanted.state == view,
+        };
+        let views = VIEWS.iter().zip(["Run", "Wait", "Failed", "Done"]).zip(counts.views);
+        let views = views.map(|(((view, _), word), number)| chip(view, word, Some(number)));
+        let closed = source.uid.map(|_| chip(CLOSED, "Closed", None));
+        let mut rows: Vec<_> = found.jobs.iter().map(|job| Row::new(job, &users)).collect();
+        add_news(source, &mut rows);
+        Ok(Self {
+            frame: Frame::new(source, &cluster, "/jobs", "Jobs"),
+            sentence: sentence(counts.views[0], counts.views[1]),
+            never: counts.never(),
+            reasons: reasons(&counts),
+            chips: [chip("", "All", Some(counts.views.iter().sum()))]
+                .into_iter()
+                .chain(views)
+                .chain(closed)
+                .collect(),
+            rows,
+            after: found.next,
+            next: found.next.map(|after| href(&wanted, &wanted.state, Some(after))),
+            wanted,
+        })
     }
-    let (cluster, table) = (Cluster::of(source)?, Table::of(source)?);
-    let (found, users) = (find(source, &table, &wanted)?, users());
-    let [running, queued] = ["running", "queued"].map(|view| table.count(view) as u64);
-    let more = if table.is_cut { "+" } else { "" };
-    let chip = |view: &'static str, word, number: usize| Chip {
-        href: href(&wanted, view, None),
-        word,
-        number: count(number as u64) + more,
-        is_on: wanted.state == view,
+}
+
+/// Of those that run: where a service answers, and how long others have to go.
+fn add_news(source: &Source, rows: &mut [Row]) {
+    let mut running = rows.iter_mut().filter(|row| row.state == "running").peekable();
+    let places = if running.peek().is_some() { source.rows("sched/running") } else { Vec::new() };
+    for row in running {
+        let own = places.iter().filter(|place| place.count("id") == row.id);
+        if let Some(address) = address_of(source, row.id) {
+            (row.why, row.bar, row.far) =
+                (format!("a service at {address}; {}", row.why), None, String::new());
+        } else if let Some(left) = own.filter_map(|place| whole(place, "seconds_left")).max() {
+            row.why += &format!("; about {} to go", span(left));
+        }
+    }
+}
+
+/// `They wait: 2 for room, 1 for a quota.`
+fn reasons(counts: &Counts) -> String {
+    let words = [
+        ("room", "room"),
+        ("turn", "their turn"),
+        ("quota", "a quota"),
+        ("after", "another job"),
+        ("data", "the node that has their data"),
+        ("retry", "another try"),
+        ("suspended", "kos resume"),
+    ];
+    let reason = |(kind, word)| {
+        let (_, number) = counts.why.iter().find(|(known, number)| known == kind && *number > 0)?;
+        Some(format!("{} for {word}", count(*number)))
     };
-    let words = ["Run", "Wait", "Failed", "Done"];
-    let views = VIEWS.iter().zip(words).map(|((view, _), word)| chip(view, word, table.count(view)));
-    shown(&Jobs {
-        frame: Frame::new(source, &cluster, "/jobs", "Jobs"),
-        sentence: sentence(running, queued),
-        never: table.waiting().into_iter().filter(|job| will_never_run(job)).count(),
-        chips: [chip("", "All", table.jobs.len())].into_iter().chain(views).collect(),
-        rows: found.jobs.iter().map(|job| Row::new(job, &users)).collect(),
-        next: found.next.map(|after| href(&wanted, &wanted.state, Some(after))),
-        wanted,
-    })
+    let reasons: Vec<_> = words.into_iter().filter_map(reason).collect();
+    if reasons.is_empty() { String::new() } else { format!("They wait: {}.", reasons.join(", ")) }
 }
 
 fn sentence(running: u64, queued: u64) -> String {

@@ -1,95 +1,138 @@
 //! Who is busy with what, and which GPUs are free.
 
-use super::{Frame, short, shown};
+use super::{Frame, short};
 use crate::amount::{Bar, count, size};
 use crate::cluster::{Cluster, Lines, Machine, Usage, is_on, runs};
-use crate::jobs::Table;
+use crate::jobs::running;
 use crate::source::Source;
 use askama::Template;
-use axum::response::Response;
+use std::collections::BTreeMap;
 use std::io;
 
 /// Jobs that are named of a node.
-const NAMED_MAX: usize = 4;
+const NAMED_MAX: usize = 3;
+/// Of a page.
+const NODES_MAX: usize = 32;
+const GPUS_MAX: usize = 48;
+/// Jobs whose names are looked up.
+const JOBS_MAX: usize = 1000;
 
 #[derive(Debug, Template)]
 #[template(path = "nodes.html")]
-struct Nodes {
-    frame: Frame,
-    sentence: String,
-    nodes: Vec<Node>,
-    gpus: Vec<Gpu>,
+pub(crate) struct Nodes {
+    pub(crate) frame: Frame,
+    pub(crate) sentence: String,
+    pub(crate) nodes: Vec<Node>,
+    /// Where the next page begins.
+    pub(crate) next: Option<usize>,
+    pub(crate) gpus: Vec<Gpu>,
+    pub(crate) gpus_more: usize,
 }
 
 #[derive(Debug)]
-struct Node {
-    name: String,
-    host: String,
-    state: String,
-    answers: bool,
-    leads: bool,
-    load: Option<(Bar, String)>,
-    memory: Option<(Bar, String)>,
-    tier: Option<(Bar, String)>,
+pub(crate) struct Node {
+    pub(crate) name: String,
+    /// Its host, its rack, and what it is to the others.
+    pub(crate) more_of_it: String,
+    pub(crate) state: String,
+    pub(crate) answers: bool,
+    pub(crate) load: Option<(Bar, String)>,
+    pub(crate) memory: Option<(Bar, String)>,
+    pub(crate) tier: Option<(Bar, String)>,
     /// Names of jobs that run there, each with its number.
-    runs: Vec<(String, u64)>,
-    more: usize,
-    busy: String,
+    pub(crate) runs: Vec<(String, u64)>,
+    pub(crate) more: usize,
+    pub(crate) busy: String,
 }
 
 #[derive(Debug)]
-struct Gpu {
-    node: String,
-    number: String,
-    model: String,
-    memory: Option<(Bar, String)>,
-    busy: String,
-    heat: String,
+pub(crate) struct Gpu {
+    pub(crate) node: String,
+    pub(crate) number: String,
+    pub(crate) model: String,
+    pub(crate) memory: Option<(Bar, String)>,
+    pub(crate) busy: String,
+    pub(crate) heat: String,
+    pub(crate) free: Option<u64>,
 }
 
 fn of(usage: Usage) -> Option<(Bar, String)> {
     usage.map(|(used, total)| (Bar::used(used, total), format!("{} of {}", size(used), size(total))))
 }
 
-pub(crate) fn nodes(source: &Source) -> io::Result<Response> {
-    let (cluster, table) = (Cluster::of(source)?, Table::of(source)?);
-    let running = runs(source, &table.jobs);
-    let (mut nodes, mut gpus) = (Vec::new(), Vec::new());
-    for node in &cluster.nodes {
-        let (name, machine) = (node.name(), Machine::of(source, node));
-        let own = running.iter().filter(|(worker, _)| is_on(worker, &name)).flat_map(|(_, jobs)| jobs);
-        let mut jobs: Vec<_> = own
-            .map(|(job, &(tasks, id))| {
-                let times = if tasks > 1 { format!(" ×{tasks}") } else { String::new() };
-                (short(job, 40) + &times, id)
-            })
-            .collect();
-        let more = jobs.len().saturating_sub(NAMED_MAX);
-        jobs.truncate(NAMED_MAX);
-        gpus.extend(machine.gpus.iter().map(|lines| gpu(&name, lines)));
-        nodes.push(Node {
-            host: if node.host == name { String::new() } else { node.host.clone() },
-            state: node.state.clone(),
-            answers: node.answers(),
-            leads: node.id == cluster.leader && cluster.nodes.len() > 1,
-            load: machine.load.map(|(load, cores)| {
-                (Bar::new(&[("", load.round() as u64)], cores), format!("{load:.1} of {cores}"))
-            }),
-            memory: of(machine.memory),
-            tier: of(machine.tier),
-            runs: jobs,
-            more,
-            busy: cluster.slots(node).map(|(busy, slots)| format!("{busy} of {slots}")).unwrap_or_default(),
-            name,
-        });
+impl Nodes {
+    pub(crate) fn of(source: &Source, from: usize) -> io::Result<Self> {
+        let mut cluster = Cluster::of(source)?;
+        cluster.nodes.sort_by_key(crate::cluster::Node::answers);
+        let running = runs(source, &running(source, JOBS_MAX)?);
+        let rest = cluster.nodes.get(from..).unwrap_or_default();
+        let (mut nodes, mut gpus) = (Vec::new(), Vec::new());
+        for (node, machine) in Machine::all(source, &rest[..rest.len().min(NODES_MAX)]) {
+            let name = node.name();
+            let mut own: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
+            for (job, &(tasks, id)) in
+                running.iter().filter(|(worker, _)| is_on(worker, &name)).flat_map(|(_, jobs)| jobs)
+            {
+                own.entry(job).or_insert((0, id)).0 += tasks;
+            }
+            let mut jobs: Vec<_> = own
+                .iter()
+                .map(|(job, &(tasks, id))| {
+                    let times = if tasks > 1 { format!(" ×{tasks}") } else { String::new() };
+                    (short(job, 24) + &times, id)
+                })
+                .collect();
+            let more = jobs.len().saturating_sub(NAMED_MAX);
+            jobs.truncate(NAMED_MAX);
+            gpus.extend(machine.gpus.iter().map(|lines| gpu(&name, lines)));
+            nodes.push(Node {
+                more_of_it: more_of(node, &cluster),
+                state: node.state.clone(),
+                answers: node.answers(),
+                load: machine.load.map(|(load, cores)| {
+                    (Bar::new(&[("", load.round() as u64)], cores), format!("{load:.1} of {cores}"))
+                }),
+                memory: of(machine.memory),
+                tier: of(machine.tier),
+                runs: jobs,
+                more,
+                busy: cluster
+                    .slots(node)
+                    .map(|(busy, slots)| format!("{busy} of {slots}"))
+                    .unwrap_or_default(),
+                name,
+            });
+        }
+        let gpus_more = gpus.len().saturating_sub(GPUS_MAX);
+        // Those with most room first, where not all are shown.
+        if gpus_more > 0 {
+            gpus.sort_by_key(|gpu| std::cmp::Reverse(gpu.free));
+            gpus.truncate(GPUS_MAX);
+        }
+        Ok(Self {
+            frame: Frame::new(source, &cluster, "/nodes", "Nodes"),
+            sentence: sentence(&cluster),
+            nodes,
+            next: (rest.len() > NODES_MAX).then(|| from + NODES_MAX),
+            gpus,
+            gpus_more,
+        })
     }
-    nodes.sort_by_key(|node| node.answers);
-    shown(&Nodes {
-        frame: Frame::new(source, &cluster, "/nodes", "Nodes"),
-        sentence: sentence(&cluster),
-        nodes,
-        gpus,
-    })
+}
+
+fn more_of(node: &crate::cluster::Node, cluster: &Cluster) -> String {
+    let leads = node.id == cluster.leader && cluster.nodes.len() > 1;
+    let words = [
+        Some(node.host.clone()).filter(|host| *host != node.name() && !host.is_empty()),
+        node.rack.as_ref().map(|rack| format!("rack {rack}")),
+        if leads {
+            Some("leads".to_owned())
+        } else {
+            node.copy.as_ref().map(|how| format!("metadata {how}"))
+        },
+        Some(node.state.clone()).filter(|state| state != "up"),
+    ];
+    words.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
 fn sentence(cluster: &Cluster) -> String {
@@ -101,7 +144,8 @@ fn sentence(cluster: &Cluster) -> String {
         (some, all) if some == all => format!("{} nodes answer", count(all as u64)),
         (some, all) => format!("{some} of {all} nodes answer"),
     };
-    format!("{nodes}. {} of {} places for tasks are taken.", count(busy), count(slots))
+    // Services take none, so there may be more tasks than places.
+    format!("{nodes}. Tasks that run: {}, with places for {}.", count(busy), count(slots))
 }
 
 fn gpu(node: &str, lines: &Lines) -> Gpu {
@@ -112,6 +156,7 @@ fn gpu(node: &str, lines: &Lines) -> Gpu {
         number: lines.word("gpu").unwrap_or_default().to_owned(),
         model: lines.word("model").unwrap_or_default().to_owned(),
         memory: of(lines.number("bytes_used").zip(total)),
+        free: total.zip(lines.number("bytes_used")).map(|(total, used)| total.saturating_sub(used)),
         busy: word("busy_percent", "%"),
         heat: word("temperature_celsius", "°C"),
     }

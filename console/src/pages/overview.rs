@@ -1,43 +1,54 @@
-//! Is it well; what is free; who waits and why; what happened.
+//! Is it well; what is free; the last hour; who waits and why; what happened.
 
 use super::jobs::Row;
-use super::{Frame, short, shown};
+use super::{Frame, rebuild, remarks, short};
 use crate::amount::{Bar, count, size};
 use crate::cluster::{Cluster, Lines, Machine};
-use crate::jobs::{Table, since};
-use crate::source::{Source, end_of};
+use crate::events;
+use crate::figures::{Chart, Metrics, whole};
+use crate::job::address_of;
+use crate::jobs::{Counts, running, since, waiting};
+use crate::source::Source;
 use askama::Template;
-use axum::response::Response;
-use kos_view::status::{span, unix_seconds};
+use kos_view::status::{Status, span};
 use kos_view::users;
+use std::fmt::Write as _;
 use std::io;
 
 const EVENTS_MAX: usize = 8;
 const WAITING_MAX: usize = 8;
-/// Beyond this only troubled nodes, and those with the most load.
+/// Of the jobs that run longest, those that are asked whether they are services.
+const ASKED_MAX: usize = 64;
+const SERVICES_MAX: usize = 8;
+/// Points of a chart that is drawn without a script.
+const STEPS: usize = 120;
+/// Troubled ones first.
 const NODES_MAX: usize = 64;
 
 #[derive(Debug, Template)]
 #[template(path = "overview.html")]
-struct Overview {
-    frame: Frame,
-    remarks: Vec<String>,
-    amounts: Vec<Amount>,
-    counts: Vec<Count>,
-    waiting: Vec<Row>,
-    nodes: Vec<Cell>,
-    events: Vec<Event>,
+pub(crate) struct Overview {
+    pub(crate) frame: Frame,
+    pub(crate) remarks: Vec<String>,
+    pub(crate) rebuild: Option<(String, Bar)>,
+    pub(crate) amounts: Vec<Amount>,
+    pub(crate) charts: Vec<Chart>,
+    pub(crate) services: Vec<Service>,
+    pub(crate) counts: Vec<Count>,
+    pub(crate) waiting: Vec<Row>,
+    pub(crate) nodes: Vec<Cell>,
+    pub(crate) events: Vec<Event>,
 }
 
 /// Something of which there is only so much.
 #[derive(Debug)]
-struct Amount {
-    name: &'static str,
-    file: &'static str,
-    free: String,
-    total: String,
-    bar: Bar,
-    more: String,
+pub(crate) struct Amount {
+    pub(crate) name: &'static str,
+    pub(crate) file: &'static str,
+    pub(crate) free: String,
+    pub(crate) total: String,
+    pub(crate) bar: Bar,
+    pub(crate) more: String,
 }
 
 impl Amount {
@@ -48,55 +59,114 @@ impl Amount {
 }
 
 #[derive(Debug)]
-struct Count {
-    view: &'static str,
-    class: &'static str,
-    sign: &'static str,
-    number: String,
-    word: &'static str,
+pub(crate) struct Count {
+    pub(crate) view: &'static str,
+    pub(crate) class: &'static str,
+    pub(crate) sign: &'static str,
+    pub(crate) number: String,
+    pub(crate) word: &'static str,
 }
 
 #[derive(Debug)]
-struct Cell {
-    name: String,
-    answers: bool,
-    load: String,
-    bar: Option<Bar>,
+pub(crate) struct Service {
+    pub(crate) id: u64,
+    pub(crate) name: String,
+    pub(crate) address: String,
+    /// How many of its copies are healthy.
+    pub(crate) how: String,
 }
 
 #[derive(Debug)]
-struct Event {
-    time: String,
-    ago: String,
-    kind: String,
-    text: String,
+pub(crate) struct Cell {
+    pub(crate) name: String,
+    pub(crate) answers: bool,
+    pub(crate) load: String,
+    pub(crate) bar: Option<Bar>,
 }
 
-pub(crate) fn overview(source: &Source) -> io::Result<Response> {
-    let (cluster, table, users) = (Cluster::of(source)?, Table::of(source)?, users());
-    let machines: Vec<_> = cluster.nodes.iter().map(|node| (node, Machine::of(source, node))).collect();
-    let waiting = table.waiting().into_iter().take(WAITING_MAX);
-    let cells = machines.iter().map(|(node, machine)| Cell {
-        name: node.name(),
-        answers: node.answers(),
-        load: machine.load.map(|(load, cores)| format!("{load:.0} of {cores}")).unwrap_or_default(),
-        bar: machine.load.map(|(load, cores)| Bar::new(&[("", load.round() as u64)], cores)),
-    });
-    let mut nodes: Vec<_> = cells.collect();
-    nodes.sort_by_key(|cell| cell.answers);
-    nodes.truncate(NODES_MAX);
-    shown(&Overview {
-        frame: Frame::new(source, &cluster, "/", "Overview"),
-        amounts: amounts(&Lines::of(&source.read("sys/usage")?), machines.iter().map(|(_, machine)| machine)),
-        counts: counts(&table),
-        waiting: waiting.map(|job| Row::new(job, &users)).collect(),
-        nodes,
-        events: events(source),
-        remarks: cluster.remarks,
-    })
+#[derive(Debug)]
+pub(crate) struct Event {
+    pub(crate) time: String,
+    pub(crate) ago: String,
+    pub(crate) kind: String,
+    pub(crate) text: String,
 }
 
-fn amounts<'a>(usage: &Lines, machines: impl Iterator<Item = &'a Machine>) -> Vec<Amount> {
+impl Overview {
+    pub(crate) fn of(source: &Source) -> io::Result<Self> {
+        let (cluster, users) = (Cluster::of(source)?, users());
+        let machines = Machine::all(source, &cluster.nodes);
+        let cells = machines.iter().map(|(node, machine)| Cell {
+            name: node.name(),
+            answers: node.answers(),
+            load: machine.load.map(|(load, cores)| format!("{load:.0} of {cores}")).unwrap_or_default(),
+            bar: machine.load.map(|(load, cores)| Bar::new(&[("", load.round() as u64)], cores)),
+        });
+        let mut nodes: Vec<_> = cells.collect();
+        nodes.sort_by_key(|cell| cell.answers);
+        nodes.truncate(NODES_MAX);
+        Ok(Self {
+            frame: Frame::new(source, &cluster, "/", "Overview"),
+            rebuild: rebuild(&Metrics::of(source)),
+            amounts: amounts(
+                &Lines::of(&source.read("sys/usage")?),
+                source.rows("sys/memory").last(),
+                machines.iter().map(|(_, machine)| machine),
+            ),
+            charts: Chart::all(source),
+            services: services(source)?,
+            counts: counts(&Counts::of(source)?),
+            waiting: waiting(source, WAITING_MAX)?.iter().map(|job| Row::new(job, &users)).collect(),
+            nodes,
+            events: last_events(source)?,
+            remarks: remarks(&cluster),
+        })
+    }
+}
+
+/// A line through its values, with gaps where there are none.
+fn path(chart: &Chart) -> String {
+    let (mut path, mut is_drawing) = (String::new(), false);
+    let steps = chart.steps(STEPS);
+    for (nth, value) in steps.iter().enumerate() {
+        let x = nth * STEPS / steps.len();
+        if let Some(value) = value {
+            // Text takes all that is written.
+            let _ = write!(path, "{}{x} {:.0}h1", if is_drawing { 'L' } else { 'M' }, 39.0 - value * 38.0);
+        }
+        is_drawing = value.is_some();
+    }
+    path
+}
+
+fn services(source: &Source) -> io::Result<Vec<Service>> {
+    let service = |job: &Status| {
+        let id = job.count("id");
+        let address = address_of(source, id)?;
+        let why = source.read(&format!("jobs/{id}/why")).ok()?;
+        Some(Service {
+            id,
+            name: short(&job.word("name"), 40),
+            address,
+            how: short(why.lines().nth(1).unwrap_or_default(), 80),
+        })
+    };
+    Ok(running(source, ASKED_MAX)?.iter().filter_map(service).take(SERVICES_MAX).collect())
+}
+
+/// What is to be said of all memory beside how much is used.
+fn states(all: Option<&Status>) -> String {
+    let state = |(key, word)| {
+        whole(all?, key).filter(|&bytes| bytes > 0).map(|bytes| format!("; {} {word}", size(bytes)))
+    };
+    [("pinned", "pinned"), ("spilled", "moved to disk")].into_iter().filter_map(state).collect()
+}
+
+fn amounts<'a>(
+    usage: &Lines,
+    all: Option<&Status>,
+    machines: impl Iterator<Item = &'a Machine>,
+) -> Vec<Amount> {
     let pair = |used: &str, total: &str| usage.number(used).zip(usage.number(total).filter(|&all| all > 0));
     let gpus: Vec<_> = machines.flat_map(|machine| &machine.gpus).collect();
     let sum = |key| gpus.iter().map(|gpu| gpu.number(key)).sum::<Option<u64>>();
@@ -104,7 +174,9 @@ fn amounts<'a>(usage: &Lines, machines: impl Iterator<Item = &'a Machine>) -> Ve
     let disks = pair("bytes_used", "bytes_total");
     let gpu = sum("bytes_used").zip(sum("bytes_total").filter(|&all| all > 0));
     [
-        memory.map(|of| Amount::new("Memory", "sys/usage", of, format!("{} used by files", size(of.0)))),
+        memory.map(|of| {
+            Amount::new("Memory", "sys/usage", of, format!("{} used by files{}", size(of.0), states(all)))
+        }),
         gpu.map(|of| Amount::new("GPU memory", "nodes/*/gpus", of, format!("{} GPUs", gpus.len()))),
         disks.map(|of| {
             Amount::new("Disks", "sys/usage", of, format!("{} used, parity not counted", size(of.0)))
@@ -115,31 +187,29 @@ fn amounts<'a>(usage: &Lines, machines: impl Iterator<Item = &'a Machine>) -> Ve
     .collect()
 }
 
-/// Of the newest jobs, as the page of jobs has them.
-fn counts(table: &Table) -> Vec<Count> {
+/// As the page of jobs has them.
+fn counts(all: &Counts) -> Vec<Count> {
     let words = [
         ("running", "on", "●", "run"),
         ("queued", "", "○", "wait"),
         ("failed", "act", "✕", "failed"),
         ("done", "", "✓", "done"),
     ];
-    let more = if table.is_cut { "+" } else { "" };
-    let count = |(view, class, sign, word)| {
-        let number = table.count(view);
+    let more = if all.is_cut { "+" } else { "" };
+    let count = |((view, class, sign, word), number)| {
         let class = if number == 0 { "" } else { class };
-        Count { view, class, sign, number: count(number as u64) + more, word }
+        Count { view, class, sign, number: count(number) + more, word }
     };
-    words.map(count).into()
+    words.into_iter().zip(all.views).map(count).collect()
 }
 
 /// The last ones, the newest first.
-fn events(source: &Source) -> Vec<Event> {
-    let Ok((text, _)) = end_of(&source.path("sys/events"), 16 << 10) else { return Vec::new() };
-    let event = |line: &str| {
-        let mut words = line.splitn(3, ' ');
-        let (time, kind, text) = (words.next()?, words.next()?, words.next()?);
-        let ago = span(since(unix_seconds(time)?));
-        Some(Event { time: time.to_owned(), ago, kind: kind.to_owned(), text: short(text, 240) })
+fn last_events(source: &Source) -> io::Result<Vec<Event>> {
+    let event = |event: events::Event| Event {
+        ago: span(since(event.seconds())),
+        text: short(&event.text, 240),
+        time: event.time,
+        kind: event.kind,
     };
-    text.lines().rev().filter_map(event).take(EVENTS_MAX).collect()
+    Ok(events::last(source, EVENTS_MAX)?.into_iter().rev().map(event).collect())
 }

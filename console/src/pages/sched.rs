@@ -1,13 +1,12 @@
 //! How long people wait, and who had how much.
 
+use super::Frame;
 use super::jobs::Row;
-use super::{Frame, shown};
 use crate::amount::{Bar, count};
 use crate::cluster::Cluster;
-use crate::jobs::Table;
+use crate::jobs::{waiting, waits};
 use crate::source::Source;
 use askama::Template;
-use axum::response::Response;
 use kos_view::status::{Status, span};
 use kos_view::users;
 use std::io;
@@ -20,62 +19,68 @@ const STEPS: [(u64, &str); 6] =
 
 #[derive(Debug, Template)]
 #[template(path = "sched.html")]
-struct Sched {
-    frame: Frame,
-    sentence: String,
-    more: String,
-    steps: Vec<Step>,
-    waiting: Vec<Row>,
-    figures: Vec<(&'static str, String)>,
-    month: String,
-    usage: Vec<[String; 5]>,
+pub(crate) struct Sched {
+    pub(crate) frame: Frame,
+    pub(crate) sentence: String,
+    pub(crate) more: String,
+    pub(crate) steps: Vec<Step>,
+    pub(crate) waiting: Vec<Row>,
+    pub(crate) figures: Vec<(&'static str, String)>,
+    pub(crate) month: String,
+    pub(crate) usage: Vec<[String; 5]>,
 }
 
 #[derive(Debug)]
-struct Step {
-    word: &'static str,
-    number: String,
-    bar: Bar,
+pub(crate) struct Step {
+    pub(crate) word: &'static str,
+    pub(crate) number: String,
+    pub(crate) bar: Bar,
 }
 
-pub(crate) fn sched(source: &Source) -> io::Result<Response> {
-    let (cluster, table) = (Cluster::of(source)?, Table::of(source)?);
-    let (metrics, users) = (Status::parse(&source.read("sched/metrics")?), users());
-    let waits = table.waits();
-    let policy = metrics.word("policy");
-    let sentence = match (part(&waits, 50), part(&waits, 95)) {
-        (Some(half), Some(most)) if within(half) == within(most) => {
-            format!("95 of 100 jobs began within {}.", within(most))
-        }
-        (Some(half), Some(most)) => {
-            format!("Half of all jobs began within {}, and 95 of 100 within {}.", within(half), within(most))
-        }
-        _ => "No job has begun yet.".to_owned(),
-    };
-    let of = match waits.len() {
-        0 => String::new(),
-        some => format!("Of the newest {} that have begun. ", count(some as u64)),
-    };
-    let accounts: Vec<_> = Status::rows(&source.read("sched/usage")?).collect();
-    let month = accounts.first().map(|account| account.word("month")).unwrap_or_default();
-    let usage =
-        accounts.iter().filter(|account| account.word("month") == month).take(USERS_MAX).map(|account| {
-            let uid = account.word("uid");
-            let user = users.get(&uid).cloned().unwrap_or(uid);
-            let [tasks, cores, gpus, gib] =
-                ["tasks", "core_hours", "gpu_hours", "gib_hours"].map(|key| account.word(key));
-            [user, tasks, cores, gpus, gib]
-        });
-    shown(&Sched {
-        frame: Frame::new(source, &cluster, "/sched", "Scheduling"),
-        sentence,
-        more: format!("{of}The policy is {policy}."),
-        steps: steps(&waits),
-        waiting: table.waiting().into_iter().take(WAITING_MAX).map(|job| Row::new(job, &users)).collect(),
-        figures: figures(&metrics),
-        usage: usage.collect(),
-        month,
-    })
+impl Sched {
+    pub(crate) fn of(source: &Source) -> io::Result<Self> {
+        let cluster = Cluster::of(source)?;
+        let (metrics, users) = (Status::parse(&source.read("sched/metrics")?), users());
+        let waits = waits(source)?;
+        let policy = metrics.word("policy");
+        let sentence = match (part(&waits, 50), part(&waits, 95)) {
+            (Some(half), Some(most)) if within(half) == within(most) => {
+                format!("95 of 100 jobs began within {}.", within(most))
+            }
+            (Some(half), Some(most)) => {
+                format!(
+                    "Half of all jobs began within {}, and 95 of 100 within {}.",
+                    within(half),
+                    within(most)
+                )
+            }
+            _ => "No job has begun yet.".to_owned(),
+        };
+        let of = match waits.len() {
+            0 => String::new(),
+            some => format!("Of the newest {} that have begun. ", count(some as u64)),
+        };
+        let accounts: Vec<_> = Status::rows(&source.read("sched/usage")?).collect();
+        let month = accounts.first().map(|account| account.word("month")).unwrap_or_default();
+        let usage =
+            accounts.iter().filter(|account| account.word("month") == month).take(USERS_MAX).map(|account| {
+                let uid = account.word("uid");
+                let user = users.get(&uid).cloned().unwrap_or(uid);
+                let [tasks, cores, gpus, gib] =
+                    ["tasks", "core_hours", "gpu_hours", "gib_hours"].map(|key| account.word(key));
+                [user, tasks, cores, gpus, gib]
+            });
+        Ok(Self {
+            frame: Frame::new(source, &cluster, "/sched", "Scheduling"),
+            sentence,
+            more: format!("{of}The policy is {policy}."),
+            steps: steps(&waits),
+            waiting: waiting(source, WAITING_MAX)?.iter().map(|job| Row::new(job, &users)).collect(),
+            figures: figures(&metrics),
+            usage: usage.collect(),
+            month,
+        })
+    }
 }
 
 /// What so many of a hundred did not exceed.

@@ -1,45 +1,60 @@
 //! Is data whole; who holds the memory; which disk or quota is next.
 
-use super::{Frame, short, shown};
-use crate::amount::{Bar, count, size};
+use super::{Frame, rebuild, remarks, short};
+use crate::amount::{Bar, count, counted, duration, size};
 use crate::cluster::{Cluster, Lines};
+use crate::figures::{Call, Metrics, number, whole};
+use crate::jobs::since;
 use crate::source::Source;
 use askama::Template;
-use axum::response::Response;
+use kos_view::status::{Status, span};
 use kos_view::users;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 
-const QUOTAS_MAX: usize = 30;
-const DISKS_MAX: usize = 100;
+const QUOTAS_MAX: usize = 20;
+const DISKS_MAX: usize = 40;
+/// Of types of memory, snapshots, slow calls, and machines with copies.
+const ROWS_MAX: usize = 12;
 
 #[derive(Debug, Template)]
 #[template(path = "storage.html")]
-struct Storage {
-    frame: Frame,
-    remarks: Vec<String>,
-    shares: Vec<Full>,
-    disks: Vec<Disk>,
-    disks_more: usize,
-    stripes: [(&'static str, String, bool); 3],
-    quotas: Vec<Full>,
-    quotas_more: usize,
+pub(crate) struct Storage {
+    pub(crate) frame: Frame,
+    pub(crate) remarks: Vec<String>,
+    pub(crate) shares: Vec<Full>,
+    pub(crate) disks: Vec<Disk>,
+    pub(crate) disks_more: usize,
+    /// What they are, how many, and whether somebody should look.
+    pub(crate) stripes: Vec<(String, String, bool)>,
+    pub(crate) rebuild: Option<(String, Bar)>,
+    /// A type of memory, and its bytes that are free, used, pinned, dirty, shared and spilled.
+    pub(crate) types: Vec<(String, [String; 6])>,
+    /// A snapshot, what it holds, and what it alone.
+    pub(crate) held: Vec<[String; 3]>,
+    /// A node, and its copies of sealed files.
+    pub(crate) copies: Vec<[String; 3]>,
+    pub(crate) calls: Vec<Call>,
+    /// How long, which, where, whose, when.
+    pub(crate) slow: Vec<[String; 5]>,
+    pub(crate) quotas: Vec<Full>,
+    pub(crate) quotas_more: usize,
 }
 
 /// Something that may be full.
 #[derive(Debug)]
-struct Full {
-    name: String,
-    used: u64,
-    most: Option<u64>,
+pub(crate) struct Full {
+    pub(crate) name: String,
+    pub(crate) used: u64,
+    pub(crate) most: Option<u64>,
 }
 
 impl Full {
-    fn bar(&self) -> Option<Bar> {
+    pub(crate) fn bar(&self) -> Option<Bar> {
         self.most.map(|most| Bar::used(self.used, most))
     }
 
-    fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         match self.most {
             Some(most) => format!("{} of {}", size(self.used), size(most)),
             None => size(self.used),
@@ -53,48 +68,116 @@ impl Full {
 
 /// A state directory of a node.
 #[derive(Debug, Default)]
-struct Disk {
-    node: String,
-    dir: String,
-    device: String,
-    space: Option<(Bar, String)>,
-    shards: u64,
-    failed: String,
+pub(crate) struct Disk {
+    pub(crate) node: String,
+    pub(crate) dir: String,
+    pub(crate) device: String,
+    pub(crate) space: Option<(Bar, String)>,
+    pub(crate) shards: u64,
+    pub(crate) failed: String,
+    /// Within which 99 of 100 reads, writes and syncs ended, in its slowest place.
+    pub(crate) seconds: [Option<f64>; 3],
+    /// How full it is.
+    pub(crate) thousandths: u64,
 }
 
 impl Disk {
+    fn times(&self) -> [String; 3] {
+        self.seconds.map(|seconds| seconds.map(duration).unwrap_or_default())
+    }
+
     fn shards(&self) -> String {
         size(self.shards)
     }
 }
 
-pub(crate) fn storage(source: &Source) -> io::Result<Response> {
-    let cluster = Cluster::of(source)?;
-    let names = cluster.nodes.iter().filter(|node| node.answers()).map(|node| node.name());
-    let names: Vec<_> = names.collect();
-    let mut disks: Vec<_> =
-        names.iter().flat_map(|name| disks(name, &source.machine(name, "disks"))).collect();
-    disks.sort_by_key(|disk| disk.failed.is_empty());
-    let mut quotas = quotas(&source.read("sys/usage")?, &users());
-    let [disks_more, quotas_more] =
-        [disks.len().saturating_sub(DISKS_MAX), quotas.len().saturating_sub(QUOTAS_MAX)];
-    disks.truncate(DISKS_MAX);
-    quotas.truncate(QUOTAS_MAX);
-    let stripe = |what, number: u64| (what, count(number), number > 0);
-    shown(&Storage {
-        frame: Frame::new(source, &cluster, "/storage", "Storage"),
-        shares: shares(names.iter().map(|name| source.machine(name, "memory"))),
-        disks,
-        disks_more,
-        stripes: [
-            stripe("cannot be read now", cluster.lost_stripes),
-            stripe("lack shards, and are rebuilt", cluster.under_replicated_stripes),
-            stripe("are spread unevenly, and moved", cluster.under_spread_stripes),
-        ],
-        quotas,
-        quotas_more,
-        remarks: cluster.remarks,
-    })
+impl Storage {
+    pub(crate) fn of(source: &Source) -> io::Result<Self> {
+        let cluster = Cluster::of(source)?;
+        let names = cluster.nodes.iter().filter(|node| node.answers()).map(|node| node.name());
+        let names: Vec<_> = names.collect();
+        let mut disks: Vec<_> =
+            names.iter().flat_map(|name| disks(name, &source.machine(name, "disks"))).collect();
+        disks.sort_by_key(|disk| (disk.failed.is_empty(), std::cmp::Reverse(disk.thousandths)));
+        let (metrics, users) = (Metrics::of(source), users());
+        let mut quotas = quotas(&source.read("sys/usage")?, &users);
+        let [disks_more, quotas_more] =
+            [disks.len().saturating_sub(DISKS_MAX), quotas.len().saturating_sub(QUOTAS_MAX)];
+        disks.truncate(DISKS_MAX);
+        quotas.truncate(QUOTAS_MAX);
+        Ok(Self {
+            frame: Frame::new(source, &cluster, "/storage", "Storage"),
+            shares: shares(names.iter().map(|name| source.machine(name, "memory"))),
+            disks,
+            disks_more,
+            stripes: stripes(&cluster, &metrics),
+            rebuild: rebuild(&metrics),
+            types: source.rows("sys/memory").iter().rev().take(ROWS_MAX).rev().map(of_type).collect(),
+            held: held(&source.rows("sys/held")),
+            copies: copies(&source.rows("sys/copies")),
+            calls: metrics.calls(),
+            slow: source.rows("sys/slow").iter().take(ROWS_MAX).map(|call| slow(call, &users)).collect(),
+            quotas,
+            quotas_more,
+            remarks: remarks(&cluster),
+        })
+    }
+}
+
+fn stripes(cluster: &Cluster, metrics: &Metrics) -> Vec<(String, String, bool)> {
+    let stripe = |what: &str, number: u64| (what.to_owned(), count(number), number > 0);
+    let mut all = vec![
+        stripe("cannot be read now", cluster.lost_stripes),
+        stripe("lack shards, and are rebuilt", cluster.under_replicated_stripes),
+    ];
+    for (spare, number) in metrics.by_spare() {
+        let spare = if spare == "0" { "no" } else { &spare };
+        all.push(stripe(&format!("of them may lose {spare} more"), number));
+    }
+    all.push(stripe("are spread unevenly, and moved", cluster.under_spread_stripes));
+    all
+}
+
+fn bytes(row: &Status, key: &str) -> String {
+    whole(row, key).map(size).unwrap_or_default()
+}
+
+fn of_type(row: &Status) -> (String, [String; 6]) {
+    (
+        short(&row.word("type"), 40),
+        ["free", "used", "pinned", "dirty", "shared", "spilled"].map(|key| bytes(row, key)),
+    )
+}
+
+/// All together, which is the last row, and the newest ones.
+fn held(rows: &[Status]) -> Vec<[String; 3]> {
+    let row = |(nth, row): (usize, &Status)| {
+        let name = if nth == 0 { format!("all {}", rows.len() - 1) } else { short(&row.word("name"), 60) };
+        [name, bytes(row, "bytes"), bytes(row, "bytes_alone")]
+    };
+    rows.iter().rev().take(if rows.len() > 1 { ROWS_MAX } else { 0 }).enumerate().map(row).collect()
+}
+
+/// The nodes that have most.
+fn copies(rows: &[Status]) -> Vec<[String; 3]> {
+    let mut nodes: BTreeMap<String, (u64, u64)> = BTreeMap::new();
+    for row in rows {
+        let sum = nodes.entry(row.word("node")).or_default();
+        *sum = (sum.0 + row.count("bytes"), sum.1 + 1);
+    }
+    let mut nodes: Vec<_> = nodes.into_iter().collect();
+    nodes.sort_by_key(|(_, sum)| std::cmp::Reverse(*sum));
+    nodes
+        .into_iter()
+        .take(ROWS_MAX)
+        .map(|(node, (bytes, files))| [node, counted(files, "file"), size(bytes)])
+        .collect()
+}
+
+fn slow(call: &Status, users: &HashMap<String, String>) -> [String; 5] {
+    let (uid, took) = (call.word("uid"), number(call, "seconds").map(duration).unwrap_or_default());
+    let ago = format!("{} ago", span(since(call.count("time"))));
+    [took, call.word("call"), short(&call.word("host"), 40), users.get(&uid).cloned().unwrap_or(uid), ago]
 }
 
 /// The shares of the memory tiers, the fullest first: `share NAME bytes_used N bytes_total N`.
@@ -125,18 +208,32 @@ fn disks(node: &str, text: &str) -> Vec<Disk> {
         let word = |key| place.word(key).unwrap_or_default().to_owned();
         let (dir, shards) = (state_of(&word("dir")), place.number("bytes_shards").unwrap_or_default());
         let failed = Some(word("failed")).filter(|why| why != "no").unwrap_or_default();
+        let seconds = ["read", "write", "sync"]
+            .map(|call| place.word(&format!("{call}_p99_seconds"))?.parse::<f64>().ok());
         if let Some(known) = found.iter_mut().find(|disk| disk.dir == dir) {
             known.shards += shards;
+            for (known, more) in known.seconds.iter_mut().zip(seconds) {
+                *known = known.iter().copied().chain(more).reduce(f64::max);
+            }
             if known.failed.is_empty() {
                 known.failed = failed;
             }
             continue;
         }
-        let space = place.number("bytes_free").zip(place.number("bytes_total")).map(|(free, total)| {
-            let used = total.saturating_sub(free);
-            (Bar::used(used, total), format!("{} of {}", size(used), size(total)))
+        let total = place.number("bytes_total");
+        let usage =
+            place.number("bytes_free").zip(total).map(|(free, total)| (total.saturating_sub(free), total));
+        found.push(Disk {
+            node: node.to_owned(),
+            dir,
+            device: word("device"),
+            space: usage
+                .map(|(used, total)| (Bar::used(used, total), format!("{} of {}", size(used), size(total)))),
+            shards,
+            failed,
+            seconds,
+            thousandths: usage.map_or(0, |(used, total)| used / (total / 1000).max(1)),
         });
-        found.push(Disk { node: node.to_owned(), dir, device: word("device"), space, shards, failed });
     }
     found
 }

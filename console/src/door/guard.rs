@@ -3,6 +3,8 @@
 //! A page of somebody else can have a browser ask this server, by a name of its own that leads here. So only names that nobody else
 //! can give out are answered.
 
+use super::server::{Peer, Way};
+use axum::Extension;
 use axum::extract::{Request, State};
 use axum::http::header::{self, HeaderMap, HeaderName};
 use axum::http::{StatusCode, uri::Authority};
@@ -20,18 +22,43 @@ const TOLD: [(HeaderName, &str); 5] = [
     ),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::X_FRAME_OPTIONS, "DENY"),
-    (header::REFERRER_POLICY, "no-referrer"),
+    // With none at all, browsers would not tell the origin of our own forms.
+    (header::REFERRER_POLICY, "same-origin"),
     (header::CACHE_CONTROL, "no-store"),
 ];
 
+#[derive(Debug)]
+pub(super) struct Guard {
+    /// This machine's names.
+    pub(super) own: Vec<String>,
+    /// Else other machines may read without it what everybody may.
+    pub(super) insists_on_tls: bool,
+}
+
 /// Answers those who may ask.
-pub(crate) async fn guard(State(own): State<Arc<[String]>>, request: Request, next: Next) -> Response {
-    let mut answer = match refusal(request.headers(), &own) {
-        None => next.run(request).await,
+pub(super) async fn guard(
+    State(guard): State<Arc<Guard>>,
+    Extension(peer): Extension<Peer>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let mut answer = match refusal(request.headers(), &guard.own) {
         Some(why) => (StatusCode::FORBIDDEN, format!("{why}\n")).into_response(),
+        None if guard.insists_on_tls && peer.way == Way::Plain => {
+            let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+            let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+            let there = format!("https://{}{path}", host.unwrap_or_default());
+            (
+                StatusCode::TEMPORARY_REDIRECT,
+                [(header::LOCATION, there)],
+                "this server answers other machines by https:// alone\n",
+            )
+                .into_response()
+        }
+        None => next.run(request).await,
     };
     for (name, value) in TOLD {
-        answer.headers_mut().insert(name, header::HeaderValue::from_static(value));
+        answer.headers_mut().entry(name).or_insert_with(|| header::HeaderValue::from_static(value));
     }
     answer
 }
@@ -43,7 +70,7 @@ fn refusal(headers: &HeaderMap, own: &[String]) -> Option<&'static str> {
     if !is_own(host, own) {
         return Some(
             "this server answers by its address, by localhost and by the name of its machine, or by the one that \
-             kos serve --web NAME gives it",
+             --web NAME gives it",
         );
     }
     let is_foreign = |origin: &str| {
@@ -60,7 +87,8 @@ fn is_own(host: &str, own: &[String]) -> bool {
     let is_address = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     !host.as_str().contains('@')
         && (is_address
-            || name.eq_ignore_ascii_case("localhost")
+            // Those below it, too, lead to no other machine.
+            || name.rsplit('.').next().is_some_and(|last| last.eq_ignore_ascii_case("localhost"))
             || own.iter().any(|own| own.eq_ignore_ascii_case(name)))
 }
 
@@ -71,7 +99,15 @@ mod tests {
     #[test]
     fn only_names_that_nobody_else_gives_out_are_answered() {
         let own = ["node-a".to_owned()];
-        for host in ["127.0.0.1:7670", "localhost", "LocalHost:1", "[::1]:7670", "10.0.0.1", "Node-A:80"] {
+        for host in [
+            "127.0.0.1:7670",
+            "localhost",
+            "LocalHost:1",
+            "[::1]:7670",
+            "10.0.0.1",
+            "Node-A:80",
+            "a1.localhost:1",
+        ] {
             assert!(is_own(host, &own), "{host}");
         }
         for host in

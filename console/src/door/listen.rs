@@ -35,6 +35,18 @@ pub(crate) fn listen(web: Option<&str>) -> Result<(TcpListener, Vec<String>), St
     ))
 }
 
+/// What people type to reach a server that listens there.
+pub(crate) fn address(addr: SocketAddr, own: &[String], has_tls: bool) -> String {
+    match own.first() {
+        _ if !has_tls => format!("http://{addr}/"),
+        // The first of two is the one that it was given.
+        Some(name) if own.len() > 1 || addr.ip().is_unspecified() => {
+            format!("https://{name}:{}/", addr.port())
+        }
+        _ => format!("https://{addr}/"),
+    }
+}
+
 /// What `--web` says.
 #[derive(Debug, PartialEq, Eq)]
 struct Wish {

@@ -37,6 +37,7 @@ struct Answer {
 
 impl Console {
     fn start() -> Self {
+        crate::node::isolate();
         let node = Daemon::start();
         let root = node.mount().parent().expect("a directory").to_owned();
         fs::set_permissions(root, Permissions::from_mode(0o755)).expect("chmod");

@@ -1,0 +1,255 @@
+//! Jobs, nodes and devices, and all at once.
+
+use crate::answer::{Answer, Made, Refusal};
+use crate::cluster::{Cluster, Lines, Machine};
+use crate::events::{self, Event};
+use crate::job::address_of;
+use crate::jobs::{Table, Wanted, find, now};
+use crate::source::{Source, bytes};
+use kos_view::status::Status;
+use kos_view::users;
+use serde::Serialize;
+use serde_json::{Map, Value};
+use std::collections::HashMap;
+use std::io::{self, Seek, SeekFrom};
+use utoipa::ToSchema;
+
+const OUTPUT_BYTES_MAX: u64 = 1 << 20;
+const TEXT_BYTES_MAX: u64 = 64 << 10;
+/// Of an export.
+const EVENTS_MAX: usize = 100;
+
+type Fields = Map<String, Value>;
+
+/// What `kos status --json` says.
+pub(super) fn status(source: &Source) -> io::Result<Fields> {
+    Ok(serde_json::from_str(&source.read("sys/status")?)?)
+}
+
+fn known(row: Status) -> Fields {
+    row.0.into_iter().filter(|(_, value)| !value.is_null()).collect()
+}
+
+pub(super) fn table(source: &Source, file: &str) -> Vec<Fields> {
+    source.rows(file).into_iter().map(known).collect()
+}
+
+/// Lines of `key value`, with numbers as numbers.
+fn fields(lines: &Lines) -> Fields {
+    let value = |text: &str| serde_json::from_str(text).map_or_else(|_text| text.into(), Value::Number);
+    lines.all().keys().filter_map(|key| Some((key.clone(), value(lines.word(key)?)))).collect()
+}
+
+fn with_user(mut job: Status, users: &HashMap<String, String>) -> Fields {
+    let user = users.get(&job.word("uid")).cloned();
+    job.0.insert("user".to_owned(), user.into());
+    job.0
+}
+
+/// Some jobs, the newest first.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Jobs {
+    /// Each with the keys of its `status`, `why` it waits, and `user`; null for what is not known yet.
+    #[schema(value_type = Vec<Object>)]
+    jobs: Vec<Fields>,
+    /// The `after` of the next page; null at the end.
+    next: Option<u64>,
+}
+
+impl Jobs {
+    pub(super) fn of(source: &Source, wanted: &Wanted) -> io::Result<Self> {
+        let (found, users) = (find(source, wanted)?, users());
+        Ok(Self {
+            jobs: found.jobs.into_iter().map(|job| with_user(job, &users)).collect(),
+            next: found.next,
+        })
+    }
+}
+
+/// The keys of its `status`, as `id`, `name`, `state` and `exit`; `user`; and these.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Job {
+    #[serde(flatten)]
+    #[schema(value_type = Object)]
+    status: Fields,
+    /// Why it waits, or how far it is.
+    why: String,
+    /// Where it runs, or ran last.
+    nodes: Vec<String>,
+    /// Seconds and bytes.
+    #[schema(value_type = Object)]
+    metrics: Fields,
+    /// Of a service: where it answers on each machine that runs jobs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    address: Option<String>,
+}
+
+impl Job {
+    pub(super) fn of(source: &Source, id: u64) -> Made<Self> {
+        let text = |file: &str| {
+            let text = source.start_of(&format!("jobs/{id}/{file}"), TEXT_BYTES_MAX);
+            text.map_err(|why| Refusal::at(&format!("job {id}"), why))
+        };
+        Ok(Self {
+            status: with_user(Status::parse(&text("status")?), &users()),
+            why: text("why")?.trim_end().to_owned(),
+            nodes: text("nodes")?.lines().map(str::to_owned).collect(),
+            metrics: known(Status::parse(&text("metrics")?)),
+            address: address_of(source, id),
+        })
+    }
+}
+
+pub(super) fn output(source: &Source, id: u64, file: &str, from: u64) -> Made {
+    if !["stdout", "stderr"].contains(&file) {
+        return Err(Refusal::missing("Of a job stdout and stderr are read here."));
+    }
+    let at = |why| Refusal::at(&format!("job {id}"), why);
+    let mut file = source.open(&format!("jobs/{id}/{file}")).map_err(at)?;
+    let end = file.seek(SeekFrom::End(0))?;
+    file.seek(SeekFrom::Start(from.min(end)))?;
+    Ok(Answer::new("application/octet-stream", bytes(&file, OUTPUT_BYTES_MAX)?))
+}
+
+/// A node. What its machine does not tell is left out.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Node {
+    /// Its directory in `/kos/nodes`.
+    name: String,
+    id: u64,
+    host: String,
+    state: String,
+    leads: bool,
+    /// Of the last minute.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    load: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cores: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    memory_bytes_total: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    memory_bytes_used: Option<u64>,
+    /// Of its memory, what is for files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tier_bytes_total: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tier_bytes_used: Option<u64>,
+    /// Places for tasks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    slots: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    busy: Option<u64>,
+    #[schema(value_type = Vec<Object>)]
+    gpus: Vec<Fields>,
+}
+
+impl Node {
+    pub(super) fn all(source: &Source) -> io::Result<Vec<Self>> {
+        let cluster = Cluster::of(source)?;
+        let node = |(node, machine): (&crate::cluster::Node, Machine)| {
+            let ((load, cores), (busy, slots)) = (machine.load.unzip(), cluster.slots(node).unzip());
+            let (memory_bytes_used, memory_bytes_total) = machine.memory.unzip();
+            let (tier_bytes_used, tier_bytes_total) = machine.tier.unzip();
+            Self {
+                name: node.name(),
+                id: node.id,
+                host: node.host.clone(),
+                state: node.state.clone(),
+                leads: node.id == cluster.leader,
+                load,
+                cores,
+                memory_bytes_total,
+                memory_bytes_used,
+                tier_bytes_total,
+                tier_bytes_used,
+                slots,
+                busy,
+                gpus: machine.gpus.iter().map(fields).collect(),
+            }
+        };
+        Ok(Machine::all(source, &cluster.nodes).into_iter().map(node).collect())
+    }
+}
+
+/// What a paragraph of `/kos/nodes/NODE/{cpu,memory,disks,gpus}` says, and these.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Device {
+    node: String,
+    /// `cpu`, `memory`, `disk` or `gpu`.
+    kind: &'static str,
+    #[serde(flatten)]
+    #[schema(value_type = Object)]
+    fields: Fields,
+}
+
+impl Device {
+    pub(super) fn all(source: &Source) -> io::Result<Vec<Self>> {
+        let mut all = Vec::new();
+        for node in Cluster::of(source)?.nodes.iter().filter(|node| node.answers()).map(|node| node.name()) {
+            for (kind, file) in [("cpu", "cpu"), ("memory", "memory"), ("disk", "disks"), ("gpu", "gpus")] {
+                for lines in Lines::all_of(&source.machine(&node, file)) {
+                    let mut fields = fields(&lines);
+                    // Of these there are several lines, and one would mislead.
+                    fields.retain(|key, _| {
+                        !["cache", "numa", "share", "file", "node", "kind"].contains(&&**key)
+                    });
+                    all.push(Self { node: node.clone(), kind, fields });
+                }
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// All state. Its parts are read one after the other.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Export {
+    /// In seconds since 1970.
+    time: u64,
+    #[schema(value_type = Object)]
+    status: Fields,
+    nodes: Vec<Node>,
+    devices: Vec<Device>,
+    /// The newest 10,000 at most, of those that everybody may look at.
+    jobs: Jobs,
+    /// The last 100.
+    events: Vec<Event>,
+    /// What files below `/kos` say, by their paths: `sched/usage`, `sched/running`, `sys/memory` and others.
+    #[schema(value_type = Object)]
+    files: Fields,
+}
+
+impl Export {
+    pub(super) fn of(source: &Source) -> io::Result<Self> {
+        let tables = [
+            "sched/usage",
+            "sched/running",
+            "sys/history",
+            "sys/slow",
+            "sys/memory",
+            "sys/held",
+            "sys/copies",
+        ];
+        let mut files = Fields::new();
+        for file in tables.into_iter().filter(|file| source.newer(file).is_some()) {
+            files.insert(file.to_owned(), table(source, file).into());
+        }
+        for file in ["sched/counts", "sched/metrics"] {
+            files
+                .extend(source.newer(file).map(|text| (file.to_owned(), known(Status::parse(&text)).into())));
+        }
+        let (Table { jobs, is_cut }, users) = (Table::of(source)?, users());
+        let next = jobs.last().filter(|_| is_cut).map(|job| job.count("id"));
+        let mut events = events::all(source)?;
+        events.drain(..events.len().saturating_sub(EVENTS_MAX));
+        Ok(Self {
+            time: now(),
+            status: status(source)?,
+            nodes: Node::all(source)?,
+            devices: Device::all(source)?,
+            jobs: Jobs { jobs: jobs.into_iter().map(|job| with_user(job, &users)).collect(), next },
+            events,
+            files,
+        })
+    }
+}

@@ -1,0 +1,81 @@
+//! The same data for programs, as JSON.
+
+mod data;
+mod metrics;
+mod regions;
+mod submission;
+
+pub(crate) use data::{Device, Export, Job, Jobs, Node};
+pub(crate) use regions::{Place, Regions};
+pub(crate) use submission::Submission;
+
+use crate::answer::{Answer, Made};
+use crate::events::{self, News};
+use crate::jobs::Wanted;
+use crate::source::Source;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+/// What a program may read.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Data {
+    Status,
+    Jobs(Wanted),
+    Job(u64),
+    Output {
+        id: u64,
+        file: String,
+        from: u64,
+    },
+    Nodes,
+    Devices,
+    Regions(Place),
+    History,
+    Export,
+    /// Those behind one.
+    Events(Option<u64>),
+    Metrics,
+}
+
+impl Data {
+    pub(crate) fn answer(&self, source: &Source) -> Made {
+        // So that no mount is not taken for nothing in it.
+        source.dir("jobs")?;
+        Ok(match self {
+            Self::Status => Answer::json(&data::status(source)?)?,
+            Self::Jobs(wanted) => Answer::json(&Jobs::of(source, wanted)?)?,
+            Self::Job(id) => Answer::json(&Job::of(source, *id)?)?,
+            Self::Output { id, file, from } => data::output(source, *id, file, *from)?,
+            Self::Nodes => Answer::json(&Node::all(source)?)?,
+            Self::Devices => Answer::json(&Device::all(source)?)?,
+            Self::Regions(place) => Answer::json(&Regions::of(source, place)?)?,
+            Self::History => Answer::json(&data::table(source, "sys/history"))?,
+            Self::Export => Answer::json(&Export::of(source)?)?,
+            Self::Events(after) => Answer::json(&News::of(&events::all(source)?, *after)?)?,
+            Self::Metrics => Answer::new("text/plain; version=0.0.4; charset=utf-8", metrics::text(source)?),
+        })
+    }
+}
+
+/// A change is made.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Done {
+    /// The job that was made or changed.
+    pub(crate) id: u64,
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct Closed {
+    /// Only its owner and root may look at the job.
+    #[serde(default)]
+    pub(crate) closed: bool,
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct Offset {
+    /// Bytes that are left out.
+    #[serde(default)]
+    pub(crate) from: u64,
+}

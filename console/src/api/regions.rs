@@ -1,0 +1,114 @@
+//! Files below `mem/`, with how they are kept.
+
+use crate::answer::{Made, Refusal};
+use crate::source::{Folder, Source};
+use rustix::fs::{FileType, lgetxattr};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BinaryHeap};
+use std::ffi::OsStr;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::Path;
+use utoipa::{IntoParams, ToSchema};
+
+const NAMES_MAX: usize = 200;
+/// Behind `user.kos.`
+const POLICY: [&str; 7] = ["durability", "ec", "pin", "seal", "type", "consistency", "copies"];
+/// `copies` has a line for each machine.
+const VALUE_BYTES_MAX: usize = 8 << 10;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
+#[serde(default)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct Place {
+    /// A directory below `/kos/mem`, as `models/llama`; no link is followed.
+    dir: String,
+    /// Only names behind this one.
+    after: String,
+}
+
+/// Some of what is in a directory, in the order of its names.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Regions {
+    regions: Vec<Region>,
+    /// The `after` of the next page; null at the end.
+    next: Option<String>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Region {
+    name: String,
+    /// `file`, `directory`, `link` or `other`.
+    kind: &'static str,
+    bytes: u64,
+    uid: u32,
+    /// In seconds since 1970.
+    modified: i64,
+    /// Its attributes `user.kos.*`, where the reader may read it.
+    policy: BTreeMap<String, String>,
+}
+
+impl Regions {
+    pub(super) fn of(source: &Source, place: &Place) -> Made<Self> {
+        if place.dir.split('/').any(|part| part == "..") || place.dir.contains('\0') {
+            return Err(Refusal::bad("dir is a path below /kos/mem, without `..`."));
+        }
+        let path = format!("mem/{}", place.dir);
+        let dir = source.dir(&path).map_err(|why| match Errno::from_io_error(&why) {
+            Some(Errno::LOOP | Errno::NOTDIR | Errno::NAMETOOLONG) => {
+                Refusal::bad(format!("{path} is no directory."))
+            }
+            _ => Refusal::at(&format!("directory {path}"), why),
+        })?;
+        // The first so many, whatever the size of the directory.
+        let mut first = BinaryHeap::new();
+        for name in dir.names()? {
+            let name = name?;
+            let shown = name.to_string_lossy().into_owned();
+            if shown > place.after {
+                first.push((shown, name));
+            }
+            if first.len() > NAMES_MAX + 1 {
+                first.pop();
+            }
+        }
+        let mut names = first.into_sorted_vec();
+        let next = names.get(NAMES_MAX).map(|_| names[NAMES_MAX - 1].0.clone());
+        names.truncate(NAMES_MAX);
+        let regions = names.iter().filter_map(|(_, name)| Region::of(&dir, name).transpose());
+        let regions = regions
+            .collect::<io::Result<_>>()
+            .map_err(|why| Refusal::at(&format!("directory {path}"), why))?;
+        Ok(Self { regions, next })
+    }
+}
+
+impl Region {
+    fn of(dir: &Folder, name: &OsStr) -> io::Result<Option<Self>> {
+        let Some(found) = dir.stat(name)? else { return Ok(None) };
+        let kind = match FileType::from_raw_mode(found.st_mode) {
+            FileType::RegularFile => "file",
+            FileType::Directory => "directory",
+            FileType::Symlink => "link",
+            _ => "other",
+        };
+        // An open could take a lease from who writes it.
+        let path = Path::new(&format!("/proc/self/fd/{}", dir.0.as_raw_fd())).join(name);
+        let attribute = |key: &str| {
+            let mut value = [0; VALUE_BYTES_MAX];
+            let length = lgetxattr(&path, format!("user.kos.{key}"), &mut value[..])
+                .ok()
+                .filter(|&length| length > 0)?;
+            Some((key.to_owned(), String::from_utf8_lossy(&value[..length]).trim_end().to_owned()))
+        };
+        Ok(Some(Self {
+            name: name.to_string_lossy().into_owned(),
+            kind,
+            bytes: found.st_size.unsigned_abs(),
+            uid: found.st_uid,
+            modified: found.st_mtime,
+            policy: POLICY.into_iter().filter_map(attribute).collect(),
+        }))
+    }
+}

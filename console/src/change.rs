@@ -1,0 +1,209 @@
+//! What can be changed: jobs are dropped, told a word and removed, as by a shell.
+
+use crate::answer::{Made, Refusal};
+use crate::source::{Source, bytes};
+use axum::http::StatusCode;
+use kos_types::limits::JOB_SPEC_BYTES_MAX;
+use kos_view::status::Status;
+use rustix::fs::{AtFlags, OFlags, readlinkat, unlinkat};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::os::fd::IntoRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+/// How long somebody else may take to drop a file of the same name.
+const TAKEN_MAX: Duration = Duration::from_secs(5);
+/// The kernel tells of a close after it has returned.
+const BEGINS_MAX: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_millis(5);
+const NAME_BYTES_MAX: usize = 240;
+const TEXT_BYTES_MAX: u64 = 64 << 10;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Change {
+    /// A file; at one that is closed only its owner may look.
+    Drop {
+        name: String,
+        text: Vec<u8>,
+        closed: bool,
+    },
+    Again(u64),
+    Cancel(u64),
+    Suspend(u64),
+    Resume(u64),
+    Remove(u64),
+}
+
+impl Change {
+    /// By the word that an address has for it.
+    pub(crate) fn named(word: &str, id: u64) -> Option<Self> {
+        let all = [Self::Again(id), Self::Cancel(id), Self::Suspend(id), Self::Resume(id), Self::Remove(id)];
+        all.into_iter().find(|change| change.word() == word)
+    }
+
+    pub(crate) const fn word(&self) -> &'static str {
+        match self {
+            Self::Drop { .. } => "submit",
+            Self::Again(_) => "again",
+            Self::Cancel(_) => "cancel",
+            Self::Suspend(_) => "suspend",
+            Self::Resume(_) => "resume",
+            Self::Remove(_) => "remove",
+        }
+    }
+
+    /// What it is about: a job's number, or a file's name.
+    pub(crate) fn object(&self) -> String {
+        match self {
+            Self::Drop { name, .. } => name.chars().take(NAME_BYTES_MAX).collect(),
+            Self::Again(id) | Self::Cancel(id) | Self::Suspend(id) | Self::Resume(id) | Self::Remove(id) => {
+                id.to_string()
+            }
+        }
+    }
+
+    pub(crate) const fn makes_a_job(&self) -> bool {
+        matches!(self, Self::Drop { .. } | Self::Again(_))
+    }
+
+    /// Answers the job that was made or changed.
+    pub(crate) fn make(&self, source: &Source) -> Made<u64> {
+        // So that no mount is not taken for no job.
+        source.dir("jobs")?;
+        match *self {
+            Self::Drop { ref name, ref text, closed } => drop_job(source, name, text, closed),
+            Self::Again(id) => again(source, id),
+            Self::Cancel(id) => tell(source, id, "kill"),
+            Self::Suspend(id) => tell(source, id, "suspend"),
+            Self::Resume(id) => tell(source, id, "resume"),
+            Self::Remove(id) => remove(source, id),
+        }
+    }
+}
+
+fn at(id: u64) -> impl Fn(io::Error) -> Refusal {
+    move |why| Refusal::at(&format!("job {id}"), why)
+}
+
+fn status(source: &Source, id: u64) -> Made<Status> {
+    Ok(Status::parse(&source.start_of(&format!("jobs/{id}/status"), TEXT_BYTES_MAX).map_err(at(id))?))
+}
+
+fn tell(source: &Source, id: u64, word: &str) -> Made<u64> {
+    let mut ctl = source.open_as(format!("jobs/{id}/ctl"), OFlags::WRONLY, 0).map_err(at(id))?;
+    let status = status(source, id)?;
+    if status.has_ended() {
+        let text = format!("Job {id} has ended: it is {}.", status.word("state"));
+        return Err(Refusal::new(StatusCode::CONFLICT, text));
+    }
+    match ctl.write_all(word.as_bytes()) {
+        Err(e) if e.kind() == ErrorKind::InvalidInput => {
+            Err(Refusal::new(StatusCode::CONFLICT, format!("Job {id} does not take that now.")))
+        }
+        told => told.map(|()| id).map_err(at(id)),
+    }
+}
+
+fn remove(source: &Source, id: u64) -> Made<u64> {
+    // Who is not its owner would take away as much of it as he may, and leave the rest.
+    source.open_as(format!("jobs/{id}/ctl"), OFlags::WRONLY, 0).map_err(at(id))?;
+    if !status(source, id)?.has_ended() {
+        return Err(Refusal::new(StatusCode::CONFLICT, format!("Job {id} has not ended: cancel it first.")));
+    }
+    fs::remove_dir_all(source.mount.join(format!("jobs/{id}"))).map(|()| id).map_err(at(id))
+}
+
+fn again(source: &Source, id: u64) -> Made<u64> {
+    let status = status(source, id)?;
+    // It would run as who asks: a click of root's must not give somebody's script root's rights.
+    if Some(status.count("uid")) != source.uid.map(u64::from) {
+        return Err(Refusal::new(StatusCode::FORBIDDEN, format!("Only its owner runs job {id} again.")));
+    }
+    let spec = source.open(&format!("jobs/{id}/spec")).map_err(at(id))?;
+    let closed = source.dir(&format!("jobs/{id}")).map_err(at(id))?.0.metadata()?.mode() & 0o004 == 0;
+    let name = Some(status.word("name")).filter(|name| wrong_name(name).is_none());
+    let name = name.unwrap_or_else(|| format!("again-{id}"));
+    drop_job(source, &name, &bytes(&spec, JOB_SPEC_BYTES_MAX as u64)?, closed)
+}
+
+/// Why a file of this name would be no job.
+fn wrong_name(name: &str) -> Option<&'static str> {
+    if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(['/', '\0']) {
+        Some("A job's name has 1 to 240 bytes, and no slash.")
+    } else if name.starts_with('.') || ["~", ".tmp", ".part"].iter().any(|end| name.ends_with(end)) {
+        Some("Copiers use such names for unfinished files: give it another name.")
+    } else if name.bytes().all(|byte| byte.is_ascii_digit()) {
+        Some("A number names a job's directory: give it another name.")
+    } else {
+        None
+    }
+}
+
+/// A file is judged whenever a descriptor of it is closed, and leaves the directory with the last one. So while there is a second
+/// one nobody else can drop a file of that name, and the newest job of that name is ours.
+fn drop_job(source: &Source, name: &str, text: &[u8], closed: bool) -> Made<u64> {
+    if let Some(why) = wrong_name(name).or_else(|| text.is_empty().then_some("The job is empty.")) {
+        return Err(Refusal::bad(why));
+    }
+    let mut file = create(source, name, if closed { 0o600 } else { 0o644 })?;
+    let last = match file.try_clone().and_then(|last| file.write_all(text).map(|()| last)) {
+        Ok(last) => last,
+        Err(e) => {
+            // Half a script must not run.
+            unlinkat(source.dir("jobs")?.0, name, AtFlags::empty()).map_err(io::Error::from)?;
+            return Err(e.into());
+        }
+    };
+    close(file).map_err(|why| rejected(source, name, why))?;
+    let link = readlinkat(source.dir("jobs/by-name")?.0, name, Vec::new()).map_err(io::Error::from)?;
+    let id = link.to_str().ok().and_then(|link| link.strip_prefix("../")?.parse().ok());
+    let id = id.ok_or_else(|| io::Error::other("by-name leads to no job"))?;
+    close(last)?;
+    let began = Instant::now();
+    while began.elapsed() < BEGINS_MAX && status(source, id).is_ok_and(|status| status.word("state") == "new")
+    {
+        sleep(POLL);
+    }
+    Ok(id)
+}
+
+fn create(source: &Source, name: &str, mode: u32) -> Made<File> {
+    let (began, flags) = (Instant::now(), OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL);
+    loop {
+        match source.open_as(format!("jobs/{name}"), flags, mode) {
+            Err(e) if e.kind() == ErrorKind::AlreadyExists => {
+                if began.elapsed() > TAKEN_MAX || source.dir(&format!("jobs/{name}")).is_ok() {
+                    let text = "Something else has this name in jobs/: give it another one.";
+                    return Err(Refusal::new(StatusCode::CONFLICT, text));
+                }
+                sleep(POLL);
+            }
+            made => return made.map_err(|why| Refusal::at("the directory of jobs", why)),
+        }
+    }
+}
+
+/// With what the node wrote about a file, if an error of close says that it was judged.
+fn rejected(source: &Source, name: &str, why: io::Error) -> Refusal {
+    let status = match why.kind() {
+        ErrorKind::InvalidInput => StatusCode::BAD_REQUEST,
+        ErrorKind::WouldBlock | ErrorKind::QuotaExceeded => StatusCode::TOO_MANY_REQUESTS,
+        _ => return why.into(),
+    };
+    let said = source.start_of(&format!("jobs/rejected/{name}.error"), TEXT_BYTES_MAX);
+    Refusal::new(
+        status,
+        format!("It was refused: {}", said.unwrap_or_else(|_unread| why.to_string()).trim_end()),
+    )
+}
+
+/// close(2) with its error.
+fn close(file: File) -> io::Result<()> {
+    #[expect(unsafe_code, reason = "the standard library hides the error of close")]
+    // SAFETY: the descriptor is ours, and nothing else closes it.
+    let closed = unsafe { rustix::io::try_close(file.into_raw_fd()) };
+    Ok(closed?)
+}

@@ -1,0 +1,172 @@
+//! Who asks, and how his question gets its answer. All reading is done by threads of which there are only so many: a mount that
+//! hangs holds these up and nobody else.
+
+use super::server::{Peer, Way};
+use crate::answer::{Answer, Made, Refusal};
+use crate::ask::Ask;
+use crate::keeper::{BROWSER_SECONDS, Line, Request};
+use crate::keys::Kind;
+use crate::source::Source;
+use axum::extract::FromRequestParts;
+use axum::http::header::{
+    AUTHORIZATION, CONTENT_TYPE, COOKIE, HOST, LOCATION, ORIGIN, SET_COOKIE, WWW_AUTHENTICATE,
+};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+/// Answers that are made at once.
+pub(super) const READERS_MAX: usize = 16;
+/// Streams of events: they leave connections for others.
+const STREAMS_MAX: usize = 64;
+/// For an answer, and before it for its turn.
+const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+
+/// What handlers share.
+#[derive(Debug, Clone)]
+pub(super) struct App {
+    /// None on a user's own node.
+    everybody: Option<Arc<Source>>,
+    keeper: Arc<Line>,
+    readers: Arc<Semaphore>,
+    pub(super) streams: Arc<Semaphore>,
+}
+
+impl App {
+    pub(super) fn new(everybody: Option<Source>, keeper: Line) -> Self {
+        let [readers, streams] = [READERS_MAX, STREAMS_MAX].map(|most| Arc::new(Semaphore::new(most)));
+        Self { everybody: everybody.map(Arc::new), keeper: Arc::new(keeper), readers, streams }
+    }
+
+    async fn by_reader(&self, make: impl FnOnce() -> Made + Send + 'static) -> Made {
+        let made = async {
+            let turn = Arc::clone(&self.readers).acquire_owned().await.map_err(io::Error::other)?;
+            let reader = tokio::task::spawn_blocking(move || {
+                let made = make();
+                drop(turn);
+                made
+            });
+            reader.await.map_err(io::Error::from)?
+        };
+        let late = format!("No answer within {ANSWER_LIMIT:?}; a change may still be made");
+        timeout(ANSWER_LIMIT, made).await.map_err(|_late| io::Error::new(ErrorKind::TimedOut, late))?
+    }
+
+    async fn by_keeper(&self, request: Request) -> Made {
+        let keeper = Arc::clone(&self.keeper);
+        self.by_reader(move || Ok(keeper.ask(&request)?)).await
+    }
+
+    async fn for_everybody(&self, ask: Ask) -> Made {
+        let own = || Refusal::unknown("This node is a user's own, and shows nothing without his login.");
+        let source = self.everybody.clone().ok_or_else(own)?;
+        self.by_reader(move || ask.answer(&source)).await
+    }
+
+    /// Answers why not; nothing where it is there.
+    pub(super) async fn make_home(&self, uid: u32, gid: u32) -> String {
+        match self.by_keeper(Request::Home { uid, gid }).await {
+            Ok(answer) => String::from_utf8_lossy(&answer.body).into_owned(),
+            Err(why) => why.text,
+        }
+    }
+}
+
+/// Somebody who asks, with the key that he gives.
+#[derive(Debug, Clone)]
+pub(super) struct Caller {
+    pub(super) app: App,
+    peer: Peer,
+    /// What the cookie of this server is called: a browser has one jar for all ports of a host.
+    cookie: String,
+    key: Option<(Kind, String)>,
+    /// The guard has seen that it is this server's.
+    has_origin: bool,
+}
+
+impl FromRequestParts<App> for Caller {
+    type Rejection = StatusCode;
+
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, StatusCode> {
+        let peer = *parts.extensions.get::<Peer>().ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
+        let host = parts.headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+        let port = host.rsplit(':').next().and_then(|port| port.parse::<u16>().ok()).unwrap_or_default();
+        let cookie = format!("{}kos-{port}", if peer.way == Way::Tls { "__Host-" } else { "" });
+        let (key, has_origin) = (key_in(&parts.headers, &cookie), parts.headers.contains_key(ORIGIN));
+        Ok(Self { app: app.clone(), peer, cookie, key, has_origin })
+    }
+}
+
+fn key_in(headers: &HeaderMap, cookie: &str) -> Option<(Kind, String)> {
+    // Other schemes are those of a proxy before this server.
+    let said = headers.get(AUTHORIZATION).and_then(|said| said.to_str().ok()?.split_once(' '));
+    if let Some((_, token)) = said.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) {
+        return Some((Kind::Token, token.trim().to_owned()));
+    }
+    let jars = headers.get_all(COOKIE).into_iter().filter_map(|jar| jar.to_str().ok());
+    let mut pairs = jars.flat_map(|jar| jar.split(';')).filter_map(|pair| pair.trim().split_once('='));
+    pairs.find(|(name, _)| *name == cookie).map(|(_, key)| (Kind::Browser, key.to_owned()))
+}
+
+impl Caller {
+    pub(super) fn with_login(self, key: String) -> Self {
+        Self { key: Some((Kind::Login, key)), ..self }
+    }
+
+    pub(super) async fn ask(&self, ask: Ask) -> Response {
+        self.respond(self.answer(ask).await)
+    }
+
+    pub(super) async fn answer(&self, ask: Ask) -> Answer {
+        self.made(ask.clone()).await.unwrap_or_else(|why| ask.refused(&why))
+    }
+
+    async fn made(&self, ask: Ask) -> Made {
+        let Some((kind, key)) = self.key.clone() else { return self.app.for_everybody(ask).await };
+        if self.peer.way == Way::Plain {
+            return Err(Refusal::new(
+                StatusCode::FORBIDDEN,
+                "From other machines keys are taken by https:// alone.",
+            ));
+        }
+        let only_reads = matches!(ask, Ask::Page(_) | Ask::Data(_) | Ask::Audit);
+        if kind == Kind::Browser && !only_reads && !self.has_origin {
+            return Err(Refusal::new(
+                StatusCode::FORBIDDEN,
+                "A browser changes things by these pages alone.",
+            ));
+        }
+        let from = self.peer.addr.ip().to_canonical().to_string();
+        let answer = self.app.by_keeper(Request::Ask { key, kind, from, ask: ask.clone() }).await?;
+        if kind == Kind::Browser && only_reads && answer.status == StatusCode::UNAUTHORIZED {
+            // His login has ended: he is anybody again.
+            let answer = self.app.for_everybody(ask.clone()).await.unwrap_or_else(|why| ask.refused(&why));
+            return Ok(Answer { key: Some(String::new()), ..answer });
+        }
+        Ok(answer)
+    }
+
+    pub(super) fn respond(&self, answer: Answer) -> Response {
+        let mut response = Response::builder().status(answer.status).header(CONTENT_TYPE, answer.kind);
+        if let Some(location) = answer.location {
+            response = response.header(LOCATION, location);
+        }
+        if answer.status == StatusCode::UNAUTHORIZED {
+            response = response.header(WWW_AUTHENTICATE, "Bearer");
+        }
+        if let Some(key) = answer.key {
+            let (name, age) = (&self.cookie, if key.is_empty() { 0 } else { BROWSER_SECONDS });
+            let secure = if self.peer.way == Way::Tls { "; Secure" } else { "" };
+            let cookie = format!("{name}={key}; Max-Age={age}; Path=/; HttpOnly; SameSite=Strict{secure}");
+            response = response.header(SET_COOKIE, cookie);
+        }
+        let failed =
+            |e: axum::http::Error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{e}\n")).into_response();
+        response.body(answer.body.into()).unwrap_or_else(failed)
+    }
+}

@@ -1,0 +1,88 @@
+//! How programs of this machine find a console: by a socket in the abstract space, which is gone with it. The kernel tells them
+//! whose process that is. They say a line: an empty one to hear its address, `home` to get a home on the mount.
+
+use super::app::App;
+use kos_types::log_line;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::Interest;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+
+const HOME: &[u8] = b"home\n";
+/// For the line to come.
+const LINE_LIMIT: Duration = Duration::from_secs(2);
+/// Longer than the console waits for the mount.
+const HOME_LIMIT: Duration = Duration::from_secs(15);
+const CALLERS_MAX: usize = 32;
+const SAID_BYTES_MAX: u64 = 1024;
+
+/// A name that another console has stays that one's, but for the first one of a node's: by that it is ended.
+pub(super) fn bind(names: &[String], is_of_node: bool) -> Result<Vec<UnixListener>, String> {
+    let mut bound = Vec::new();
+    for (nth, name) in names.iter().enumerate() {
+        match SocketAddr::from_abstract_name(name).and_then(|addr| UnixListener::bind_addr(&addr)) {
+            Ok(listener) => bound.push(listener),
+            Err(e) if e.kind() == io::ErrorKind::AddrInUse && !(is_of_node && nth == 0) => {}
+            Err(e) => return Err(format!("cannot listen at @{name}: {e}")),
+        }
+    }
+    Ok(bound)
+}
+
+/// For the runtime that this is called in.
+pub(super) fn taken(listener: UnixListener) -> Result<tokio::net::UnixListener, String> {
+    let taken = listener.set_nonblocking(true).and_then(|()| tokio::net::UnixListener::from_std(listener));
+    taken.map_err(|e| format!("cannot listen for programs of this machine: {e}"))
+}
+
+pub(super) async fn serve(listener: tokio::net::UnixListener, address: String, app: App) {
+    let callers = Arc::new(Semaphore::new(CALLERS_MAX));
+    while let Ok(place) = Arc::clone(&callers).acquire_owned().await {
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                let (address, app) = (address.clone(), app.clone());
+                tokio::spawn(async move {
+                    // How it ends is the other side's affair.
+                    let _ = converse(&stream, address, &app).await;
+                    drop(place);
+                });
+            }
+            Err(e) => {
+                log_line(format_args!("kos serve: cannot take a connection: {e}"));
+                sleep(Duration::from_secs(1)).await;
+            }
+        }
+    }
+}
+
+/// Lines are so short that they come and go whole.
+async fn converse(stream: &tokio::net::UnixStream, address: String, app: &App) -> io::Result<()> {
+    let mut line = [0; HOME.len()];
+    let read = stream.async_io(Interest::READABLE, || Ok(rustix::io::read(stream, &mut line)?));
+    let length = timeout(LINE_LIMIT, read).await??;
+    let said = if &line[..length] == HOME {
+        let caller = stream.peer_cred()?;
+        app.make_home(caller.uid(), caller.gid()).await
+    } else {
+        address
+    };
+    let said = said + "\n";
+    let write = stream.async_io(Interest::WRITABLE, || Ok(rustix::io::write(stream, said.as_bytes())?));
+    timeout(LINE_LIMIT, write).await?.map(drop)
+}
+
+/// Has the console make the home of who asks.
+pub(crate) fn ask_for_home(name: &str) -> io::Result<()> {
+    let none =
+        |_| io::Error::other("it is made by a console of this machine (sudo kos up), or by your first job");
+    let mut stream = UnixStream::connect_addr(&SocketAddr::from_abstract_name(name)?).map_err(none)?;
+    stream.set_read_timeout(Some(HOME_LIMIT))?;
+    stream.write_all(HOME)?;
+    let mut said = String::new();
+    BufReader::new(stream.take(SAID_BYTES_MAX)).read_line(&mut said)?;
+    if said == "\n" { Ok(()) } else { Err(io::Error::other(said.trim_end().replace(char::is_control, "?"))) }
+}

@@ -1,0 +1,65 @@
+//! The certificate: a node's is in its state directory, where its owner may put another one; else it is made at each start.
+
+use kos_types::make_dir;
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use std::error::Error;
+use std::fs::{self, File};
+use std::io::Write;
+use std::net::IpAddr;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use tokio_rustls::TlsAcceptor;
+
+const DIR: &str = "web";
+const CHAIN: &str = "cert.pem";
+const KEY: &str = "key.pem";
+
+type Tried<T> = Result<T, Box<dyn Error>>;
+
+/// For a server with these names and this address.
+pub(super) fn acceptor(state: Option<&Path>, own: &[String], ip: IpAddr) -> Result<TlsAcceptor, String> {
+    let addr = Some(ip).filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string());
+    let names = own.iter().cloned().chain(addr).chain(["localhost".to_owned()]).collect();
+    match state.map(|state| state.join(DIR)) {
+        None => make(names).and_then(|pair| of(&pair)).map_err(|e| format!("cannot make a certificate: {e}")),
+        Some(dir) => kept(&dir, names)
+            .and_then(|pair| of(&pair))
+            .map_err(|e| format!("cannot use {CHAIN} and {KEY} in {}: {e}", dir.display())),
+    }
+}
+
+/// A certificate that is signed by its own key, and that.
+fn make(names: Vec<String>) -> Tried<[String; 2]> {
+    let made = rcgen::generate_simple_self_signed(names)?;
+    Ok([made.cert.pem(), made.signing_key.serialize_pem()])
+}
+
+fn kept(dir: &Path, names: Vec<String>) -> Tried<[String; 2]> {
+    if !dir.try_exists()? {
+        // Both or none, whenever the power fails.
+        let draft = dir.with_extension("new");
+        make_dir(&draft)?;
+        for (name, text) in [CHAIN, KEY].into_iter().zip(make(names)?) {
+            let mut file =
+                File::options().write(true).create(true).truncate(true).mode(0o600).open(draft.join(name))?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()?;
+        }
+        File::open(&draft)?.sync_all()?;
+        fs::rename(draft, dir)?;
+    }
+    Ok([fs::read_to_string(dir.join(CHAIN))?, fs::read_to_string(dir.join(KEY))?])
+}
+
+fn of([chain, key]: &[String; 2]) -> Tried<TlsAcceptor> {
+    let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<_, _>>()?;
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes())?;
+    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(chain, key)?;
+    Ok(Arc::new(config).into())
+}

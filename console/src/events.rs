@@ -1,0 +1,106 @@
+//! `sys/events`. Its older half goes from time to time, and each leader has its own: so an event is known by its time, not by where
+//! it stands.
+
+use crate::source::Source;
+use kos_view::status::unix_seconds;
+use serde::{Deserialize, Serialize};
+use std::fmt::Write as _;
+use std::io;
+use utoipa::ToSchema;
+
+/// More than one second has: of a kind there are 20 in a minute.
+const IN_A_SECOND_MAX: u64 = 1000;
+/// What somebody gets who begins to follow.
+const FIRST_MAX: usize = 20;
+
+/// Something that happened to the cluster.
+#[derive(Debug, Clone, Serialize, ToSchema)]
+pub(crate) struct Event {
+    /// Later ones have higher ones.
+    pub(crate) id: u64,
+    /// In UTC, as `2026-12-24T08:00:00Z`.
+    pub(crate) time: String,
+    /// One word, as `mount` or `rebuilding`.
+    pub(crate) kind: String,
+    pub(crate) text: String,
+}
+
+impl Event {
+    /// Since 1970.
+    pub(crate) const fn seconds(&self) -> u64 {
+        self.id / IN_A_SECOND_MAX
+    }
+}
+
+/// The oldest first.
+pub(crate) fn all(source: &Source) -> io::Result<Vec<Event>> {
+    Ok(parse(&source.read("sys/events")?))
+}
+
+/// The same of the last ones, which are enough to look at.
+pub(crate) fn last(source: &Source, most: usize) -> io::Result<Vec<Event>> {
+    let text = source.read("sys/events")?;
+    Ok(parse(&text[text.rmatch_indices('\n').nth(most).map_or(0, |(end, _)| end + 1)..]))
+}
+
+fn parse(text: &str) -> Vec<Event> {
+    let mut last = 0;
+    let event = |line: &str| {
+        let mut words = line.splitn(3, ' ');
+        let (time, kind, text) = (words.next()?, words.next()?, words.next()?);
+        // Also where the clock went back.
+        last = (last + 1).max(unix_seconds(time)? * IN_A_SECOND_MAX);
+        Some(Event { id: last, time: time.to_owned(), kind: kind.to_owned(), text: text.to_owned() })
+    };
+    text.lines().filter_map(event).collect()
+}
+
+/// The next piece of a stream.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct News {
+    /// As server-sent events; a comment where there are none, by which it is noticed that nobody listens.
+    pub(crate) text: String,
+    /// The last event that has been told.
+    pub(crate) end: u64,
+}
+
+impl News {
+    pub(crate) fn of(events: &[Event], after: Option<u64>) -> io::Result<Self> {
+        let first = match after {
+            Some(after) => events.partition_point(|event| event.id <= after),
+            None => events.len().saturating_sub(FIRST_MAX),
+        };
+        let mut news = Self { text: String::new(), end: after.unwrap_or_default() };
+        for event in &events[first..] {
+            // Text takes all that is written.
+            let _ = write!(news.text, "id: {}\ndata: {}\n\n", event.id, serde_json::to_string(event)?);
+            news.end = event.id;
+        }
+        if news.text.is_empty() {
+            news.text = ":\n".to_owned();
+        }
+        Ok(news)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_event_is_told_once_also_when_older_ones_have_gone() {
+        let lines = [
+            "1970-01-01T00:00:01Z start a\n",
+            "1970-01-01T00:00:02Z mount b\n",
+            "1970-01-01T00:00:02Z mount c\r\"\n",
+        ];
+        let first = News::of(&parse(&lines[..2].concat()), None).expect("news");
+        assert_eq!((first.text.matches("data: ").count(), first.end), (2, 2000));
+        let events = parse(&lines[1..].concat());
+        let second = News::of(&events, Some(first.end)).expect("news");
+        let data = r#"{"id":2001,"time":"1970-01-01T00:00:02Z","kind":"mount","text":"c\r\""}"#;
+        assert_eq!(second.text, format!("id: 2001\ndata: {data}\n\n"));
+        let third = News::of(&events, Some(second.end)).expect("news");
+        assert_eq!((&*third.text, third.end), (":\n", 2001));
+    }
+}

@@ -1,0 +1,179 @@
+//! What is measured over time: the last hour, how long calls take, and a rebuild. Of a leader that measures none of it there is
+//! nothing here.
+
+use crate::amount::{count, duration, size};
+use crate::source::Source;
+use kos_view::status::{Status, span};
+use serde_json::Value;
+
+/// Seconds that a chart shows, at most and at least.
+const HOUR: u64 = 3600;
+const SECONDS_MIN: u64 = 300;
+
+/// A number of a row, if it is known.
+pub(crate) fn number(row: &Status, key: &str) -> Option<f64> {
+    row.0.get(key).and_then(Value::as_f64)
+}
+
+/// The same of bytes and other whole numbers.
+pub(crate) fn whole(row: &Status, key: &str) -> Option<u64> {
+    row.0.get(key).and_then(Value::as_u64)
+}
+
+/// A column of `sys/history`.
+#[derive(Debug)]
+pub(crate) struct Chart {
+    pub(crate) name: &'static str,
+    pub(crate) key: &'static str,
+    /// The newest value, as people read it.
+    pub(crate) now: String,
+    /// The value at its upper edge, and the same for people.
+    pub(crate) top: f64,
+    pub(crate) top_text: String,
+    /// That it shows: fewer than an hour has where no more is known.
+    seconds: u64,
+    /// Seconds before the newest one, each with its value.
+    values: Vec<(u64, f64)>,
+}
+
+impl Chart {
+    /// Those of which something is known.
+    pub(crate) fn all(source: &Source) -> Vec<Self> {
+        let rows = source.rows("sys/history");
+        let Some(last) = rows.last() else { return Vec::new() };
+        let seconds =
+            (last.count("time").saturating_sub(rows[0].count("time")) + 10).clamp(SECONDS_MIN, HOUR);
+        let chart = |name, key, least: f64, text: fn(f64) -> String| {
+            let value = |row: &Status| {
+                Some((last.count("time").saturating_sub(row.count("time")), number(row, key)?))
+            };
+            let values: Vec<_> = rows.iter().filter_map(value).filter(|(age, _)| *age < seconds).collect();
+            let top = values.iter().map(|(_, value)| *value).reduce(f64::max)?.max(least);
+            let now = number(last, key).map_or_else(|| "none now".to_owned(), text);
+            Some(Self { name, key, now, top, top_text: text(top), seconds, values })
+        };
+        let rate = |bytes: f64| format!("{}/s", size(bytes as u64));
+        let cores = number(last, "cores").unwrap_or(1.0);
+        let charts = [
+            chart("Read", "read_bytes_per_second", 1_048_576.0, rate),
+            chart("Written", "written_bytes_per_second", 1_048_576.0, rate),
+            chart("Read, 99 of 100 within", "read_p99_seconds", 0.001, duration),
+            chart("Cores busy", "cores_busy", cores, |cores| count(cores.round() as u64)),
+        ];
+        charts.into_iter().flatten().collect()
+    }
+
+    /// How far it goes back.
+    pub(crate) fn minutes(&self) -> u64 {
+        (self.seconds + 30) / 60
+    }
+
+    /// Its time in so many steps, or in as many as were measured, the oldest first: the highest value of each, from 0 to 1.
+    pub(crate) fn steps(&self, steps: usize) -> Vec<Option<f64>> {
+        // A value comes about every 10 s.
+        let steps = steps.min(self.seconds as usize / 12);
+        let mut all = vec![None; steps];
+        for &(age, value) in &self.values {
+            if let Some(step) = all.iter_mut().nth_back(age as usize * steps / self.seconds as usize) {
+                *step = Some(step.unwrap_or(0.0_f64).max(value / self.top));
+            }
+        }
+        all
+    }
+}
+
+/// The lines of `sys/metrics`.
+#[derive(Debug)]
+pub(crate) struct Metrics(Vec<(String, f64)>);
+
+/// How long calls of one kind took, since the leader's start.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Call {
+    pub(crate) name: String,
+    pub(crate) number: String,
+    pub(crate) half: String,
+    pub(crate) most: String,
+}
+
+impl Metrics {
+    pub(crate) fn of(source: &Source) -> Self {
+        Self::parse(&source.read("sys/metrics").unwrap_or_default())
+    }
+
+    fn parse(text: &str) -> Self {
+        let pair = |line: &str| {
+            line.rsplit_once(' ').and_then(|(name, value)| Some((name.to_owned(), value.parse().ok()?)))
+        };
+        Self(text.lines().filter(|line| !line.starts_with('#')).filter_map(pair).collect())
+    }
+
+    fn number(&self, name: &str) -> Option<u64> {
+        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| *value as u64)
+    }
+
+    /// What stands between a beginning of names and the end of their last label, each with its value.
+    fn labelled<'a>(&'a self, start: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
+        self.0
+            .iter()
+            .filter_map(move |(name, value)| Some((name.strip_prefix(start)?.strip_suffix("\"}")?, *value)))
+    }
+
+    pub(crate) fn calls(&self) -> Vec<Call> {
+        let call = |(name, number): (&str, f64)| {
+            let start = format!("kos_call_seconds_bucket{{call=\"{name}\",le=\"");
+            let within = |part: f64| {
+                let bound = self.labelled(&start).find(|(_, below)| *below >= part * number);
+                let bound =
+                    bound.and_then(|(bound, _)| bound.parse().ok()).filter(|bound: &f64| bound.is_finite());
+                bound.map_or_else(|| "longer".to_owned(), duration)
+            };
+            Call {
+                name: name.to_owned(),
+                number: count(number as u64),
+                half: within(0.5),
+                most: within(0.99),
+            }
+        };
+        self.labelled("kos_call_seconds_count{call=\"")
+            .filter(|(_, number)| *number > 0.0)
+            .map(call)
+            .collect()
+    }
+
+    /// Stripes that lack shards: how many more they may lose, and how many they are.
+    pub(crate) fn by_spare(&self) -> Vec<(String, u64)> {
+        let all = self.labelled("kos_stripes_by_spare{shards=\"");
+        all.map(|(spare, stripes)| (spare.to_owned(), stripes as u64))
+            .filter(|(_, stripes)| *stripes > 0)
+            .collect()
+    }
+
+    /// While one runs: a sentence, stripes that are done, and all of them.
+    pub(crate) fn rebuild(&self) -> Option<(String, u64, u64)> {
+        let left = self.number("kos_rebuild_stripes_left").filter(|&left| left > 0)?;
+        let (done, seconds) =
+            (self.number("kos_rebuild_stripes_done")?, self.number("kos_rebuild_seconds_left")?);
+        Some((format!("Whole again in about {}.", span(seconds)), done, done + left))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_of_calls_are_the_bounds_of_their_buckets() {
+        let bucket = |le, below| format!("kos_call_seconds_bucket{{call=\"read\",le=\"{le}\"}} {below}\n");
+        let text = bucket("0.000016", 49) + &bucket("0.002048", 98) + &bucket("+Inf", 100);
+        let calls = Metrics::parse(&(text + "kos_call_seconds_count{call=\"read\"} 100\n")).calls();
+        let [name, number, half, most] = ["read", "100", "2.0 ms", "longer"].map(str::to_owned);
+        assert_eq!(calls, [Call { name, number, half, most }]);
+    }
+
+    #[test]
+    fn time_without_values_is_a_gap_and_no_zero() {
+        let (now, top_text, values) = (String::new(), String::new(), vec![(3599, 1.0), (10, 4.0), (0, 2.0)]);
+        let chart = Chart { name: "", key: "", now, top: 4.0, top_text, seconds: HOUR, values };
+        assert_eq!(chart.steps(3), [Some(0.25), None, Some(1.0)]);
+    }
+}

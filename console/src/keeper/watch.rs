@@ -1,0 +1,50 @@
+//! A node that ends otherwise than by `kos down` leaves no console behind. The mount is not asked: that would keep it busy.
+
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+const LOOK: Duration = Duration::from_secs(1);
+/// An upgrade may take the mount away for a moment.
+const AWAY_MAX: Duration = Duration::from_secs(10);
+/// How the programs are called that serve mounts.
+const SERVERS: [&[u8]; 2] = [b"fabricd", b"mount.kosfs"];
+
+/// Ends this process once the state directory is gone, or the mount, or all who could serve it.
+pub(super) fn end_with_node(mount: &Path, state: &Path) {
+    let (mut seen, mut server) = (Instant::now(), None);
+    while seen.elapsed() < AWAY_MAX && !matches!(state.try_exists(), Ok(false)) {
+        thread::sleep(LOOK);
+        // The last process of a namespace keeps its mounts, dead ones too.
+        server = server.filter(|known: &PathBuf| serves(known)).or_else(find_server);
+        if server.is_some() && is_mounted(mount) {
+            seen = Instant::now();
+        }
+    }
+    std::process::exit(0);
+}
+
+fn find_server() -> Option<PathBuf> {
+    fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path()).find(|process| serves(process))
+}
+
+/// Whether a process is one of those, with the same mounts as this one.
+fn serves(process: &Path) -> bool {
+    let words = fs::read(process.join("cmdline")).unwrap_or_default();
+    let program = words.split(|&byte| byte == 0).next().unwrap_or_default();
+    SERVERS.iter().any(|server| program.ends_with(server))
+        && fs::read_link(process.join("ns/mnt")).ok() == fs::read_link("/proc/self/ns/mnt").ok()
+}
+
+fn is_mounted(mount: &Path) -> bool {
+    // As the kernel's table writes it.
+    let escape = |&byte: &u8| match byte {
+        b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
+        _ => vec![byte],
+    };
+    let point: Vec<u8> = mount.as_os_str().as_bytes().iter().flat_map(escape).collect();
+    let is_it = |line: &[u8]| line.split(|&byte| byte == b' ').nth(4) == Some(&point);
+    fs::read("/proc/self/mountinfo").map_or(true, |table| table.split(|&byte| byte == b'\n').any(is_it))
+}

@@ -1,0 +1,228 @@
+//! Keys, by which somebody elsewhere is a user here. Each is a file in his home on the mount, named by the key's hash: who can write
+//! there is that user, and so a key holds on all machines, and ends when its file is removed.
+
+use crate::jobs::now;
+use crate::source::{Folder, Source};
+use rustix::fs::{AtFlags, Mode, OFlags, mkdirat, unlinkat};
+use rustix::io::Errno;
+use rustix::process::geteuid;
+use rustix::rand::{GetRandomFlags, getrandom};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
+use std::str::FromStr;
+
+const DIR: &str = ".kos-keys";
+/// Of one user.
+const KEYS_MAX: usize = 256;
+const FILE_BYTES_MAX: u64 = 1024;
+const SECRET_DIGITS: usize = 40;
+const WRITABLE_BY_OTHERS: u32 = 0o022;
+
+/// `kos_UID_SECRET`
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Key {
+    pub(crate) uid: u32,
+    secret: String,
+}
+
+impl Key {
+    fn new(uid: u32) -> io::Result<Self> {
+        let mut bytes = [0; SECRET_DIGITS / 2];
+        // So few are never cut short.
+        getrandom(&mut bytes, GetRandomFlags::empty())?;
+        Ok(Self { uid, secret: bytes.iter().map(|byte| format!("{byte:02x}")).collect() })
+    }
+
+    /// The name of its file.
+    fn hash(&self) -> String {
+        blake3::hash(self.to_string().as_bytes()).to_hex().to_string()
+    }
+
+    /// A word that only who has the key knows, and that tells nothing of it.
+    pub(crate) fn label(&self) -> String {
+        blake3::hash(format!("label {self}").as_bytes()).to_hex()[..16].to_owned()
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "kos_{}_{}", self.uid, self.secret)
+    }
+}
+
+/// No log is to have it.
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a key of {}", self.uid)
+    }
+}
+
+impl FromStr for Key {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let (uid, secret) = text.strip_prefix("kos_").and_then(|rest| rest.split_once('_')).ok_or(())?;
+        // The last number is no user: to the kernel it says "as before".
+        let uid = uid.parse().ok().filter(|&uid| uid != u32::MAX).ok_or(())?;
+        let is_secret = secret.len() == SECRET_DIGITS && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_secret.then(|| Self { uid, secret: secret.to_owned() }).ok_or(())
+    }
+}
+
+/// What a key is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Kind {
+    /// In an address: it is taken once, for the next kind.
+    Login,
+    /// In a cookie.
+    Browser,
+    /// In a program's `Authorization`.
+    Token,
+}
+
+/// What its file says.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Grant {
+    pub(crate) kind: Kind,
+    /// Of a token.
+    pub(crate) name: String,
+    /// In seconds since 1970.
+    pub(crate) ends: u64,
+}
+
+impl Grant {
+    pub(crate) fn new(kind: Kind, name: &str, seconds: u64) -> Self {
+        Self { kind, name: name.to_owned(), ends: now() + seconds }
+    }
+}
+
+/// The keys of a user, for a thread that has his rights.
+#[derive(Debug)]
+pub(crate) struct Keys<'a> {
+    source: &'a Source,
+    uid: u32,
+    dir: Folder,
+}
+
+impl<'a> Keys<'a> {
+    /// `NotFound` where he never had any.
+    pub(crate) fn of(source: &'a Source, uid: u32) -> io::Result<Self> {
+        his_alone(source, &format!("home/{uid}"), uid)?;
+        Ok(Self { source, uid, dir: his_alone(source, &format!("home/{uid}/{DIR}"), uid)? })
+    }
+
+    /// The same, with their directory made. `NotFound` where he has no home.
+    pub(crate) fn made(source: &'a Source, uid: u32) -> io::Result<Self> {
+        match mkdirat(his_alone(source, &format!("home/{uid}"), uid)?.0, DIR, Mode::RWXU) {
+            Ok(()) | Err(Errno::EXIST) => Self::of(source, uid),
+            Err(e) => Err(e.into()),
+        }
+    }
+
+    /// What a key is good for now.
+    pub(crate) fn grant(&self, key: &Key) -> io::Result<Option<Grant>> {
+        Ok(self.read(&key.hash())?.filter(|grant| grant.ends > now()))
+    }
+
+    fn path(&self, hash: &str) -> String {
+        format!("home/{}/{DIR}/{hash}", self.uid)
+    }
+
+    fn read(&self, hash: &str) -> io::Result<Option<Grant>> {
+        match self.source.start_of(&self.path(hash), FILE_BYTES_MAX) {
+            Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+            text => Ok(serde_json::from_str(&text?).ok()),
+        }
+    }
+
+    /// All, also those that have ended, each with the name of its file.
+    pub(crate) fn all(&self) -> io::Result<Vec<(String, Grant)>> {
+        let mut all = Vec::new();
+        // Two that are made at once may both find room.
+        for name in self.dir.names()?.take(2 * KEYS_MAX) {
+            let name = name?.to_string_lossy().into_owned();
+            all.extend(self.read(&name)?.map(|grant| (name, grant)));
+        }
+        Ok(all)
+    }
+
+    pub(crate) fn add(&self, grant: &Grant) -> io::Result<Key> {
+        self.remove_all(|grant| grant.ends <= now())?;
+        if self.all()?.len() >= KEYS_MAX {
+            return Err(io::Error::other(format!("you have {KEYS_MAX} keys; end some by kos logout")));
+        }
+        let key = Key::new(self.uid)?;
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+        let mut file = self.source.open_as(self.path(&key.hash()), flags, 0o600)?;
+        file.write_all((serde_json::to_string(grant)? + "\n").as_bytes())?;
+        file.sync_all()?;
+        Ok(key)
+    }
+
+    /// Answers whether it was there: of several who take the same key, one hears so.
+    pub(crate) fn remove(&self, key: &Key) -> io::Result<bool> {
+        self.unlink(&key.hash())
+    }
+
+    /// Answers how many there were.
+    pub(crate) fn remove_all(&self, is_meant: impl Fn(&Grant) -> bool) -> io::Result<usize> {
+        let meant = self.all()?.into_iter().filter(|(_, grant)| is_meant(grant));
+        meant.map(|(hash, _)| self.unlink(&hash).map(usize::from)).sum()
+    }
+
+    fn unlink(&self, hash: &str) -> io::Result<bool> {
+        match unlinkat(&self.dir.0, hash, AtFlags::empty()) {
+            Err(Errno::NOENT) => Ok(false),
+            Err(e) => Err(e.into()),
+            // No power cut is to bring it back.
+            Ok(()) => self.dir.0.sync_all().map(|()| true),
+        }
+    }
+}
+
+/// A directory into which nobody else can have put anything.
+fn his_alone(source: &Source, path: &str, uid: u32) -> io::Result<Folder> {
+    let dir = source.dir(path)?;
+    let found = dir.0.metadata()?;
+    if found.uid() == uid && found.mode() & WRITABLE_BY_OTHERS == 0 {
+        return Ok(dir);
+    }
+    let why = format!("{} must be user {uid}'s, and writable by no other", source.mount.join(path).display());
+    Err(io::Error::new(ErrorKind::PermissionDenied, why))
+}
+
+/// Makes a user's home as his first job would, for who may write `home/`.
+pub(crate) fn make_home(source: &Source, uid: u32, gid: u32) -> io::Result<()> {
+    if !geteuid().is_root() && geteuid().as_raw() != uid {
+        return Err(ErrorKind::PermissionDenied.into());
+    }
+    match mkdirat(source.dir("home")?.0, uid.to_string(), Mode::RWXU) {
+        Ok(()) => std::os::unix::fs::fchown(source.dir(&format!("home/{uid}"))?.0, Some(uid), Some(gid)),
+        Err(Errno::EXIST) => Ok(()),
+        Err(e) => Err(e.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_read_as_it_is_written_and_nothing_else_is_one() {
+        let key = Key::new(1000).expect("a key");
+        assert_eq!(key.to_string().parse(), Ok(key.clone()));
+        assert_ne!(key, Key::new(1000).expect("a key"));
+        assert!(!format!("{key:?}").contains(&key.secret));
+        let secret = &key.secret;
+        let short = &secret[1..];
+        for wrong in
+            [format!("kos_4294967295_{secret}"), format!("kos_-1_{secret}"), format!("kos_0_{short}/")]
+        {
+            assert!(wrong.parse::<Key>().is_err(), "{wrong}");
+        }
+        assert!(["", "kos_0_", "kos_0", secret].iter().all(|wrong| wrong.parse::<Key>().is_err()));
+    }
+}

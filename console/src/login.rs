@@ -1,0 +1,111 @@
+//! `kos login` and `kos logout`: a user makes and ends his keys, by his own rights.
+
+use crate::door::beacon;
+use crate::jobs::now;
+use crate::keys::{Grant, Key, Keys, Kind, make_home};
+use crate::source::Source;
+use kos_types::utc;
+use rustix::process::{getegid, geteuid};
+use std::io::{self, ErrorKind, Write};
+use std::path::PathBuf;
+
+/// Time enough to carry an address to a browser.
+const LOGIN_SECONDS: u64 = 600;
+const DAY_SECONDS: u64 = 86_400;
+const NAME_BYTES_MAX: usize = 64;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[arg(long)]
+    token: Option<String>,
+    #[arg(long)]
+    days: u16,
+    #[arg(long)]
+    list: bool,
+    /// Where the console of this machine is.
+    #[arg(long)]
+    address: Option<String>,
+}
+
+pub(crate) fn run(mount: PathBuf, args: &Args, beacons: &[String]) -> Result<(), String> {
+    let uid = geteuid().as_raw();
+    let source = mounted(mount, uid)?;
+    let failed = |e: io::Error| format!("cannot keep keys in {}/home/{uid}: {e}", source.mount.display());
+    let said = match (&args.token, &args.address) {
+        _ if args.list => list(&source, uid).map_err(failed)?,
+        (Some(name), _) => {
+            let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+            if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(is_plain) {
+                return Err(format!(
+                    "a token's name has 1 to {NAME_BYTES_MAX} letters, digits and any of - _ ."
+                ));
+            }
+            let grant = Grant::new(Kind::Token, name, u64::from(args.days) * DAY_SECONDS);
+            format!("{}\n", add(&source, uid, &grant, beacons).map_err(failed)?)
+        }
+        (None, Some(address)) => {
+            let key =
+                add(&source, uid, &Grant::new(Kind::Login, "", LOGIN_SECONDS), beacons).map_err(failed)?;
+            kos_types::log_line(format_args!("Open this in a browser within 10 minutes; it works once:"));
+            format!("{}login?key={key}\n", own_name(address, &key))
+        }
+        (None, None) => return Err("no console runs for this mount; start one: sudo kos up".to_owned()),
+    };
+    io::stdout().write_all(said.as_bytes()).map_err(|e| format!("cannot print it: {e}"))
+}
+
+/// Ends the tokens of a name, or else all logins.
+pub(crate) fn end(mount: PathBuf, token: Option<&str>) -> Result<(), String> {
+    let uid = geteuid().as_raw();
+    let source = mounted(mount, uid)?;
+    let is_meant = |grant: &Grant| (grant.kind == Kind::Token).then_some(&*grant.name) == token;
+    match (Keys::of(&source, uid).and_then(|keys| keys.remove_all(is_meant)), token) {
+        (Err(e), _) if e.kind() != ErrorKind::NotFound => Err(format!("cannot end keys: {e}")),
+        (Ok(0) | Err(_), Some(name)) => Err(format!("you have no token {name:?}; see kos login --list")),
+        _ => Ok(()),
+    }
+}
+
+fn mounted(mount: PathBuf, uid: u32) -> Result<Source, String> {
+    let source = Source::new(mount, Some(uid));
+    match source.dir("home").and_then(|_| source.dir("jobs")) {
+        Ok(_) => Ok(source),
+        Err(e) => Err(format!("no node answers at {} ({e}); start it: kos up", source.mount.display())),
+    }
+}
+
+fn add(source: &Source, uid: u32, grant: &Grant, beacons: &[String]) -> io::Result<Key> {
+    match make_home(source, uid, getegid().as_raw()) {
+        // Only the node's owner makes homes.
+        Err(e) if e.kind() == ErrorKind::PermissionDenied => beacon::ask_for_home(beacons.first().ok_or(e)?)?,
+        made => made?,
+    }
+    Keys::made(source, uid)?.add(grant)
+}
+
+fn list(source: &Source, uid: u32) -> io::Result<String> {
+    let mut all = match Keys::of(source, uid) {
+        Err(e) if e.kind() == ErrorKind::NotFound => Vec::new(),
+        keys => keys?.all()?,
+    };
+    all.retain(|(_, grant)| grant.ends > now());
+    all.sort_by_key(|(_, grant)| grant.ends);
+    let line = |(_, grant): (_, Grant)| {
+        let what = match grant.kind {
+            Kind::Login => "an address of kos login".to_owned(),
+            Kind::Browser => "a browser".to_owned(),
+            Kind::Token => format!("token {}", grant.name.replace(char::is_control, "?")),
+        };
+        format!("until {}Z  {what}\n", utc(grant.ends.cast_signed()))
+    };
+    Ok(all.into_iter().map(line).collect())
+}
+
+/// Browsers give the cookies of 127.0.0.1 to all its ports, at which other users' services may listen. Those of a name that
+/// nobody else knows stay with this console, and all names below `localhost` lead here.
+fn own_name(address: &str, key: &Key) -> String {
+    match address.strip_prefix("http://127.0.0.1:").or_else(|| address.strip_prefix("http://[::1]:")) {
+        Some(port) => format!("http://{}.localhost:{port}", key.label()),
+        None => address.to_owned(),
+    }
+}

@@ -1,0 +1,103 @@
+//! Lines of text with what they mean, and how a terminal shows that.
+
+use crate::amount::Bar;
+use ratatui::style::Style;
+use ratatui::text::{Line, Span};
+
+/// Signs, and what stands for each without UTF-8.
+const PLAIN: [(&str, char); 11] = [
+    ("▲", '!'),
+    ("✕■", 'X'),
+    ("█▇▆", '#'),
+    ("●", '*'),
+    ("○", 'o'),
+    ("✓", '+'),
+    ("▒▅▄‖", '='),
+    ("▃▂–", '-'),
+    ("▁", '_'),
+    ("·…", '.'),
+    ("µ", 'u'),
+];
+
+/// A line: its pieces, each with the class that it has on a page.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Row {
+    pieces: Vec<(String, &'static str)>,
+    /// That it stands for.
+    pub(super) job: Option<u64>,
+}
+
+impl Row {
+    pub(super) fn of(text: impl Into<String>, class: &'static str) -> Self {
+        Self::default().and(text, class)
+    }
+
+    pub(super) fn and(mut self, text: impl Into<String>, class: &'static str) -> Self {
+        self.pieces.push((text.into(), class));
+        self
+    }
+
+    /// A column of so many cells, and a gap.
+    pub(super) fn cell(self, text: &str, cells: usize, class: &'static str) -> Self {
+        let width = |text: &str| Span::raw(text).width();
+        let mut text = text.to_owned();
+        if width(&text) > cells {
+            while width(&text) >= cells && text.pop().is_some() {}
+            text.push('…');
+        }
+        let gap = " ".repeat((cells + 2).saturating_sub(width(&text)));
+        self.and(text + &gap, class)
+    }
+
+    pub(super) fn bar(self, bar: Option<&Bar>, cells: usize) -> Self {
+        let Some(bar) = bar else { return self.cell("", cells, "") };
+        let cell = |row: Self, class| match class {
+            None => row.and("·", "soft"),
+            Some("") => row.and("█", "on"),
+            Some("rest") => row.and("▒", "on"),
+            Some(class) => row.and("█", class),
+        };
+        bar.cells(cells).into_iter().fold(self, cell).and("  ", "")
+    }
+}
+
+/// What the terminal can show.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Look {
+    has_colours: bool,
+    has_signs: bool,
+}
+
+impl Look {
+    pub(super) fn of_environment() -> Self {
+        let set = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let locale = ["LC_ALL", "LC_CTYPE", "LANG"].into_iter().find_map(set).unwrap_or_default();
+        Self { has_colours: set("NO_COLOR").is_none(), has_signs: locale.to_lowercase().contains("utf") }
+    }
+
+    /// All text passes here: others chose some of it, and it must not command the terminal.
+    pub(super) fn line(self, row: &Row) -> Line<'static> {
+        let shown = |c: char| match c {
+            '\t' => ' ',
+            _ if c.is_control() => '?',
+            _ if c.is_ascii() || self.has_signs => c,
+            _ => PLAIN.iter().find(|(signs, _)| signs.contains(c)).map_or('?', |(_, plain)| *plain),
+        };
+        let span = |(text, class): &(String, &str)| {
+            Span::styled(text.chars().map(shown).collect::<String>(), self.style(class))
+        };
+        row.pieces.iter().map(span).collect()
+    }
+
+    fn style(self, class: &str) -> Style {
+        match class {
+            "head" => Style::new().bold(),
+            "soft" => Style::new().dim(),
+            "here" => Style::new().reversed(),
+            "on" if self.has_colours => Style::new().blue(),
+            "look" | "bad" if self.has_colours => Style::new().yellow(),
+            "act" | "worse" if self.has_colours => Style::new().red(),
+            _ => Style::new(),
+        }
+    }
+}

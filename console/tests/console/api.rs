@@ -1,0 +1,163 @@
+//! What programs elsewhere do.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use kos_tests::{repository, wait_for};
+use serde_json::{Value, json};
+
+use crate::node::{Node, by, curl};
+
+#[test]
+fn jobs_are_submitted_followed_and_removed() {
+    let node = Node::start();
+    let token = node.token("ann");
+    let submit = |job: Value| by(&token, &["-d", &job.to_string()], "/api/jobs");
+    let made = submit(json!({
+        "name": "sum", "command": "echo $KOS_CPUS $WORD; exit 3", "env": { "WORD": "<é>" }, "kind": "DATA_PROCESSING", "priority": 7,
+        "requirements": { "cpus": 1, "mem": "64M" },
+    }));
+    assert!(made.is(201).head.contains("location: /api/jobs/1"));
+    node.await_state(1, "failed");
+    let job = curl(&[], "/api/jobs/1").is(200).json();
+    assert_eq!(json!([job["name"], job["exit"], job["user"]]), json!(["sum", 3, "ann"]));
+    let spec: Value = serde_json::from_str(&node.sh("ann", "cat jobs/1/spec")).expect("json");
+    assert_eq!(json!([spec["type"], spec["priority"], spec["mem"]]), json!(["DATA_PROCESSING", 7, "64M"]));
+    assert_eq!(curl(&[], "/api/jobs/1/stdout").body, "1 <é>\n");
+    assert_eq!(curl(&[], "/api/jobs/1/stdout?from=2").body, "<é>\n");
+    assert_eq!(curl(&[], "/api/jobs/1/stdout?from=18446744073709551615").is(200).body, "");
+
+    for (job, why) in [
+        (json!({ "command": "true", "colour": "red" }), "colour"),
+        (json!({ "command": "true", "callback": "nowhere" }), "callback"),
+        (json!({ "command": "true", "cpus": 1, "requirements": { "cpus": 2 } }), "twice"),
+        (json!({ "command": "true", "name": "../mem/x" }), "slash"),
+        (json!({ "command": "true", "name": "12" }), "number"),
+        (json!({ "command": "true", "name": "x.tmp" }), "unfinished"),
+        (json!("true"), "no job in JSON"),
+    ] {
+        submit(job).is(400).says(why);
+    }
+    submit(json!({ "command": "true", "name": "running" })).is(409);
+    let file = node.path("file");
+    let upload = |text: &[u8]| {
+        fs::write(&file, text).expect("writes");
+        by(&token, &["-T", file.to_str().expect("a path")], "/api/jobs/x")
+    };
+    upload(b"").is(400);
+    upload(&vec![b'#'; (1 << 20) + 1]).is(413);
+    assert_eq!(upload(b"#!/bin/sh\nexec sleep 600\n").is(201).json()["id"], 2);
+
+    let tell = |word: &str| by(&token, &["-X", "POST"], &format!("/api/jobs/2/{word}"));
+    node.await_state(2, "running");
+    by(&token, &["-X", "DELETE"], "/api/jobs/2").is(409);
+    for (word, state) in [("suspend", "suspended"), ("resume", "running"), ("cancel", "cancelled")] {
+        tell(word).is(200);
+        node.await_state(2, state);
+    }
+    tell("cancel").is(409).says("has ended");
+    tell("dance").is(404);
+    by(&token, &["-X", "DELETE"], "/api/jobs/2").is(200);
+    for path in ["/api/jobs/2", "/api/jobs/x", "/api/jobs/1/wait", "/api/none"] {
+        assert!(curl(&[], path).is(404).json()["error"].is_string());
+    }
+    assert!(curl(&[], "/api/jobs?after=x").is(400).json()["error"].is_string());
+}
+
+#[test]
+fn all_that_is_described_answers() {
+    let node = Node::start();
+    let token = node.token("root");
+    node.await_state(node.job("root", "one", "echo hi"), "done");
+    node.sh(
+        "root",
+        "mkdir mem/d; cd mem/d; seq -w 250 | xargs touch; echo abc > 001; setfattr -n user.kos.seal -v 1 001",
+    );
+    let description = curl(&[], "/api/openapi.json").is(200);
+    let described = description.json();
+    for name in
+        description.body.split("\"#/components/schemas/").skip(1).filter_map(|rest| rest.split('"').next())
+    {
+        assert!(described["components"]["schemas"][name].is_object(), "{name}");
+    }
+    let paths = described["paths"].as_object().expect("paths");
+    assert_eq!(paths.len(), 12);
+    for path in paths.keys().filter(|path| *path != "/api/events") {
+        by(&token, &[], &path.replace("{job}", "1").replace("{word}", "stdout")).is(200);
+    }
+    by(
+        &token,
+        &["-d", &described["components"]["schemas"]["Submission"]["example"].to_string()],
+        "/api/jobs",
+    )
+    .is(201);
+
+    let first = curl(&[], "/api/regions?dir=d").json();
+    let one = &first["regions"][0];
+    assert_eq!(
+        json!([one["name"], one["bytes"], one["policy"]["seal"], first["next"]]),
+        json!(["001", 4, "1", "200"])
+    );
+    let second = curl(&[], "/api/regions?dir=d&after=200").json();
+    assert_eq!(
+        json!([second["regions"][0]["name"], second["regions"][49]["name"], second["next"]]),
+        json!(["201", "250", null])
+    );
+    let export = curl(&[], "/api/export").json();
+    let kinds: BTreeSet<_> = export["devices"]
+        .as_array()
+        .expect("devices")
+        .iter()
+        .filter_map(|one| one["kind"].as_str())
+        .collect();
+    assert!(kinds.is_superset(&["cpu", "disk", "memory"].into()), "{export}");
+    assert!(
+        export["status"]["health"] == "ok" && export["jobs"]["jobs"].to_string().contains("\"one\""),
+        "{export}"
+    );
+}
+
+#[test]
+fn events_come_as_they_happen_and_once() {
+    let node = Node::start();
+    let follow = |head: &str| {
+        let mut stream = TcpStream::connect("127.0.0.1:7670").expect("connects");
+        stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a deadline");
+        write!(stream, "GET /api/events HTTP/1.0\r\nHost: localhost\r\n{head}\r\n").expect("asks");
+        // It sends an empty line each second.
+        let lines = BufReader::new(stream).lines().take(200).map(|line| line.expect("a line"));
+        lines.filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok())
+    };
+    let mut events = follow("");
+    let mounted = events.find(|event| event["kind"] == "mount").expect("what was before");
+    node.sh("root", "echo nonsense > sched/policy || true");
+    let new = events.next().expect("an event");
+    assert!(new["id"].as_u64() > mounted["id"].as_u64(), "{new}");
+    assert_eq!(follow(&format!("Last-Event-ID: {}\r\n", mounted["id"])).next(), Some(new));
+}
+
+#[test]
+fn the_board_and_the_alerts_ask_for_metrics_that_there_are() {
+    let node = Node::start();
+    node.sh("root", "head -c 1M /dev/urandom > mem/a; dd if=mem/a of=/dev/null iflag=direct bs=1M");
+    let [board, alerts] = ["grafana.json", "alerts.yml"].map(|name| {
+        fs::read_to_string(repository().join("examples/monitoring").join(name)).expect("an example")
+    });
+    serde_json::from_str::<Value>(&board).expect("json");
+    let both = board + &alerts;
+    let words = both.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let asked: BTreeSet<_> = words.filter(|word| word.starts_with("kos_")).collect();
+    assert!(asked.len() > 10, "{asked:?}");
+    for name in asked {
+        wait_for(name, || {
+            curl(&[], "/metrics").body.lines().any(|line| line.split([' ', '{']).next() == Some(name))
+        });
+    }
+    let metrics = curl(&[], "/metrics").body;
+    let types: Vec<_> =
+        metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
+    assert_eq!(types.iter().collect::<BTreeSet<_>>().len(), types.len(), "each is there once: {metrics}");
+}

@@ -1,0 +1,194 @@
+//! A headless Chromium, by its own protocol over two pipes. With `KOS_PICTURES=DIR` it leaves pictures there.
+
+use std::collections::VecDeque;
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
+
+use kos_tests::wait_for;
+use serde_json::{Value, json};
+
+const DEADLINE: Duration = Duration::from_secs(120);
+const START: &str = "exec chromium --headless --no-sandbox --disable-gpu --hide-scrollbars --no-proxy-server --disable-background-networking \
+    --disable-component-update --no-first-run --remote-debugging-pipe --user-data-dir=\"$1\" 3<&0 4>&1 </dev/null >/dev/null 2>&1";
+
+pub(crate) struct Chromium {
+    child: Child,
+    messages: Receiver<Value>,
+    session: Value,
+    count: u64,
+    /// What it asked, each agreed to.
+    pub(crate) questions: VecDeque<String>,
+    /// Exceptions, and what the pages' own policy forbade.
+    pub(crate) faults: Vec<String>,
+}
+
+impl Chromium {
+    pub(crate) fn start(profile: &Path) -> Self {
+        let mut command = Command::new("sh");
+        command
+            .args(["-c", START, "sh"])
+            .arg(profile)
+            .env("HOME", profile)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
+        let mut child = command.spawn().expect("chromium");
+        let ((tell, messages), said) = (channel(), BufReader::new(child.stdout.take().expect("its words")));
+        std::thread::spawn(move || {
+            said.split(0)
+                .map_while(Result::ok)
+                .try_for_each(|bytes| tell.send(serde_json::from_slice(&bytes).expect("json")))
+        });
+        let mut browser = Self {
+            child,
+            messages,
+            session: Value::Null,
+            count: 0,
+            questions: VecDeque::new(),
+            faults: Vec::new(),
+        };
+        let target = browser.call("Target.createTarget", json!({ "url": "about:blank" }))["targetId"].take();
+        browser.session = browser
+            .call("Target.attachToTarget", json!({ "targetId": target, "flatten": true }))["sessionId"]
+            .take();
+        for part in ["Page", "Runtime", "Log"] {
+            browser.call(&format!("{part}.enable"), json!({}));
+        }
+        browser.screen(1280, "light");
+        browser
+    }
+
+    fn send(&mut self, method: &str, params: Value) -> u64 {
+        self.count += 1;
+        let mut message = json!({ "id": self.count, "method": method });
+        message["params"] = params;
+        if !self.session.is_null() {
+            message["sessionId"] = self.session.clone();
+        }
+        self.child
+            .stdin
+            .as_mut()
+            .expect("its ears")
+            .write_all(format!("{message}\0").as_bytes())
+            .expect("it listens");
+        self.count
+    }
+
+    fn try_call(&mut self, method: &str, params: Value) -> Value {
+        let id = self.send(method, params);
+        loop {
+            let message = self.messages.recv_timeout(DEADLINE).unwrap_or_else(|e| panic!("{method}: {e}"));
+            let told = &message["params"];
+            match message["method"].as_str() {
+                None if message["id"] == id => return message,
+                Some("Page.javascriptDialogOpening") => {
+                    self.questions.push_back(told["message"].as_str().unwrap_or_default().to_owned());
+                    self.send("Page.handleJavaScriptDialog", json!({ "accept": true }));
+                }
+                Some("Runtime.exceptionThrown") => self.faults.push(told.to_string()),
+                Some("Log.entryAdded") if told["entry"]["source"] == "security" => {
+                    self.faults.push(told.to_string())
+                }
+                _ => {}
+            }
+        }
+    }
+
+    pub(crate) fn call(&mut self, method: &str, params: Value) -> Value {
+        let mut answer = self.try_call(method, params);
+        assert!(answer["error"].is_null(), "{method}: {answer}");
+        answer["result"].take()
+    }
+
+    /// Null between two pages.
+    pub(crate) fn value(&mut self, script: &str) -> Value {
+        self.try_call("Runtime.evaluate", json!({ "expression": script, "returnByValue": true }))["result"]["result"]["value"].take()
+    }
+
+    pub(crate) fn until(&mut self, script: &str) {
+        wait_for(script, || {
+            self.value(&format!("document.readyState == 'complete' && !!({script})")) == true
+        });
+    }
+
+    pub(crate) fn shows(&mut self, words: &str) {
+        self.until(&format!("document.body.innerText.includes({})", json!(words)));
+    }
+
+    pub(crate) fn open(&mut self, address: &str) {
+        self.value("window.isOld = true");
+        self.call("Page.navigate", json!({ "url": address }));
+        self.until("!window.isOld");
+    }
+
+    pub(crate) fn screen(&mut self, width: u32, colours: &str) {
+        let metrics = json!({ "width": width, "height": 800, "deviceScaleFactor": 1, "mobile": false });
+        self.call("Emulation.setDeviceMetricsOverride", metrics);
+        self.call(
+            "Emulation.setEmulatedMedia",
+            json!({ "features": [{ "name": "prefers-color-scheme", "value": colours }] }),
+        );
+    }
+
+    /// With the mouse, on the link or button that says this.
+    pub(crate) fn click(&mut self, words: &str) {
+        let it = format!(
+            "[...document.querySelectorAll('a, button')].find(one => one.innerText.startsWith({}))",
+            json!(words)
+        );
+        self.until(&it);
+        let middle =
+            format!("(box => [box.x + box.width / 2, box.y + box.height / 2])({it}.getBoundingClientRect())");
+        let at = self.value(&middle);
+        for kind in ["mousePressed", "mouseReleased"] {
+            self.call(
+                "Input.dispatchMouseEvent",
+                json!({ "type": kind, "x": at[0], "y": at[1], "button": "left", "clickCount": 1 }),
+            );
+        }
+    }
+
+    /// A line's end is Enter.
+    pub(crate) fn press(&mut self, keys: &str) {
+        for key in keys.chars() {
+            let (name, text, code) = if key == '\n' {
+                ("Enter".into(), "\r".into(), 13)
+            } else {
+                (key.to_string(), key.to_string(), 0)
+            };
+            self.call(
+                "Input.dispatchKeyEvent",
+                json!({ "type": "keyDown", "key": name, "text": text, "windowsVirtualKeyCode": code }),
+            );
+        }
+    }
+
+    /// Nothing of the page is beside the screen. Then its picture.
+    pub(crate) fn look(&mut self, name: &str) {
+        self.until("document.documentElement.scrollWidth <= innerWidth");
+        let Some(dir) = std::env::var_os("KOS_PICTURES") else { return };
+        let picture = self.call("Page.captureScreenshot", json!({ "captureBeyondViewport": true }));
+        let file = std::fs::File::create(Path::new(&dir).join(format!("{name}.png"))).expect("a file");
+        let mut decode =
+            Command::new("base64").arg("-d").stdin(Stdio::piped()).stdout(file).spawn().expect("base64");
+        decode
+            .stdin
+            .take()
+            .expect("its input")
+            .write_all(picture["data"].as_str().expect("a picture").as_bytes())
+            .expect("writes");
+        assert!(decode.wait().expect("its end").success());
+    }
+}
+
+impl Drop for Chromium {
+    fn drop(&mut self) {
+        // It ends with its pipe, and takes its other processes along.
+        drop(self.child.stdin.take());
+        while self.messages.recv_timeout(DEADLINE).is_ok() {}
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}

@@ -1,0 +1,109 @@
+//! It starts and ends with its node, and is never in its way.
+
+use std::fs;
+use std::net::TcpListener;
+use std::process::Command;
+
+use kos_tests::wait_for;
+
+use crate::node::{ADDRESS, Node, OUTSIDE, by, curl, expect, run};
+
+#[test]
+fn it_comes_and_goes_with_its_node() {
+    let node = Node::unstarted();
+    assert!(node.kos("root", &["up"]).contains(&format!("its console is at {ADDRESS}/\n")));
+    curl(&[], "/").is(200).says("The node answers");
+    for user in ["root", "ann"] {
+        assert!(node.kos(user, &["status"]).contains(&format!("\nweb      {ADDRESS}/")), "{user}");
+    }
+    let first = node.processes();
+    let uids = |pid: &u32| {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
+        status.lines().find_map(|line| line.strip_prefix("Uid:\t")).expect("users").replace('\t', " ")
+    };
+    let mut users: Vec<_> = first.iter().map(uids).collect();
+    users.sort();
+    assert_eq!(users, ["0 0 0 0", "65534 65534 65534 65534"]);
+
+    node.kos("root", &["up"]);
+    assert_eq!(node.processes(), first, "one that runs stays");
+    let token = node.token("ann");
+    assert!(node.kos("root", &["up", "--web", "127.0.0.1:8000"]).contains("http://127.0.0.1:8000/"));
+    let second = node.processes();
+    node.kos("root", &["upgrade"]);
+    wait_for("new processes", || node.processes().iter().all(|pid| !second.contains(pid)));
+    by(&token, &[], "http://127.0.0.1:8000/").is(200).says("<b>ann</b>");
+    curl(&[], "/").is(0);
+
+    node.kos("root", &["up", "--web", "off"]);
+    assert!(!node.kos("root", &["status"]).contains("\nweb"));
+    assert!(run(node.command("root", "kos").arg("login")).2.contains("no console runs"));
+    node.kos("root", &["up"]);
+    curl(&[], "/").is(200);
+    node.kos("root", &["down"]);
+    wait_for("its end", || node.processes().is_empty());
+}
+
+#[test]
+fn a_node_starts_whatever_happens_to_its_console() {
+    let node = Node::unstarted();
+    let _taken = TcpListener::bind("127.0.0.1:7670").expect("listens");
+    for (web, why) in [
+        ("127.0.0.1:7670", "leave the port out"),
+        ("no address", "write an address"),
+        ("10.77.0.9", "cannot listen"),
+    ] {
+        let (code, _, said) = run(node.command("root", "kos").args(["up", "--web", web]));
+        assert!(
+            code == Some(0) && said.contains("without its console") && said.contains(why),
+            "{web}: {said}"
+        );
+    }
+    // As in a first build.
+    let programs = node.programs();
+    fs::remove_file(programs.join("kos-serve")).expect("removes");
+    let (code, _, said) = run(node.command("root", programs.join("kos").to_str().expect("a path")).arg("up"));
+    assert_eq!((code, &*said, node.processes().len()), (Some(0), "", 0));
+    assert!(node.kos("root", &["up"]).contains("http://127.0.0.1:7671/"));
+
+    // Its node is taken away behind its back.
+    fs::rename(node.path("state"), node.path("moved")).expect("renames");
+    wait_for("its end", || node.processes().is_empty());
+    fs::rename(node.path("moved"), node.path("state")).expect("renames");
+}
+
+#[test]
+fn other_machines_are_answered_by_tls() {
+    let node = Node::unstarted();
+    let (secure, plain) = (format!("https://{OUTSIDE}:7670/"), format!("http://{OUTSIDE}:7670/"));
+    assert!(node.kos("root", &["up", "--web", OUTSIDE]).contains(&secure));
+    let (token, cert) = (node.token("ann"), node.path("state/web/cert.pem"));
+    let trusting = ["--cacert", cert.to_str().expect("a path")];
+    by(&token, &trusting, &secure).is(200).says("<b>ann</b>");
+    curl(&[], &secure).is(0);
+    let sent_on = curl(&[], &format!("{plain}jobs?state=done")).is(307);
+    assert!(sent_on.head.contains(&format!("location: {secure}jobs?state=done")), "{sent_on:?}");
+    let login = curl(&trusting, node.kos("ann", &["login"]).trim_end()).is(303);
+    assert!(
+        login.head.contains("set-cookie: __Host-kos-7670=") && login.head.contains("; Secure"),
+        "{login:?}"
+    );
+
+    let before = fs::read(&cert).expect("a certificate");
+    node.kos("root", &["down"]);
+    node.kos("root", &["up", "--web", OUTSIDE]);
+    assert_eq!(fs::read(&cert).expect("a certificate"), before);
+    node.kos("root", &["up", "--web", "off"]);
+    fs::write(&cert, "no certificate").expect("writes");
+    assert!(
+        run(node.command("root", "kos").args(["up", "--web", OUTSIDE])).2.contains("cannot use cert.pem")
+    );
+
+    // By hand it shows what everybody may read without TLS, too, and takes no key so.
+    let mut by_hand = node.command("root", "kos").args(["serve", "--web", OUTSIDE]).spawn().expect("kos");
+    wait_for("a page", || curl(&[], &plain).status == 200);
+    by(&token, &[], &format!("{plain}api/status")).is(403).says("https://");
+    by(&token, &["--insecure"], &secure).is(200).says("<b>ann</b>");
+    expect(Command::new("kill").arg(by_hand.id().to_string()));
+    by_hand.wait().expect("its end");
+}

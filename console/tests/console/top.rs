@@ -1,0 +1,102 @@
+//! `kos top` in a terminal of tmux.
+
+use std::time::{Duration, Instant};
+
+use crate::node::{Node, expect, run};
+
+const DEADLINE: Duration = Duration::from_secs(60);
+
+struct Terminal<'a>(&'a Node);
+
+impl Terminal<'_> {
+    fn tmux(&self, words: &[&str]) -> String {
+        let mut command = self.0.command("root", "tmux");
+        expect(
+            command
+                .env("LC_ALL", "C.UTF-8")
+                .env("SHELL", "/bin/sh")
+                .args(["-f", "/dev/null", "-S", "tmux"])
+                .args(words),
+        )
+    }
+
+    fn press(&self, keys: &str) {
+        self.tmux(&["send-keys"].into_iter().chain(keys.split(' ')).collect::<Vec<_>>());
+    }
+
+    /// Answers the screen that has these words.
+    #[track_caller]
+    fn shows(&self, words: &str) -> String {
+        let began = Instant::now();
+        loop {
+            let screen = self.tmux(&["capture-pane", "-p"]);
+            if screen.contains(words) {
+                println!("{screen}");
+                return screen;
+            }
+            assert!(began.elapsed() < DEADLINE, "{words}:\n{screen}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+impl Drop for Terminal<'_> {
+    fn drop(&mut self) {
+        run(self.0.command("root", "tmux").args(["-S", "tmux", "kill-server"]));
+    }
+}
+
+#[test]
+fn it_shows_and_cancels_by_keys_and_gives_the_terminal_back() {
+    let node = Node::start();
+    let long = node.job("ann", "long\u{1b}[2J", "printf '\\033]0;title\\007first line\\n'; exec sleep 600");
+    let giant = node.job("bob", "giant", "#KOS --cpus=4000\ntrue");
+    node.await_state(long, "running");
+    let terminal = Terminal(&node);
+    let line = format!(
+        "setpriv --reuid ann --regid ann --init-groups {}/kos top; echo ended $?; exec sleep 600",
+        node.programs().display()
+    );
+    terminal.tmux(&["new-session", "-d", "-x", "100", "-y", "30", &line]);
+    assert!(terminal.shows("✕ never: no node is large enough").contains("✓ The node answers"));
+    terminal.shows("Cores busy");
+    for (key, words) in
+        [("2", "Stripes"), ("4", "Tasks that run: 1"), ("5", "The policy is"), ("3", "long?[2J")]
+    {
+        terminal.press(key);
+        terminal.shows(words);
+    }
+
+    terminal.press("j x");
+    terminal.shows("not yours");
+    terminal.press("/ l o n Enter");
+    assert!(!terminal.shows("name: lon").contains("giant"));
+    terminal.press("j x");
+    assert!(terminal.shows(&format!("$ kos cancel {long}")).contains("first line"));
+    terminal.press("n");
+    terminal.shows("x cancel");
+    assert_eq!(node.state_of(long), "running");
+    terminal.press("x y");
+    terminal.shows("a run again");
+    assert_eq!([long, giant].map(|id| node.state_of(id)), ["cancelled", "ready"]);
+    terminal.press("d y");
+    terminal.shows("No such job");
+
+    terminal.press("1");
+    terminal.tmux(&["resize-window", "-x", "8", "-y", "2"]);
+    terminal.shows(" j k mo\n");
+    terminal.tmux(&["resize-window", "-x", "60", "-y", "12"]);
+    terminal.shows("1 Over  2 Stor");
+    assert!(!terminal.shows("The node answers").contains("minutes"));
+
+    let piped = expect(node.command("bob", "kos").arg("top").env("LC_ALL", "C"));
+    assert!(
+        piped.starts_with("+ The node answers") && piped.contains("X never") && piped.is_ascii(),
+        "{piped}"
+    );
+    node.kos("root", &["down"]);
+    terminal.shows("No node answers");
+    assert_eq!(run(node.command("bob", "kos").arg("top")).0, Some(1));
+    terminal.press("q");
+    assert!(!terminal.shows("ended 0").contains("Over"));
+}

@@ -1,0 +1,216 @@
+//! The console that runs beside a node, `kos-serve`: its start and its end, which are never a reason for a command to fail.
+//!
+//! It is found by sockets in the abstract space, which are gone with it and for which no directory must be readable: one is named
+//! after its node, and one after its mount. Each says its address, and the kernel whose process it is.
+
+use crate::cli::{Failure, Outcome, complain, say};
+use crate::daemon;
+use crate::join::Joined;
+use crate::mounts;
+use crate::notify;
+use crate::state::{LOGS, State};
+use crate::up;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with, sockopt};
+use rustix::process::{Pid, PidfdFlags, Signal, geteuid, pidfd_open, pidfd_send_signal};
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+const PROGRAM: &str = "kos-serve";
+/// In the place of an address.
+const OFF: &str = "off";
+const START_LIMIT: Duration = Duration::from_secs(10);
+const STOP_LIMIT: Duration = Duration::from_secs(5);
+const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const LINE_BYTES_MAX: u64 = 1024;
+const LOG_BYTES_MAX: u64 = 1 << 20;
+
+fn beacon(what: &[&[u8]]) -> String {
+    format!("kosfs-console-{}", &blake3::hash(&what.join(&0)).to_hex()[..32])
+}
+
+/// With its inode: in another namespace the same path is another node's.
+fn beacon_of_node(node: &State) -> io::Result<String> {
+    let found = fs::metadata(&node.path)?;
+    Ok(beacon(&[node.path.as_os_str().as_bytes(), &found.dev().to_le_bytes(), &found.ino().to_le_bytes()]))
+}
+
+fn beacon_of_mount(mount: &Path) -> io::Result<String> {
+    Ok(beacon(&[mounts::resolve(mount)?.as_os_str().as_bytes()]))
+}
+
+/// A console that runs.
+struct Running {
+    pid: Pid,
+    handle: OwnedFd,
+    stream: UnixStream,
+}
+
+impl Running {
+    /// Anybody can take a name: only root's and one's own count.
+    fn at(beacon: io::Result<String>) -> Option<Self> {
+        // One that is stopped takes no more connections some day.
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None).ok()?;
+        connect(&socket, &SocketAddrUnix::new_abstract_name(beacon.ok()?.as_bytes()).ok()?).ok()?;
+        let owner = sockopt::socket_peercred(&socket).ok()?;
+        let handle = pidfd_open(owner.pid, PidfdFlags::empty()).ok()?;
+        (owner.uid.is_root() || owner.uid == geteuid()).then(|| Self {
+            pid: owner.pid,
+            handle,
+            stream: socket.into(),
+        })
+    }
+
+    fn address(mut self) -> Option<String> {
+        self.stream.set_nonblocking(false).and_then(|()| self.stream.write_all(b"\n")).ok()?;
+        first_word(self.stream, ANSWER_LIMIT)
+    }
+
+    fn option(&self, name: &str) -> Option<String> {
+        daemon::option(self.pid.as_raw_pid(), name)
+    }
+
+    /// It holds nothing that could be lost, and its second process ends with it.
+    fn end(self) -> io::Result<()> {
+        let limit = Timespec { tv_sec: STOP_LIMIT.as_secs().cast_signed(), tv_nsec: 0 };
+        let ended = pidfd_send_signal(&self.handle, Signal::KILL)
+            .and_then(|()| poll(&mut [PollFd::new(&self.handle, PollFlags::IN)], Some(&limit)));
+        match ended {
+            Ok(0) => Err(io::Error::other(format!("pid {} does not end", self.pid.as_raw_pid()))),
+            Ok(_) | Err(Errno::SRCH) => Ok(()),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+}
+
+/// Of the first line.
+fn first_word(stream: UnixStream, limit: Duration) -> Option<String> {
+    let mut line = String::new();
+    stream.set_read_timeout(Some(limit)).ok()?;
+    BufReader::new(stream.take(LINE_BYTES_MAX)).read_line(&mut line).ok()?;
+    line.split_whitespace().next().map(str::to_owned)
+}
+
+/// The address of a node's console.
+pub(crate) fn of_node(node: &State) -> Option<String> {
+    Running::at(beacon_of_node(node))?.address()
+}
+
+/// The same of any that shows a mount.
+pub(crate) fn of_mount(mount: &Path) -> Option<String> {
+    Running::at(beacon_of_mount(mount))?.address()
+}
+
+fn program() -> Outcome<PathBuf> {
+    Ok(up::program()?.with_file_name(PROGRAM))
+}
+
+/// The program, told of a mount, and of the node that it belongs to.
+pub(crate) fn command(mount: &Path, node: Option<&State>) -> Outcome<Command> {
+    let mount = mounts::resolve(mount).map_err(|error| Failure::at("find", mount, &error))?;
+    let mut command = Command::new(program()?);
+    command.arg("--mount").arg(&mount);
+    if let Some(node) = node {
+        let beacon = beacon_of_node(node).map_err(|error| Failure::at("find", &node.path, &error))?;
+        command.arg("--state").arg(&node.path).args(["--beacon", &beacon]);
+    }
+    command
+        .args(["--beacon", &beacon_of_mount(&mount).map_err(|error| Failure::at("find", &mount, &error))?]);
+    Ok(command)
+}
+
+/// Have one run for a node that is mounted. One that runs stays, unless another address is asked for.
+pub(crate) fn start(node: &State, web: Option<&str>) {
+    match have(node, web) {
+        Ok(Some(address)) => say(format_args!("its console is at {address}")),
+        Ok(None) => {}
+        Err(failure) => complain(format_args!("it runs without its console: {}", failure.line)),
+    }
+}
+
+/// Answers the address of one that was started now.
+fn have(node: &State, web: Option<&str>) -> Outcome<Option<String>> {
+    // A first build makes the program last; and no lock is to be left in a state that was wiped meanwhile.
+    if (web.is_none() && !program()?.exists()) || mount_of(node)?.is_none() {
+        return Ok(None);
+    }
+    // Of two starts at once one finds the other's console.
+    let _lock = node.lock()?;
+    let Some(mount) = mount_of(node)? else { return Ok(None) };
+    if let Some(running) = Running::at(beacon_of_node(node)) {
+        let is_there = running.option("--mount").is_none_or(|has| Path::new(&has) == mount);
+        if is_there && web.is_none_or(|web| running.option("--web").as_deref() == Some(web)) {
+            return Ok(None);
+        }
+        running.end().map_err(|error| Failure::new(format!("cannot end the one before: {error}")))?;
+    }
+    if web == Some(OFF) { Ok(None) } else { spawn(node, &mount, web).map(Some) }
+}
+
+fn mount_of(node: &State) -> Outcome<Option<PathBuf>> {
+    let failed = |error| Failure::at("read", &node.path, &error);
+    let joined = Joined::of(node)?.map(|joined| joined.mount().to_owned());
+    let mount = joined.or(node.run().map_err(failed)?.map(|run| run.mount));
+    mount.map(|mount| mounts::resolve(&mount).map_err(failed)).transpose()
+}
+
+fn spawn(node: &State, mount: &Path, web: Option<&str>) -> Outcome<String> {
+    let path = node.path.join(LOGS).join("console.log");
+    let failed = |error| Failure::at("write", &path, &error);
+    fs::create_dir_all(node.path.join(LOGS)).map_err(failed)?;
+    let log = File::options().create(true).append(true).open(&path).map_err(failed)?;
+    if log.metadata().map_err(failed)?.len() > LOG_BYTES_MAX {
+        log.set_len(0).map_err(failed)?;
+    }
+    let before = log.metadata().map_err(failed)?.len() as usize;
+    let (said, says) = UnixStream::pair().map_err(failed)?;
+    let mut command = command(mount, Some(node))?;
+    command.args(web.into_iter().flat_map(|web| ["--web", web])).env_remove(notify::SOCKET).current_dir("/");
+    let child = command.stdin(Stdio::null()).stdout(OwnedFd::from(says)).stderr(log).spawn();
+    let mut child = child.map_err(|error| Failure::at("start", Path::new(command.get_program()), &error))?;
+    // It has the other end, too.
+    drop(command);
+    if let Some(address) = first_word(said, START_LIMIT) {
+        // Where this process stays, as a service's may, its child is to leave no zombie.
+        std::thread::spawn(move || child.wait());
+        return Ok(address);
+    }
+    child.kill().and_then(|()| child.wait()).map_err(|error| Failure::new(format!("it hangs: {error}")))?;
+    let log = fs::read(&path).map_err(failed)?;
+    let why = String::from_utf8_lossy(log.get(before..).unwrap_or_default());
+    let why =
+        why.lines().next().map_or("it did not start in time", |why| why.trim_start_matches("kos serve: "));
+    Err(Failure::new(why))
+}
+
+/// End a node's console.
+pub(crate) fn stop(node: &State) {
+    if let Some(Err(error)) = Running::at(beacon_of_node(node)).map(Running::end) {
+        complain(format_args!("cannot end its console: {error}"));
+    }
+}
+
+/// Replace one that runs by the program beside this one, for who has the node's lock.
+pub(crate) fn renew(node: &State) {
+    let renewed = || {
+        let Some(running) = Running::at(beacon_of_node(node)) else { return Ok(()) };
+        let Some(mount) = mount_of(node)?.filter(|_| program().is_ok_and(|program| program.exists())) else {
+            return Ok(());
+        };
+        let web = running.option("--web");
+        running.end().map_err(|error| Failure::new(error.to_string()))?;
+        spawn(node, &mount, web.as_deref()).map(drop)
+    };
+    if let Err(failure) = renewed() {
+        complain(format_args!("its console is not upgraded: {}", failure.line));
+    }
+}
