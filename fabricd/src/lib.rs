@@ -33,6 +33,7 @@ pub use node::{AccountUsage, Begins, Node, Options, Other};
 pub use rescue::{Counts, Wanted, rescue};
 pub use sessions::{KEPT, Local, Session, Sessions, Who};
 pub use shard_store::ShardStore;
+pub use shard_store::older::speak_older;
 pub use status::{Away, DiskStatus, MountStatus, NodeStatus, Space, Status, Upgrade};
 pub use storage::memory_shares::ShareUsage;
 pub use storage::redundancy::Redundancy;

@@ -8,7 +8,9 @@ use kos_types::Kind;
 use kos_types::lease::{Epoch, ToClient, ToLeader};
 use serde::de::DeserializeOwned;
 
+use crate::joining::{Ask, Told};
 use crate::message::{Hello, Outcome, Request, Welcome};
+use crate::shards::message::{MachinePart, ShardAnswer, ShardRequest, TablesRequest};
 
 const KNOWN: &str = include_str!("messages-1.txt");
 /// Far more than a message has whose lists are short.
@@ -48,6 +50,12 @@ fn messages_of_this_version_mean_what_they_meant() {
     samples::<Result<Welcome, (Kind, String)>>(("welcome", 1), &mut all);
     samples::<(Epoch, ToLeader)>(("to-leader", 1), &mut all);
     samples::<(Epoch, ToClient)>(("to-client", 1), &mut all);
+    samples::<ShardRequest>(("to-node", 0), &mut all);
+    samples::<ShardAnswer>(("of-node", 0), &mut all);
+    samples::<TablesRequest>(("to-tables", 0), &mut all);
+    samples::<MachinePart>(("part", 0), &mut all);
+    samples::<Ask>(("to-join", 0), &mut all);
+    samples::<Told>(("of-join", 0), &mut all);
     let known: BTreeSet<String> = KNOWN.lines().map(str::to_owned).collect();
     let gone: Vec<_> = known.difference(&all).take(9).collect();
     assert!(

@@ -3,6 +3,7 @@
 
 mod disks;
 mod near;
+pub(crate) mod older;
 mod spill;
 mod split;
 
@@ -491,10 +492,12 @@ impl ShardHost for Inner {
     }
 
     fn member(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)> {
+        older::is_understood()?;
         self.copy()?.0.hear(message, data)
     }
 
     fn meet(&self, there: &Here) -> Result<Here> {
+        older::is_understood()?;
         self.copy().map(|(_, ways)| ways.meet(there)).inspect_err(|_| {
             // One that knows of none only wants to know whether this program could take part.
             self.is_met.fetch_or(!there.clusters.is_empty(), Ordering::Relaxed);
@@ -517,6 +520,7 @@ impl ShardHost for Inner {
     }
 
     fn backup(&self, piece: BackupPiece, bytes: &[u8]) -> Result<()> {
+        older::is_understood()?;
         backups::put(&self.state, piece, bytes)
     }
 }

@@ -1,6 +1,7 @@
 //! Machines get other programs while others are in the middle of something.
 
 use std::fs;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use kos_tests::{binary, wait_for};
@@ -10,15 +11,22 @@ use super::firsts::write_through;
 use super::{Machine, cluster};
 
 /// Where a machine has the other build.
-const OTHER: &str = "/opt/other";
+pub(super) const OTHER: &str = "/opt/other";
 
 impl Machine {
     /// Install the programs once more, as another build of the same version.
     fn install_other(&self) {
+        self.install_with(&binary("fabricd"));
+    }
+
+    /// The same with this daemon.
+    pub(super) fn install_with(&self, daemon: &Path) {
         let dir = self.root().join(&OTHER[1..]);
         fs::create_dir_all(&dir).expect("mkdir");
-        for name in ["kos", "fabricd", "mount-kosfs"] {
-            fs::copy(binary(name), dir.join("new")).expect("a copy");
+        for (name, program) in
+            [("kos", &*binary("kos")), ("fabricd", daemon), ("mount-kosfs", &binary("mount-kosfs"))]
+        {
+            fs::copy(program, dir.join("new")).expect("a copy");
             // By a process of its own, as other tests start programs meanwhile.
             self.expect(&["install", "-m", "755", &format!("{OTHER}/new"), &format!("{OTHER}/{name}")]);
         }

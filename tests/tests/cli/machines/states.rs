@@ -3,9 +3,10 @@
 use std::fs;
 use std::thread;
 
-use kos_tests::{repository, wait_for};
+use kos_tests::{faulty_daemon, repository, wait_for};
 
 use super::firsts::write_through;
+use super::handover::OTHER;
 use super::{Machine, lan};
 
 /// Those machines, started by this program, and their switch.
@@ -123,6 +124,29 @@ fn machines_of_an_earlier_program_are_alike_once_the_upgrade_is_finished_and_pro
     wait_for("three copies", || machines.iter().all(|machine| machine.copies() == 3));
     machines.iter().for_each(Machine::assert_whole);
     assert!(third.kos(&["upgrade", "--finish"]).contains("nothing to finish"));
+    machines.iter().for_each(|machine| drop(machine.kos(&["down"])));
+}
+
+#[test]
+fn a_machine_that_speaks_the_older_version_serves_and_holds_up_the_finish() {
+    let daemon = faulty_daemon();
+    let (machines, _switch) = earlier();
+    let [first, second, third] = &machines;
+    first.await_week();
+    third.install_with(&daemon);
+    write_through(&machines, || {
+        third.expect(&["env", "KOS_OLDER=1", &format!("{OTHER}/kos"), "upgrade"]);
+        wait_for("the news", || first.status()["upgrade"]["older"][0] == 3);
+    });
+    assert!(first.status()["upgrade"]["seconds_left"].is_null(), "no week runs while one has gone back");
+    let (code, said) = second.try_kos(&["upgrade", "--finish"]);
+    assert!(code == Some(1) && said.contains("older program") && said.contains("node-3"), "{said}");
+    wait_for("all to be well", || third.status()["health"] == "ok");
+    third.assert_whole();
+    assert!(!machines.iter().any(Machine::keeps_record));
+
+    third.kos(&["upgrade"]);
+    first.await_week();
     machines.iter().for_each(|machine| drop(machine.kos(&["down"])));
 }
 
