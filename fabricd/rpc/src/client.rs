@@ -14,7 +14,7 @@ use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_types::{Access, Attr, Error, Ino, Kind, LockAnswer, Result, Time, lock};
+use kos_types::{Access, Attr, Error, Ino, Kind, LockAnswer, Op, Result, SessionId, Time, lock};
 use serde::Serialize;
 
 use self::copies::Copies;
@@ -62,6 +62,8 @@ pub struct Client {
     born: OnceLock<Time>,
     /// The session it has; another one when it was away for too long.
     session: Mutex<Option<Had>>,
+    /// The one whose leases the mount holds. In another one nothing is changed that needs them.
+    leased: Mutex<Option<SessionId>>,
     pool: Mutex<Pool>,
     returned: Condvar,
     /// Opens that the server knows of, to be told again to one that has forgotten.
@@ -189,6 +191,19 @@ fn away(why: impl fmt::Display) -> Error {
     Error::new(Kind::Io, why.to_string())
 }
 
+/// Whether it changes bytes or names, of which others may have the leases by now.
+const fn needs_leases(request: &Request) -> bool {
+    let Request::Propose { op, .. } = request else { return false };
+    match op {
+        Op::Commit { .. } | Op::Punch { .. } | Op::Clone { .. } => true,
+        Op::Create { .. } | Op::Link { .. } | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. } => {
+            true
+        }
+        Op::SetAttr { set, .. } => set.size.is_some(),
+        _ => false,
+    }
+}
+
 fn unexpected(answer: &Answer) -> Error {
     Error::new(Kind::Io, format!("rpc: unexpected answer {answer:?}"))
 }
@@ -242,6 +257,7 @@ impl Client {
             number: Mutex::new(new_number()?),
             born: OnceLock::new(),
             session: Mutex::default(),
+            leased: Mutex::default(),
             pool: Mutex::default(),
             returned: Condvar::new(),
             held: Mutex::default(),
@@ -265,6 +281,14 @@ impl Client {
     pub fn session(&self) -> Result<(Claim, u64)> {
         let had = lock(&self.session).map(|had| (had.claim, had.term));
         had.ok_or_else(|| away("no session"))
+    }
+
+    /// The same, for who holds leases of it from now on, and nothing of those before.
+    ///
+    /// # Errors
+    /// `Io` when it has none.
+    pub fn lease_session(&self) -> Result<(Claim, u64)> {
+        self.session().inspect(|(claim, _)| *lock(&self.leased) = Some(claim.session))
     }
 
     /// Have another session: what the present one holds is lost.
@@ -385,6 +409,11 @@ impl Client {
             if matches!(request, Request::Propose { .. }) && asked_in.is_some_and(|first| first != *claim) {
                 lent.give_back();
                 return Err(away("the session ended meanwhile: it may have been done or not"));
+            }
+            // A connection may get the next session before the mount hears that its own has ended.
+            if needs_leases(request) && lock(&self.leased).is_some_and(|leased| leased != claim.session) {
+                lent.give_back();
+                return Err(away("the session was lost, and its leases with it"));
             }
             let (claim, number) = (*claim, *number);
             match talk(stream, &message, data, out) {

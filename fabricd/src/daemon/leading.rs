@@ -156,7 +156,10 @@ impl Leading {
         let sessions = Arc::clone(&view.sessions);
         // What runs wrote through a mount, of this machine too.
         let flush = Box::new(move |_, _| sessions.flush_all());
-        let runner = node.run_jobs(RunnerOptions { began, workers, mount: mount.to_owned(), flush })?;
+        let sessions = Arc::clone(&view.sessions);
+        let has_lost = Box::new(move |node, time| sessions.has_lost(node, time));
+        let runner =
+            node.run_jobs(RunnerOptions { began, workers, mount: mount.to_owned(), flush, has_lost })?;
         node.metadata().serves();
         let started = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let pid = std::process::id();

@@ -117,7 +117,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         // What ran on another machine wrote through its mount.
         if is_far { sessions.flush_all().and_then(|()| flush(uid)) } else { flush(uid) }
     });
-    let runner = node.run_jobs(RunnerOptions { began, workers, mount: dir, flush });
+    let sessions = Arc::clone(&view.sessions);
+    let has_lost = Box::new(move |node, time| sessions.has_lost(node, time));
+    let runner = node.run_jobs(RunnerOptions { began, workers, mount: dir, flush, has_lost });
     let was_gone = mounted.was_gone();
     let served = match &runner {
         // Nobody asks, and one that fails at its end is not to be started for ever.

@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use kos_types::{Error, Result};
+use kos_types::{Error, NodeId, Result};
 
 use self::runner::Work;
 use self::workers::Workers;
@@ -37,6 +37,9 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// on another machine.
 type Flush = Box<dyn Fn(u32, bool) -> Result<()> + Send>;
 
+/// Whether the mount of another node was given up within the last so long.
+type HasLost = Box<dyn Fn(NodeId, Duration) -> bool + Send>;
+
 /// How to run jobs.
 pub struct RunnerOptions {
     /// When this process began: no earlier daemon has renewed an agent's lease since.
@@ -47,6 +50,8 @@ pub struct RunnerOptions {
     pub mount: PathBuf,
     /// Writes out what programs wrote.
     pub flush: Flush,
+    /// Says where that may have come too late.
+    pub has_lost: HasLost,
 }
 
 impl fmt::Debug for RunnerOptions {

@@ -21,6 +21,9 @@ use crate::committer::NodeState;
 use crate::jobs::agent_protocol::{silence, wait_for};
 use crate::jobs::workers::{Worker, WorkerEvent, Workers};
 
+/// A mount has written out what is older, or was given up by then.
+const BUFFERED: Duration = Duration::from_secs(15);
+
 /// Exit status of what could not be started, as shells have it.
 const EXIT_CANNOT_RUN: i32 = 126;
 /// Exit status of what its worker took with it: as if SIGKILL had.
@@ -559,7 +562,17 @@ impl Work {
         let is_its = |given: &&RunningAttempt| given.worker == worker && given.run.attempt == attempt.number;
         if let Some(RunningAttempt { run, .. }) = self.runs.get(&id(attempt)).filter(is_its) {
             let is_clean = exit == 0 && reason.is_empty() && !run.gives_way;
+            let far =
+                self.workers().get(worker).filter(|worker| worker.is_far).and_then(|worker| worker.node());
+            let time = Duration::from_millis(run.ran_by(self.now_ms())).min(BUFFERED);
+            let is_lost = far.is_some_and(|node| (self.options.has_lost)(node, time));
             let (exit, cause, reason) = match flushed {
+                // It may not have noticed.
+                _ if is_lost && run.asked_ms.is_none() => (
+                    EXIT_LOST,
+                    Cause::Lost,
+                    "its machine's mount was given up, with what it wrote last".to_owned(),
+                ),
                 Err(e) => (exit.max(1), Cause::Itself, format!("its files could not be flushed: {e}")),
                 // A cancelled one says so itself.
                 Ok(()) if run.asked_ms.is_some() && run.is_over(self.now_ms()) => {

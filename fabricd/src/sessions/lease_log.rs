@@ -31,6 +31,7 @@ impl LeaseLog {
             return String::new();
         };
         let whose = format!(", {} of {},", who.dir, addr.ip());
+        table.losses.add(who.node, Instant::now());
         table.silent.add(who);
         whose
     }
@@ -49,6 +50,8 @@ impl Log for LeaseLog {
                 if let Some(gone) = gone {
                     whose = self.given_up(gone.number);
                     gone.end();
+                } else {
+                    lock(&self.table).losses.add_unknown(session, Instant::now());
                 }
                 let what = format!(
                     "a mount's session {}{whose} did not answer: it loses what it has not written",

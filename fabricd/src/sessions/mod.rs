@@ -10,6 +10,7 @@ mod fabric;
 mod file_locks;
 mod lease_log;
 mod lent_copies;
+mod losses;
 mod silent_mounts;
 mod unnamed_files;
 
@@ -38,6 +39,7 @@ use self::border::Border;
 use self::file_locks::Locks;
 use self::lease_log::LeaseLog;
 use self::lent_copies::LentCopies;
+use self::losses::Losses;
 use self::silent_mounts::SilentMounts;
 use self::unnamed_files::UnnamedFiles;
 use crate::node::Node;
@@ -104,6 +106,7 @@ struct Table {
     awaited_until: Option<Instant>,
     loans: LentCopies,
     silent: SilentMounts,
+    losses: Losses,
     logged: BTreeMap<SessionId, Logged>,
 }
 
@@ -397,6 +400,7 @@ impl Sessions {
         let is_far = who.addr.is_some();
         let mut table = lock(&self.table);
         table.silent.returned(&who);
+        claim.inspect(|claim| table.losses.returned(claim.session, who.node, Instant::now()));
         table.others.insert(number, who);
         lent.iter().for_each(|&ino| _ = table.loans.begin(number, ino));
         let new = || Logged::new(Instant::now(), false, false);
@@ -486,6 +490,14 @@ impl Sessions {
     #[must_use]
     pub fn silent(&self) -> Vec<Who> {
         lock(&self.table).silent.list()
+    }
+
+    /// Whether a mount of this node's machine was given up in the last `time`, and has lost what it had buffered.
+    #[must_use]
+    pub fn has_lost(&self, node: NodeId, time: Duration) -> bool {
+        let table = lock(&self.table);
+        let is_mounted = table.others.values().any(|who| who.node == Some(node));
+        table.losses.any(node, is_mounted, (time, Instant::now()))
     }
 
     fn number(&self) -> u64 {

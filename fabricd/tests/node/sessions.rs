@@ -323,6 +323,39 @@ fn a_client_that_was_away_for_too_long_gets_another_session() {
     let server = serve();
     client.propose(mkdir("b")).expect("made in another session");
     assert_ne!(node.sessions().expect("sessions"), before);
+
+    // A mount has buffered under leases that others may have now.
+    let create = Op::Create {
+        parent: ROOT,
+        name: b"log".to_vec(),
+        kind: FileKind::File,
+        mode: 0o644,
+        umask: 0,
+        cred: Cred { uid: 0, gid: 0 },
+        rdev: 0,
+        target: Vec::new(),
+    };
+    let ino = client.propose(create).and_then(Reply::into_attr).expect("made").ino;
+    let commit = || Op::Commit {
+        ino,
+        stripes: Vec::new(),
+        holes: Vec::new(),
+        extents: Vec::new(),
+        inline: vec![(0, b"old".to_vec())],
+        size_min: 3,
+        mtime: None,
+        promised: false,
+    };
+    client.lease_session().expect("a session");
+    Server::stop(server).expect("stop");
+    hub.expire(Instant::now() + KEPT).expect("expire");
+    let server = serve();
+    for op in [commit(), mkdir("c")] {
+        assert_eq!(client.propose(op).map_err(|e| e.kind()), Err(Kind::Io));
+    }
+    assert_eq!(client.attr(ino).expect("it reads").size, 0);
+    client.lease_session().expect("the next session");
+    assert_eq!(client.propose(commit()).and_then(Reply::into_attr).expect("committed").size, 3);
     client.leave().expect("leaves");
     Server::stop(server).expect("stop");
     assert_eq!(node.sessions().expect("sessions"), []);

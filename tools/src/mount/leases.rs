@@ -32,7 +32,7 @@ impl Link for Socket {
             self.client.renew_session()?;
             self.link.reconnect();
         }
-        let (claim, term) = self.client.session()?;
+        let (claim, term) = self.client.lease_session()?;
         *lock(&self.current) = Some(claim.session);
         Ok(Opened { session: claim.session, epoch: Epoch(claim.epoch), term })
     }

@@ -147,3 +147,25 @@ fn a_machine_whose_mount_was_killed_runs_no_jobs_until_it_has_another() {
         machine.kos(&["down"]);
     }
 }
+
+#[test]
+fn a_job_that_ends_just_after_its_mount_was_given_up_begins_again() {
+    let (machines, _switch) = cluster(2);
+    let [first, second] = &machines[..] else { panic!("two") };
+    let file = |name: &str| format!("/kos/jobs/by-name/writes/{name}");
+    let script = "echo $KOS_ATTEMPT >/kos/mem/result; until [ -e go ]; do sleep 0.1; done";
+    first.drop_job("writes", "--on=node=node-2", script);
+    wait_for("its file", || first.run(&["test", "-e", "/kos/mem/result"]).0 == Some(0));
+    let mount = second.find(&["--serve", "/kos"]);
+    mount.iter().for_each(|&pid| kill_process(pid, Signal::STOP).expect("stops"));
+    let given_up = std::panic::catch_unwind(|| {
+        wait_for("the end of its session", || first.expect(&["cat", "/kos/sys/events"]).contains("fenced"));
+        first.expect(&["touch", &file("work/go")]);
+    });
+    mount.iter().for_each(|&pid| kill_process(pid, Signal::CONT).expect("goes on"));
+    given_up.expect("it is given up");
+    assert_eq!(first.expect(&["cat", &file("wait"), "/kos/mem/result"]), "0\n2\n");
+    for machine in [second, first] {
+        machine.kos(&["down"]);
+    }
+}
