@@ -151,8 +151,25 @@ impl TlsStream {
         while count < WRITE_BYTES && !parts.is_empty() {
             count += outgoing.seal_next(&mut parts)?;
         }
-        (&*self.socket).write_all(&outgoing.sealed).map_err(lost)?;
+        self.send(&outgoing.sealed).map_err(lost)?;
         Ok(count)
+    }
+
+    /// All of it within the socket's time for a write. That sends a part when its time is over, and the rest would wait as long again.
+    fn send(&self, mut bytes: &[u8]) -> io::Result<()> {
+        let began = Instant::now();
+        loop {
+            match (&*self.socket).write(bytes) {
+                Ok(sent) if sent == bytes.len() => return Ok(()),
+                Ok(sent) => bytes = &bytes[sent..],
+                Err(e) if e.kind() == ErrorKind::Interrupted => {}
+                Err(e) => return Err(e),
+            }
+            // The kernel counts by ticks, and may be early.
+            if self.socket.write_timeout()?.is_some_and(|limit| began.elapsed() >= limit - limit / 16) {
+                return Err(ErrorKind::WouldBlock.into());
+            }
+        }
     }
 }
 
