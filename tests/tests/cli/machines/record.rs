@@ -103,3 +103,36 @@ fn the_machine_that_leads_may_go_and_come_back() {
     });
     machines.iter().for_each(|machine| drop(machine.kos(&["down"])));
 }
+
+#[test]
+fn consoles_of_all_machines_show_the_same_and_take_one_token_whoever_leads() {
+    let (machines, _switch) = cluster(3);
+    let token =
+        format!("Authorization: Bearer {}", machines[1].kos(&["login", "--token", "test"]).trim_end());
+    let curl = |machine: &Machine, words: &[&str], path: &str| {
+        let address = format!("http://127.0.0.1:7670{path}");
+        machine.run(&[&["curl", "-q", "-sf", "-m", "60", "--noproxy", "*", &address], words].concat())
+    };
+    for machine in &machines {
+        wait_for("all machines on its page", || {
+            let (_, page) = curl(machine, &[], "/nodes");
+            machines.iter().all(|one| page.contains(&one.name()))
+        });
+    }
+    wait_for("three copies", || machines[leader(&machines)].copies() == 3);
+    let first = leader(&machines);
+    machines[first].kos(&["down"]);
+    let [one, other] = [1, 2].map(|nth| &machines[(first + nth) % 3]);
+    one.expect(&["cat", "/kos/sys/status"]);
+    let job = ["-d", r#"{"name": "greets", "command": ["echo", "from afar"]}"#];
+    assert_eq!(curl(one, &job, "/api/jobs").0, Some(22), "nobody's job is refused");
+    let (code, said) = curl(one, &[&job[..], &["-H", &token]].concat(), "/api/jobs");
+    assert_eq!(code, Some(0), "{said}");
+    let id = serde_json::from_str::<serde_json::Value>(&said).expect("json")["id"].to_string();
+    wait_for("its words", || {
+        curl(other, &["-H", &token], &format!("/api/jobs/{id}/stdout")).1 == "from afar\n"
+    });
+    for machine in [one, other] {
+        machine.kos(&["down"]);
+    }
+}
