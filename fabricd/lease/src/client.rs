@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use kos_core::lease::{Client, Commit, Input, Output};
+use kos_core::lease::{Client, Input, Output};
 use kos_types::lease::{
     Cache, Epoch, GrantId, Held, Holds, Lane, Leases, Mode, RequestId, Run, Span, ToClient, ToLeader, Want,
 };
@@ -235,14 +235,6 @@ impl LeaseClient {
         self.shared.step(Input::Disconnected);
     }
 
-    /// The stamp of a commit; `None` when it must not be sent. It is made before the commit's bytes are
-    /// taken out of the buffer: bytes of a lost session then never go out under the next one. So bytes whose
-    /// commit is refused go back before they are stamped again.
-    #[must_use]
-    pub fn commit(&self, want: Want) -> Option<Commit> {
-        lock(&self.shared.state).client.commit(now(), want)
-    }
-
     /// Nobody leads now: no connection can be made, and a leader that comes grants nothing for the time of a
     /// lease.
     pub fn leaderless(&self) {
@@ -398,8 +390,8 @@ impl Shared {
             }
             Turn::Abandon => {
                 kos_types::log!("kos-lease: the session was lost");
-                let discarded = self.cache.abandon();
-                self.step(Input::Abandoned { discarded });
+                self.cache.abandon();
+                self.step(Input::Abandoned);
             }
             Turn::Open => {
                 let sent = now();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use kos_core::lease::{Action, Commit, Event, Limits, Refusal, Table};
+use kos_core::lease::{Action, Event, Limits, Table};
 use kos_types::lease::{Epoch, RequestId, ToClient, ToLeader};
 use kos_types::{Error, Ino, Kind, Result, SessionId, lock};
 
@@ -292,17 +292,6 @@ impl LeaseServer {
         let mut state = lock(&self.shared.state);
         state.outboxes.remove(&session);
         self.shared.step(&mut state, Event::Closed { session });
-    }
-
-    /// Propose a change that needs a lease, if it may be. Nothing is granted meanwhile, so `propose` is
-    /// short: what must be durable first is that already.
-    ///
-    /// # Errors
-    /// Why it was not proposed.
-    pub fn commit<R>(&self, commit: &Commit, propose: impl FnOnce() -> R) -> std::result::Result<R, Refusal> {
-        let state = lock(&self.shared.state);
-        state.table.check(self.shared.now(), commit)?;
-        Ok(propose())
     }
 }
 

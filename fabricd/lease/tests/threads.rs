@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_core::lease::{Client, Limits, Refusal};
+use kos_core::lease::{Client, Limits};
 use kos_lease::{LeaseClient, LeaseServer, Link, Log, Opened};
 use kos_types::lease::{
     Cache, Epoch, GrantId, Held, Holds, Lane, Leases, Mode, Span, TREE, ToClient, ToLeader, Want,
@@ -150,28 +150,20 @@ impl Mount {
         self.cells.lock().expect("cells").get(&ino).copied().filter(|cell| cell.added > 0)
     }
 
-    /// Commit a counter if it may be.
+    /// Commit a counter, unless the log has fenced the session.
     fn commit(&self, ino: Ino) {
-        // Stamped before the value is read: a value of a lost session is not for the next one.
-        while let Some(commit) = self.client().commit(Want::attr(ino, Mode::Exclusive)) {
-            let Some(cell) = self.dirty(ino) else { return };
-            if self.cut.load(Ordering::SeqCst) {
-                thread::sleep(Duration::from_millis(5));
-                continue;
-            }
-            let store = || {
-                let old = self.fabric.values.lock().expect("values").insert(ino, cell.value).unwrap_or(0);
-                assert!(old < cell.value, "{old} is not older than {}", cell.value);
-            };
-            match self.server.commit(&commit, store) {
-                Ok(()) => {
-                    if let Some(now) = self.cells.lock().expect("cells").get_mut(&ino) {
-                        now.added -= cell.added;
-                    }
-                }
-                Err(Refusal::Gone) => return,
-                Err(Refusal::NotHeld | Refusal::Later) => thread::sleep(Duration::from_millis(1)),
-            }
+        // Taken before the value: that of a lost session is not for the next one.
+        let Some(session) = *self.session.lock().expect("session") else { return };
+        while self.cut.load(Ordering::SeqCst) {
+            thread::sleep(Duration::from_millis(5));
+        }
+        let (epochs, mut cells) =
+            (self.fabric.epochs.lock().expect("epochs"), self.cells.lock().expect("cells"));
+        if let Some(cell) = cells.get_mut(&ino).filter(|cell| cell.added > 0 && epochs[&session] == Epoch(1))
+        {
+            let old = self.fabric.values.lock().expect("values").insert(ino, cell.value).unwrap_or(0);
+            assert!(old < cell.value, "{old} is not older than {}", cell.value);
+            cell.added = 0;
         }
     }
 
@@ -235,11 +227,10 @@ impl Cache for Side {
         self.0.cells.lock().expect("cells").retain(|_, cell| cell.added > 0);
     }
 
-    fn abandon(&self) -> Vec<Ino> {
+    fn abandon(&self) {
         let lost: Vec<_> =
             self.0.cells.lock().expect("cells").drain().filter(|cell| cell.1.added > 0).collect();
         self.0.discarded.fetch_add(lost.iter().map(|cell| cell.1.added).sum(), Ordering::SeqCst);
-        lost.into_iter().map(|cell| cell.0).collect()
     }
 }
 

@@ -2,11 +2,11 @@
 
 use std::fs::File;
 
-use kos_types::fabric::{Copies as _, Files as _, Jobs as _, Locks as _, Stripes as _};
+use kos_types::fabric::{Changed, Copies as _, Files as _, Jobs as _, Locks as _, Stripes as _};
 use kos_types::limits::LIST_ENTRIES_MAX;
-use kos_types::{Access, Error, Fabric as _, Kind, Result};
+use kos_types::{Access, Error, Fabric as _, Ino, Kind, Reply, Result};
 
-use crate::host::{Host, Numbered as _};
+use crate::host::{Host, Numbered};
 use crate::limits::{DATA_BYTES_MAX, FRAME_DEADLINE};
 use crate::message::{Answer, Request};
 
@@ -20,6 +20,9 @@ pub(crate) fn answer<H: Host>(
 ) -> Result<Answer> {
     Ok(match request {
         Request::Propose { seq, answered, op } => Answer::Reply(session.propose_numbered(seq, answered, op)?),
+        Request::ProposeIn { seq, answered, op, dir, opens } => {
+            changed(session, session.propose_numbered(seq, answered, op)?, dir, opens)
+        }
         Request::Lookup(parent, name) => Answer::Attr(session.lookup(parent, &name)?),
         Request::Attr(ino) => Answer::Attr(session.attr(ino)?),
         Request::Parent(dir) => Answer::Ino(session.parent(dir)?),
@@ -60,14 +63,7 @@ pub(crate) fn answer<H: Host>(
         Request::Leases => return Err(Error::new(Kind::Invalid, "leases: on a connection of their own")),
         Request::Sync => session.sync().map(|()| Answer::Done)?,
         Request::Usage => Answer::Usage(session.usage()?),
-        Request::Open(ino, access, times) => {
-            let mut attr = session.open(ino, access)?;
-            for _ in 1..times {
-                attr = session.open(ino, access)?;
-            }
-            let seal = if attr.sealed && access == Access::Read { session.seal(ino) } else { None };
-            Answer::Opened(attr, seal)
-        }
+        Request::Open(ino, access, times) => opened(session, ino, access, times)?,
         Request::Close(ino, access) => {
             session.close(ino, access);
             Answer::Done
@@ -119,4 +115,22 @@ pub(crate) fn answer<H: Host>(
             Answer::Done
         }
     })
+}
+
+/// The change is made, whatever else fails: that the client asks for by itself, and hears why.
+fn changed(session: &impl Numbered, reply: Reply, dir: Ino, opens: Option<Access>) -> Answer {
+    let opened = match (&reply, opens) {
+        (Reply::Attr(made), Some(access)) => session.open(made.ino, access).ok(),
+        _ => None,
+    };
+    Answer::Changed(Box::new(Changed { reply, dir: session.attr(dir).ok(), opened }))
+}
+
+fn opened(session: &impl Numbered, ino: Ino, access: Access, times: u32) -> Result<Answer> {
+    let mut attr = session.open(ino, access)?;
+    for _ in 1..times {
+        attr = session.open(ino, access)?;
+    }
+    let seal = if attr.sealed && access == Access::Read { session.seal(ino) } else { None };
+    Ok(Answer::Opened(attr, seal))
 }

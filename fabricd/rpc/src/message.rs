@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use kos_types::fabric::Changed;
 use kos_types::lease::{Epoch, ToClient, ToLeader};
 use kos_types::{
     Access, Attr, Dirent, Error, ExtentMap, FileLock, Geometry, Ino, Job, JobId, JobTask, Kind, LockAnswer,
@@ -182,9 +183,36 @@ pub(crate) enum Request {
     Leave,
     /// A lock that the mount has of an earlier leader: it does not wait as new ones do.
     KeepLock(Ino, FileLock),
+    /// A proposal about a name in `dir`, and an open of what it makes. An earlier leader calls it invalid.
+    ProposeIn {
+        seq: u64,
+        answered: u64,
+        op: Op,
+        dir: Ino,
+        opens: Option<Access>,
+    },
 }
 
 impl Request {
+    /// What it proposes.
+    pub(crate) const fn op(&self) -> Option<&Op> {
+        match self {
+            Self::Propose { op, .. } | Self::ProposeIn { op, .. } => Some(op),
+            _ => None,
+        }
+    }
+
+    /// Whether it changes bytes or names, of which others may have the leases once its session is lost.
+    pub(crate) const fn needs_leases(&self) -> bool {
+        match self.op() {
+            Some(Op::Commit { .. } | Op::Punch { .. } | Op::Clone { .. }) => true,
+            Some(Op::Create { .. } | Op::Link { .. } | Op::Rename { .. }) => true,
+            Some(Op::Unlink { .. } | Op::Rmdir { .. }) => true,
+            Some(Op::SetAttr { set, .. }) => set.size.is_some(),
+            _ => false,
+        }
+    }
+
     /// Whether sending it twice is as good as sending it once.
     pub(crate) const fn repeatable(&self) -> bool {
         // Proposals are numbered, a stripe that nobody names is dropped, and an open or a copy too many
@@ -195,8 +223,7 @@ impl Request {
     /// Whether it changes something, and so must not be done after the client has given its connection up. A snapshot is taken
     /// once however late it comes, and waits for what mounts have buffered: nobody is to wait for it to connect.
     pub(crate) const fn acts(&self) -> bool {
-        matches!(self, Self::Propose { op, .. } if !matches!(op, Op::TakeSnapshot { .. }))
-            || self.acts_briefly()
+        matches!(self.op(), Some(op) if !matches!(op, Op::TakeSnapshot { .. })) || self.acts_briefly()
     }
 
     const fn acts_briefly(&self) -> bool {
@@ -253,6 +280,7 @@ pub(crate) enum Answer {
     Lock(Option<FileLock>),
     LockSet(LockAnswer),
     ControlFiles(Vec<ControlInfo>),
+    Changed(Box<Changed>),
 }
 
 /// An answer or an error, as it travels.

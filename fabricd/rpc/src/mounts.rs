@@ -267,17 +267,15 @@ fn serve_mount<H: Host>(
             frame::send(stream, &encode(&Outcome::Ok(Answer::Done)).map_err(io::Error::other)?, b"")?;
             return leases::serve(&*session, stream, &entered.gate, &|| may_answer(&shared.host, stream));
         }
-        let (mut copy, changes) = (None, matches!(request, Ok(Request::Propose { .. })));
+        let op = request.as_ref().ok().and_then(Request::op);
+        let (mut copy, changes) = (None, op.is_some());
         let is_over = Cell::new(false);
         let goes_on = || {
             is_over.set(shared.stopping.load(Ordering::SeqCst) || !may_answer(&shared.host, stream));
             !is_over.get()
         };
         // Not within the gate: it may wait for this very client, whose next connection waits for the gate.
-        let prepared = match &request {
-            Ok(Request::Propose { op, .. }) => session.prepare(op, &goes_on).map(Some),
-            _ => Ok(None),
-        };
+        let prepared = op.map(|op| session.prepare(op, &goes_on)).transpose();
         if is_over.get() {
             // Without an answer it asks whoever comes next.
             return Ok(());

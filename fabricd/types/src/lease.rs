@@ -195,20 +195,20 @@ pub enum ToLeader {
         /// Which.
         request: RequestId,
     },
-    /// Given back unasked: what was granted up to `stamp`.
+    /// A keep is given back.
     Release {
-        /// The inode.
+        /// The inode; [`TREE`] for all.
         ino: Ino,
-        /// The lane.
+        /// That of keeps.
         lane: Lane,
-        /// The newest grant the session had seen.
+        /// Zero: version 1 of the messages has room for it.
         stamp: GrantId,
     },
     /// A recall is done: everything of it is committed and out of every cache.
     Ack {
         /// Which recall.
         recall: GrantId,
-        /// The last commit sent; older ones that arrive from now on are refused.
+        /// Zero: version 1 of the messages has room for it.
         seq: u64,
     },
 }
@@ -228,7 +228,7 @@ pub enum ToClient {
     Granted {
         /// Which.
         request: RequestId,
-        /// What commits under it are stamped with at least.
+        /// Its place among the grants and recalls.
         id: GrantId,
         /// What was asked, or more.
         grants: Vec<Want>,
@@ -329,9 +329,8 @@ pub trait Cache: Send + Sync {
     /// Empty every cache, and keep what is buffered: nobody knows whether the session lives.
     fn freeze(&self);
 
-    /// Discard everything buffered, refusing write-backs, and empty every cache. Answers the inodes that
-    /// lost changes.
-    fn abandon(&self) -> Vec<Ino>;
+    /// Discard everything buffered, refusing write-backs, tell the files that lose something, and empty every cache.
+    fn abandon(&self);
 
     /// When the session is over, unless it is renewed by then: microseconds of CLOCK_BOOTTIME, 0 without a session. For who
     /// watches this process: then everything must be out of every cache, whether it runs or not.

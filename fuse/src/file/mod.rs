@@ -516,10 +516,15 @@ impl<F: Fabric> Files<F> {
 
     /// Apply a change that takes space or quota. If there is none, abandoned inodes are dropped first.
     pub(crate) fn propose(&self, op: Op) -> Result<Reply> {
-        match self.fabric.propose_once(op.clone(), exactly_once::request_id()) {
+        self.with_room(|| self.fabric.propose_once(op.clone(), exactly_once::request_id()))
+    }
+
+    /// The same, however it is applied.
+    pub(crate) fn with_room<R>(&self, apply: impl Fn() -> Result<R>) -> Result<R> {
+        match apply() {
             Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::QuotaExceeded) => {
                 self.reap();
-                self.fabric.propose_once(op, exactly_once::request_id())
+                apply()
             }
             result => result,
         }

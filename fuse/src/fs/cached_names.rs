@@ -2,13 +2,17 @@
 //! may cache them, and the directory's attributes, until the lease is recalled.
 
 use std::sync::Arc;
+use std::time::Instant;
 
-use kos_types::lease::{Mode, Want};
+use kos_types::lease::{Lane, Mode, Want};
 use kos_types::{Attr, Error, Fabric, FileKind, Ino, JOBS, Kind, ROOT, Result};
 
 use super::Fs;
 use crate::jobs;
-use crate::leases::{OwnedName, whole};
+use crate::leases::{OwnedName, Version, whole};
+
+/// A directory with fewer names is cached whole once names are missed there: listing it costs as much as a few lookups.
+const WHOLE_MAX: usize = 256;
 
 /// What a lookup has found.
 pub(crate) enum Found {
@@ -71,33 +75,39 @@ impl<F: Fabric> Fs<F> {
         Ok(wants)
     }
 
-    /// Whether names of a directory may be cached. The daemon changes jobs' directories itself, without a lease.
-    fn may_keep(&self, dir: Ino) -> Result<bool> {
-        if jobs::is_ours(dir) {
-            return Ok(false);
-        }
-        let known = self.leases.names.has(dir);
-        Ok(known || dir == ROOT || self.fabric.parent(dir)? != JOBS)
+    /// Begin to cache a directory, if it may be. The daemon changes jobs' directories itself, without a lease.
+    fn begin_keeping(&self, dir: Ino) -> Result<Option<Version>> {
+        let kept = &self.leases.names;
+        let may = !jobs::is_ours(dir) && (kept.has(dir) || dir == ROOT || self.fabric.parent(dir)? != JOBS);
+        Ok(may.then(|| kept.begin(dir)))
     }
 
-    /// What a name stands for, under a shared lease on the names of its directory.
-    pub(crate) fn find(&self, (dir, name): (Ino, &[u8])) -> Result<Found> {
+    /// The lease under which a directory's names and attributes are cached; none while it bounces.
+    pub(crate) fn to_keep(&self, dir: Ino) -> Option<Want> {
+        (!self.leases.names.bounces(Instant::now(), dir)).then(|| Want::names(dir, Mode::Shared))
+    }
+
+    /// What a name stands for. It is cached under a shared lease on the names of its directory.
+    pub(crate) fn find(&self, (dir, name): (Ino, &[u8]), is_leased: bool) -> Result<Found> {
         let kept = &self.leases.names;
-        if let Some(target) = kept.target(dir, name) {
-            return Ok(match target {
-                None => Found::Nothing,
-                Some((ino, FileKind::Dir)) => Found::Inode(Want::names(ino, Mode::Shared)),
-                Some((ino, _)) => Found::Inode(whole(ino, Mode::Shared)),
-            });
+        match kept.target(dir, name).filter(|_| is_leased) {
+            Some(None) => return Ok(Found::Nothing),
+            Some(Some((ino, FileKind::Dir))) => match self.to_keep(ino) {
+                Some(want) => return Ok(Found::Inode(want)),
+                None => return self.still_there(ino).map(Found::Attr),
+            },
+            Some(Some((ino, _))) => return Ok(Found::Inode(whole(ino, Mode::Shared))),
+            None => {}
         }
-        let changes = kept.changes();
+        let version = if is_leased { self.begin_keeping(dir)? } else { None };
         let found = match self.lookup((dir, name)) {
             Err(e) if e.kind() == Kind::NotFound => None,
             other => Some(other?),
         };
         let target = found.as_ref().map(|attr| (attr.ino, attr.kind));
-        if self.may_keep(dir)? {
-            kept.keep(changes, dir, |kept| usize::from(kept.names.insert(name.to_vec(), target).is_none()));
+        if let Some(version) = version.filter(|&version| kept.keep_name(version, name, target)) {
+            // A guest may be let through a directory and not list it: then each name is asked for.
+            drop(self.keep_whole(dir, version));
         }
         Ok(match found {
             None => Found::Nothing,
@@ -106,25 +116,31 @@ impl<F: Fabric> Fs<F> {
         })
     }
 
-    /// The attributes of an inode that a lookup has found, under the lease that it named. One that was removed since
-    /// is not found.
-    pub(crate) fn found(&self, ino: Ino) -> Result<Attr> {
-        let kept = &self.leases.names;
-        if let Some(attr) = kept.attr(ino) {
+    fn keep_whole(&self, dir: Ino, version: Version) -> Result<()> {
+        let entries = self.fabric.list(dir, 0, WHOLE_MAX)?;
+        let is_last = |cookie| self.fabric.list(dir, cookie, 1).map(|more| more.is_empty());
+        if entries.len() < WHOLE_MAX && entries.last().map_or(Ok(true), |last| is_last(last.cookie))? {
+            self.leases.names.keep_all(version, entries);
+        }
+        Ok(())
+    }
+
+    /// The attributes of an inode that a lookup has found, under the lease that it named.
+    pub(crate) fn found(&self, Want { ino, lane, .. }: Want) -> Result<Attr> {
+        if lane != Lane::Names {
+            return self.still_there(ino);
+        }
+        if let Some(attr) = self.leases.names.attr(ino) {
             return Ok(attr);
         }
-        let changes = kept.changes();
-        let attr = self.attr(ino).map_err(|e| match e.kind() {
-            Kind::Stale => Error::new(Kind::NotFound, "lookup"),
-            _ => e,
-        })?;
-        if attr.kind == FileKind::Dir && self.may_keep(ino)? {
-            kept.keep(changes, ino, |kept| {
-                kept.attr = Some(attr.clone());
-                0
-            });
-        }
+        let version = self.begin_keeping(ino).map_err(not_found)?;
+        let attr = self.still_there(ino)?;
+        version.into_iter().for_each(|version| self.leases.names.keep_attr(version, attr.clone()));
         Ok(attr)
+    }
+
+    fn still_there(&self, ino: Ino) -> Result<Attr> {
+        self.attr(ino).map_err(not_found)
     }
 
     /// The attributes of an inode, from the cache if it is there, under a shared lease on its names.
@@ -136,4 +152,9 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn keeps(&self, dir: Ino) -> bool {
         self.leases.names.attr(dir).is_some()
     }
+}
+
+/// What was removed since a lookup found it is not found.
+fn not_found(e: Error) -> Error {
+    if e.kind() == Kind::Stale { Error::new(Kind::NotFound, "lookup") } else { e }
 }

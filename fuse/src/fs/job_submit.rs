@@ -287,7 +287,9 @@ impl<F: Fabric> Fs<F> {
 
     /// Unlink a name that the kernel did not ask to unlink.
     pub(super) fn drop_name(&self, (parent, name): Name<'_>) -> Result<()> {
-        let attr = self.fabric.propose(Op::Unlink { parent, name: name.to_vec() })?.into_unlinked()?;
+        let removed = self.fabric.propose(Op::Unlink { parent, name: name.to_vec() });
+        self.leases.names.changed((parent, name), None);
+        let attr = removed?.into_unlinked()?;
         self.unlinked(&attr);
         self.drop_unused(&attr);
         Ok(())

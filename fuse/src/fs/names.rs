@@ -1,6 +1,7 @@
 //! Names: lookups, and changes of directories. Making and removing directories in `snap/` takes and drops snapshots.
 
-use kos_types::{Attr, Error, Fabric, FileKind, Ino, Kind, Op, ROOT, RenameMode, Result};
+use kos_types::fabric::Changed;
+use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, Op, ROOT, RenameMode, Reply, Result};
 
 use super::place::Place;
 use super::{Caller, Fs, Name};
@@ -40,25 +41,44 @@ impl<F: Fabric> Fs<F> {
 
     pub(crate) fn create(
         &self,
-        (parent, name): Name<'_>,
+        name: Name<'_>,
         kind: FileKind,
-        (mode, umask, rdev): (u32, u32, u32),
+        bits: (u32, u32, u32),
         who: Caller,
         target: &[u8],
     ) -> Result<Attr> {
+        self.make(name, (kind, target), bits, who, None).map(|(attr, _)| attr)
+    }
+
+    /// The same of what `opens` next. Also answers whether the fabric has it open already.
+    pub(crate) fn make(
+        &self,
+        (parent, name): Name<'_>,
+        (kind, target): (FileKind, &[u8]),
+        (mode, umask, rdev): (u32, u32, u32),
+        who: Caller,
+        opens: Option<Access>,
+    ) -> Result<(Attr, bool)> {
         match Place::of(parent) {
-            Place::Snapshots if kind == FileKind::Dir => return self.take_snapshot(name),
+            Place::Snapshots if kind == FileKind::Dir => return Ok((self.take_snapshot(name)?, false)),
             place => place.check_stored()?,
         }
         let mode = self.job_create((parent, name), kind, mode)?;
         let (cred, target, own) = (who.cred, target.to_vec(), name.to_vec());
         let op = Op::Create { parent, name: own, kind, mode, umask, cred, rdev, target };
-        let created = self.files.propose(op);
-        self.leases.names.changed(parent, name);
-        let attr = created?.into_attr()?;
+        let made = self.files.with_room(|| self.change_name((parent, name), op.clone(), opens))?;
+        let is_open = made.opened.is_some();
+        let attr = made.opened.map_or_else(|| made.reply.into_attr(), Ok)?;
         self.kernel_inodes.made(attr.ino);
         self.job_created((parent, name), attr.ino, who);
-        Ok(attr)
+        Ok((attr, is_open))
+    }
+
+    /// Apply a change of one name, and have what is cached of its directory follow.
+    fn change_name(&self, name: Name<'_>, op: Op, opens: Option<Access>) -> Result<Changed> {
+        let mut changed = self.fabric.propose_in(op, exactly_once::request_id(), name.0, opens);
+        self.leases.names.changed(name, changed.as_mut().ok().and_then(|changed| changed.dir.take()));
+        changed
     }
 
     /// Make a file without a name, as O_TMPFILE does. It is dropped as an unlinked file is, unless a link names it: the caller
@@ -78,10 +98,7 @@ impl<F: Fabric> Fs<F> {
         if let Some(attr) = self.job_linked(ino, (parent, name), who)? {
             return Ok(attr);
         }
-        let link = Op::Link { ino, parent, name: name.to_vec() };
-        let linked = self.fabric.propose_once(link, exactly_once::request_id());
-        self.leases.names.changed(parent, name);
-        linked?;
+        self.change_name((parent, name), Op::Link { ino, parent, name: name.to_vec() }, None)?;
         self.kernel_inodes.named(ino);
         self.attr(ino)
     }
@@ -104,9 +121,7 @@ impl<F: Fabric> Fs<F> {
     fn remove(&self, (parent, name): Name<'_>, op: Op) -> Result<()> {
         Place::of(parent).check_stored()?;
         self.job_unlinking((parent, name));
-        let removed = self.fabric.propose_once(op, exactly_once::request_id());
-        self.leases.names.changed(parent, name);
-        let attr = removed?.into_unlinked()?;
+        let attr = self.change_name((parent, name), op, None)?.reply.into_unlinked()?;
         self.leases.names.forget(attr.ino);
         self.job_unlinked(parent, attr.ino);
         self.unlinked(&attr);
@@ -136,12 +151,19 @@ impl<F: Fabric> Fs<F> {
             new_name: to.1.to_vec(),
             mode,
         };
-        let renamed = self.files.propose(op);
+        let renamed = self.files.propose(op).and_then(Reply::into_renamed);
         // What was moved or replaced may be a directory.
-        self.leases.names.forget_all();
-        let renamed = renamed?;
+        let kept = &self.leases.names;
+        match &renamed {
+            Ok((moved, replaced)) if mode != RenameMode::Exchange => {
+                [from, to].into_iter().for_each(|name| kept.changed(name, None));
+                replaced.iter().chain([moved]).for_each(|attr| kept.forget(attr.ino));
+            }
+            _ => kept.forget_all(),
+        }
+        let (_, replaced) = renamed?;
         self.renames(from, to, mode);
-        if let (_, Some(replaced)) = renamed.into_renamed()? {
+        if let Some(replaced) = replaced {
             self.unlinked(&replaced);
         }
         Ok(())

@@ -25,7 +25,8 @@ impl<F: Fabric> Fs<F> {
             Place::Stored | Place::Snapshot => {
                 self.job_opening(ino)?;
                 self.kernel_inodes.used(ino);
-                return self.open_stored(ino, (flags, consistency), register).map(|(opened, _)| opened);
+                let opened = self.open_stored((ino, None), (flags, consistency), register);
+                return opened.map(|(opened, _)| opened);
             }
             Place::Control | Place::Snapshots => {
                 let file = self.control.file(ino)?;
@@ -40,10 +41,10 @@ impl<F: Fabric> Fs<F> {
     }
 
     /// Open a file that the fabric stores; it may be gone since the kernel looked it up. Also answers the attributes that the
-    /// fabric has.
+    /// fabric has, which are known of what it has `opened` as it was made.
     pub(crate) fn open_stored(
         &self,
-        ino: Ino,
+        (ino, opened): (Ino, Option<Attr>),
         (flags, consistency): (i32, Consistency),
         register: Register<'_>,
     ) -> Result<((u64, Caching), Attr)> {
@@ -59,7 +60,7 @@ impl<F: Fabric> Fs<F> {
             libc::O_WRONLY if !appends && self.streams.load(Ordering::Relaxed) => Access::Stream,
             _ => Access::Write,
         };
-        let attr = self.open_in_fabric(ino, access != Access::Read)?;
+        let attr = opened.map_or_else(|| self.open_in_fabric(ino, access != Access::Read), Ok)?;
         if access != Access::Read && !appends && attr.mode & APPEND_ONLY != 0 {
             self.fabric.close(ino, kos_types::Access::Write);
             return Err(Error::new(Kind::NotPermitted, "open: the file is append-only"));

@@ -87,7 +87,10 @@ impl<F: Fabric> Cache for MountCache<F> {
 
     fn invalidate(&self, recall: GrantId, ino: Ino, lane: Lane, span: Span, mode: Mode) {
         if lane == Lane::Names && ino != TREE {
-            return self.fs.leases.names.forget(ino);
+            return match mode {
+                Mode::Shared => self.fs.leases.names.recalled(Instant::now(), ino),
+                Mode::Exclusive => self.fs.leases.names.forget(ino),
+            };
         }
         if ino == TREE {
             self.fs.leases.names.forget_all();
@@ -128,18 +131,16 @@ impl<F: Fabric> Cache for MountCache<F> {
         drop_free(&self.forget(), |ino| leases.pages_held(ino), drop);
     }
 
-    fn abandon(&self) -> Vec<Ino> {
+    fn abandon(&self) {
         self.fs.leases.lost.store(true, Ordering::SeqCst);
         self.fs.files.forget_seals();
         self.empty();
         self.fs.locks.lose(&self.fs.fabric.lose_locks());
         let why = Error::new(Kind::Io, "the session was lost, and with it what was not flushed");
-        let discarded = self.fs.files.discard_all(&why);
-        for ino in &discarded {
+        for ino in self.fs.files.discard_all(&why) {
             self.fs.fabric.report("lost", &format!("inode {}: {why}", ino.0));
         }
         self.fs.leases.lost.store(false, Ordering::SeqCst);
-        discarded
     }
 }
 

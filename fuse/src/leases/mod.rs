@@ -17,7 +17,7 @@ use kos_types::{Ino, lock};
 pub(crate) use self::free_pages::drop_free;
 pub(crate) use self::gate::Alone;
 use self::gate::Gate;
-pub(crate) use self::name_cache::{NameCache, OwnedName};
+pub(crate) use self::name_cache::{NameCache, OwnedName, Version};
 use self::pages::Then;
 pub(crate) use self::pages::{Pages, Range, Tell, bytes, range};
 pub(crate) use self::sweeps::{SWEEPER, Sweeps};

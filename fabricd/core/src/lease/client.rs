@@ -8,13 +8,7 @@ use kos_types::{Ino, SessionId};
 
 use super::pieces::{Piece, Pieces};
 use super::recall::Recall;
-use super::{
-    Commit, Epoch, GrantId, Holds, Lane, Limits, Mode, RequestId, Span, TREE, ToClient, ToLeader, Want,
-};
-
-/// An open file of the mount.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct FileId(pub u64);
+use super::{Epoch, GrantId, Holds, Lane, Limits, Mode, RequestId, Span, TREE, ToClient, ToLeader, Want};
 
 /// What happens to a mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,10 +69,7 @@ pub enum Input {
         recall: GrantId,
     },
     /// What [`Output::Abandon`] asked for is done.
-    Abandoned {
-        /// Inodes that lost buffered changes.
-        discarded: Vec<Ino>,
-    },
+    Abandoned,
     /// Recalls wait for pages of requests that are parked because of them. Those whose leases are still here run now; what they
     /// bring into a cache goes before the recalls are done. What is under another recall is not here: that may be past throwing
     /// out. [`Holds::Several`] fails where not all is here. Requests without pages stay where they are: programs begin
@@ -97,11 +88,6 @@ pub enum Input {
     Leaderless {
         /// When that was seen.
         at: u64,
-    },
-    /// Nothing of an inode is cached, buffered or open any more.
-    Forgotten {
-        /// Which.
-        ino: Ino,
     },
     /// Time has passed.
     Tick,
@@ -210,17 +196,6 @@ impl Parked {
     }
 }
 
-/// An open file.
-#[derive(Debug)]
-pub(super) struct OpenFile {
-    pub(super) ino: Ino,
-    /// It must hear of an error once.
-    pub(super) owed: bool,
-    pub(super) locked: bool,
-    /// Its lock was lost: nothing works until it is closed.
-    pub(super) broken: bool,
-}
-
 /// Whether a session lives, or where a lost one is on its way to a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -249,13 +224,10 @@ pub struct Client {
     pub(super) session: Option<Session>,
     connected: bool,
     renew_at: u64,
-    pub(super) seq: u64,
-    pub(super) stamp: GrantId,
     pub(super) held: BTreeMap<Ino, Pieces>,
     parked: BTreeMap<RequestId, Parked>,
     pub(super) running: BTreeMap<RequestId, Running>,
     pub(super) recalls: BTreeMap<GrantId, Recall>,
-    pub(super) files: BTreeMap<FileId, OpenFile>,
     tree_asked: bool,
     /// It is in the leader's process.
     resides: bool,
@@ -272,13 +244,10 @@ impl Client {
             session: None,
             connected: false,
             renew_at: 0,
-            seq: 0,
-            stamp: GrantId { term: 0, counter: 0 },
             held: BTreeMap::new(),
             parked: BTreeMap::new(),
             running: BTreeMap::new(),
             recalls: BTreeMap::new(),
-            files: BTreeMap::new(),
             tree_asked: false,
             resides: false,
             out: Vec::new(),
@@ -326,14 +295,13 @@ impl Client {
             Input::End { request } => self.end(request),
             Input::Flushed { recall } => self.flushed(recall),
             Input::Invalidated { recall } => self.invalidated(recall),
-            Input::Abandoned { discarded } => self.abandoned(&discarded),
+            Input::Abandoned => self.abandoned(),
             Input::Admit { recalls, ino, span } => self.admit(&recalls, ino, span),
             Input::Leaderless { at } => {
                 if let Some(session) = self.session.as_mut().filter(|_| !self.connected) {
                     session.renewed = session.renewed.max(at);
                 }
             }
-            Input::Forgotten { ino } => self.forgotten(ino),
             Input::Tick => {}
         }
         self.pass_time(now);
@@ -373,18 +341,10 @@ impl Client {
         self.valid_until().is_some_and(|until| now < until) && self.covers(want)
     }
 
-    /// The stamp of a commit, made before its bytes are taken out of the buffer: so bytes of a lost session
-    /// never go out under the next one. `None` when it must not be sent: the lease or the session is lost.
-    /// What was refused is stamped anew; what got no answer is sent again as it was.
-    pub fn commit(&mut self, now: u64, want: Want) -> Option<Commit> {
-        let until = self.valid_until()?;
-        let session = self.session.as_ref()?;
-        // Also under a recall: that is what the flush is for.
-        if now >= until || !self.has(&want, |_| true) {
-            return None;
-        }
-        self.seq += 1;
-        Some(Commit { session: session.id, epoch: session.epoch, stamp: self.stamp, seq: self.seq, want })
+    /// Whether a lease is here, if only until its recall is done: what is buffered has one.
+    #[must_use]
+    pub fn holds(&self, want: &Want) -> bool {
+        self.has(want, |_| true)
     }
 
     /// The tree is this session's, or these leases are, and nobody wants them back.
@@ -407,7 +367,6 @@ impl Client {
     fn opened(&mut self, now: u64, id: SessionId, epoch: Epoch, term: u64, sent: u64) {
         self.session = Some(Session { id, epoch, term, renewed: sent });
         self.phase = Phase::Live;
-        self.stamp = GrantId { term, counter: 0 };
         self.tree_asked = false;
         self.connect(now, term);
     }
@@ -421,11 +380,8 @@ impl Client {
         if session.term != term {
             session.term = term;
             // A new leader has recalled nothing yet.
-            self.stamp = GrantId { term, counter: 0 };
             self.recalls.clear();
-            for piece in self.held.values_mut().flat_map(Pieces::iter_mut) {
-                (piece.id, piece.recall) = (self.stamp, None);
-            }
+            self.held.values_mut().flat_map(Pieces::iter_mut).for_each(|piece| piece.recall = None);
         }
         let held = self.held.iter().flat_map(|(&ino, pieces)| {
             pieces.iter().map(move |p| Want { ino, lane: p.lane, span: p.span, mode: p.mode })
@@ -484,7 +440,7 @@ impl Client {
                     self.send(ToLeader::Ask { request: TREE_REQUEST, wants: Vec::from([Want::TREE]) });
                 }
             }
-            ToClient::Granted { request, id, grants } => self.granted(request, id, &grants),
+            ToClient::Granted { request, grants, .. } => self.granted(request, &grants),
             ToClient::Recall { id, ino, lane, span } => self.recall(id, ino, lane, span),
             ToClient::Refused { request: TREE_REQUEST } => self.tree_asked = false,
             ToClient::Refused { request } => {
@@ -496,11 +452,10 @@ impl Client {
         }
     }
 
-    fn granted(&mut self, request: RequestId, id: GrantId, grants: &[Want]) {
+    fn granted(&mut self, request: RequestId, grants: &[Want]) {
         let Some(owner) = self.session.as_ref().map(|s| s.id) else { return };
-        self.stamp = self.stamp.max(id);
         for want in grants {
-            self.held.entry(want.ino).or_default().insert(Piece::new(owner, want, id), 0);
+            self.held.entry(want.ino).or_default().insert(Piece::new(owner, want, 0), 0);
         }
         self.tree_asked &= request != TREE_REQUEST;
         if self.phase == Phase::Live {
@@ -584,22 +539,6 @@ impl Client {
         } else {
             self.advance_all();
         }
-    }
-
-    fn forgotten(&mut self, ino: Ino) {
-        let uses = |running: &Running| running.wants.iter().any(|want| want.ino == ino);
-        let recalled = self.held.get(&ino).is_none_or(|pieces| pieces.iter().any(|p| p.recall.is_some()));
-        if recalled || self.running.values().any(uses) {
-            return;
-        }
-        let stamp = self.stamp;
-        for lane in [Lane::Data, Lane::Attr, Lane::Names] {
-            let holds = self.held.get(&ino).is_some_and(|pieces| pieces.iter().any(|p| p.lane == lane));
-            if holds {
-                self.send(ToLeader::Release { ino, lane, stamp });
-            }
-        }
-        self.held.remove(&ino);
     }
 
     fn pass_time(&mut self, now: u64) {

@@ -2,30 +2,25 @@
 //! another: the leader recalls them itself before it changes the inode, for whomever. They end with the connection that they
 //! were granted over, so a new leader has none to learn of.
 
-use alloc::collections::BTreeMap;
 use alloc::collections::btree_map::Entry;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use kos_types::{Ino, SessionId};
 
+use super::holders::Holders;
 use super::table::{Recall, Table};
 use super::{Lane, Mode, RequestId, Span, TREE, ToClient, Want};
 
 #[derive(Debug, Default)]
 pub(super) struct Keeps {
-    /// Whether each is recalled.
-    held: BTreeMap<(Ino, SessionId), bool>,
+    held: Holders<Ino>,
+    /// Those of them that are recalled.
+    recalled: BTreeSet<(SessionId, Ino)>,
     /// Changes under way.
     changing: BTreeMap<Ino, usize>,
     /// Sessions of an earlier leader can come back.
     pub(super) listens: bool,
-}
-
-impl Keeps {
-    fn of(&self, ino: Ino) -> impl Iterator<Item = (SessionId, bool)> {
-        let all = self.held.range((ino, SessionId(0))..=(ino, SessionId(u64::MAX)));
-        all.map(|(&(_, session), &is_recalled)| (session, is_recalled))
-    }
 }
 
 impl Table {
@@ -33,19 +28,20 @@ impl Table {
     /// start wait for nobody: no session can come back before they are done.
     #[must_use]
     pub fn may_change(&self, inodes: &[Ino]) -> bool {
-        let is_kept = |&ino: &Ino| self.keeps.of(ino).next().is_some();
+        let is_kept = |&ino: &Ino| self.keeps.held.is_held(ino);
         !(self.keeps.listens && self.has_unknown() || inodes.iter().any(is_kept))
     }
 
     /// Grant or refuse at once.
     pub(super) fn keep(&mut self, session: SessionId, request: RequestId, ino: Ino) {
         let is_free = !self.retired && ino != TREE && !self.keeps.changing.contains_key(&ino);
-        let has_room = self.keeps.held.len() < self.limits.keeps;
+        let has_room = self.keeps.held.is_held(ino) || self.keeps.held.len() < self.limits.kept;
         let Some(known) = self.sessions.get_mut(&session) else { return };
         if !is_free || !has_room || known.keeps >= self.limits.session_keeps {
             return self.send(session, ToClient::Refused { request });
         }
-        known.keeps += usize::from(self.keeps.held.insert((ino, session), false).is_none());
+        known.keeps += usize::from(self.keeps.held.insert(ino, known.seat));
+        self.keeps.recalled.remove(&(session, ino));
         let (id, grants) = (self.next_id(), Vec::from([Want::attr(ino, Mode::Shared)]));
         self.send(session, ToClient::Granted { request, id, grants });
     }
@@ -54,9 +50,11 @@ impl Table {
     pub(super) fn unkeep(&mut self, session: SessionId, ino: Ino) {
         let Some(known) = self.sessions.get_mut(&session).filter(|known| known.keeps > 0) else { return };
         if ino == TREE {
-            self.keeps.held.retain(|&(_, whose), _| whose != session);
+            self.keeps.held.remove_all(known.seat);
+            self.keeps.recalled.retain(|&(whose, _)| whose != session);
             known.keeps = 0;
-        } else if self.keeps.held.remove(&(ino, session)).is_some() {
+        } else if self.keeps.held.remove(ino, known.seat) {
+            self.keeps.recalled.remove(&(session, ino));
             known.keeps -= 1;
         }
     }
@@ -64,10 +62,12 @@ impl Table {
     pub(super) fn begin_change(&mut self, now: u64, inodes: &[Ino]) {
         for &ino in inodes {
             *self.keeps.changing.entry(ino).or_default() += 1;
-            let due = self.keeps.of(ino).filter(|&(_, is_recalled)| !is_recalled);
-            for (session, _) in due.collect::<Vec<_>>() {
-                self.keeps.held.insert((ino, session), true);
-                self.recall_keep(now, session, ino);
+            for seat in self.keeps.held.of(ino) {
+                if let Some(session) = self.seats.whose(seat)
+                    && self.keeps.recalled.insert((session, ino))
+                {
+                    self.recall_keep(now, session, ino);
+                }
             }
         }
     }

@@ -1,10 +1,7 @@
 //! The end of a session that was fenced: nothing of it is written any
-//! more, nothing it cached is read any more, every file that lost something hears of it, and only then
-//! comes a new session.
+//! more, nothing it cached is read any more, and only then comes a new session.
 
-use kos_types::Ino;
-
-use super::client::{Client, FileId, OpenFile, Output, Phase};
+use super::client::{Client, Output, Phase};
 
 impl Client {
     pub(super) fn lose(&mut self) {
@@ -12,9 +9,6 @@ impl Client {
         self.held.clear();
         for running in self.running.values_mut() {
             running.lost = true;
-        }
-        for file in self.files.values_mut() {
-            file.broken |= file.locked;
         }
         self.abandon();
     }
@@ -25,10 +19,7 @@ impl Client {
         self.out.push(Output::Abandon);
     }
 
-    pub(super) fn abandoned(&mut self, discarded: &[Ino]) {
-        for file in self.files.values_mut().filter(|file| discarded.contains(&file.ino)) {
-            file.owed = true;
-        }
+    pub(super) fn abandoned(&mut self) {
         match self.phase {
             Phase::Abandoning { again: true } => {
                 self.phase = Phase::Draining;
@@ -47,29 +38,5 @@ impl Client {
         if self.phase == Phase::Draining && self.running.is_empty() {
             self.abandon();
         }
-    }
-
-    /// A file was opened.
-    pub fn file_opened(&mut self, file: FileId, ino: Ino) {
-        self.files.insert(file, OpenFile { ino, owed: false, locked: false, broken: false });
-    }
-
-    /// A lock was taken or given back through a file.
-    pub fn file_locked(&mut self, file: FileId, locked: bool) {
-        if let Some(file) = self.files.get_mut(&file) {
-            file.locked = locked;
-        }
-    }
-
-    /// A file was closed. Answers whether it never heard of an error.
-    pub fn file_closed(&mut self, file: FileId) -> bool {
-        self.files.remove(&file).is_some_and(|file| file.owed || file.broken)
-    }
-
-    /// Whether a write, fsync or close of the file must fail now: once for discarded data, always
-    /// for a lost lock.
-    pub fn file_fails(&mut self, file: FileId) -> bool {
-        let known = self.files.get_mut(&file);
-        known.is_some_and(|file| core::mem::take(&mut file.owed) || file.broken)
     }
 }

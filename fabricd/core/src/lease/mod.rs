@@ -6,21 +6,24 @@
 //! order or not at all, and none of an old connection arrives after the first of a new one.
 
 mod client;
+mod holders;
 mod keeps;
 mod locks;
 mod loss;
 mod pieces;
 mod queue;
+mod readers;
 mod recall;
+mod room;
 mod table;
 
 pub use kos_types::lease::{
     Epoch, GrantId, Holds, Lane, Mode, RequestId, Span, TREE, ToClient, ToLeader, Want,
 };
 
-pub use client::{Client, FileId, Input, Output};
+pub use client::{Client, Input, Output};
 pub use locks::{Answer, Lock, LockKind, Locks, Owner, Waiter};
-pub use table::{Action, Commit, Event, Refusal, Table};
+pub use table::{Action, Event, Table};
 
 /// Every bound of the leases, with its reason. Times are microseconds.
 #[derive(Debug, Clone, Copy)]
@@ -38,8 +41,10 @@ pub struct Limits {
     pub recall: u64,
     /// What a request waits for a leader who is away: longer than a restart.
     pub away: u64,
-    /// Leases of one session; beyond it the oldest shared ones are recalled.
+    /// Leases of one session; beyond it some are recalled, shared ones first.
     pub session_leases: usize,
+    /// Inodes with leases, some hundred bytes each, however many only read them; beyond it who holds most gives some back.
+    pub leased: usize,
     /// Pieces of one inode and session; beyond it pieces are recalled whole, not split.
     pub inode_pieces: usize,
     /// Requests of one session that may wait; also those parked at the session.
@@ -48,8 +53,8 @@ pub struct Limits {
     pub request_wants: usize,
     /// Keeps of one session; more are refused.
     pub session_keeps: usize,
-    /// Keeps of all sessions: with a spare open each, some hundred megabytes.
-    pub keeps: usize,
+    /// Inodes with keeps, at most 200 bytes each, however many keep them; those of others are refused.
+    pub kept: usize,
 }
 
 impl Limits {
@@ -62,10 +67,11 @@ impl Limits {
         recall: 10_000_000,
         away: 30_000_000,
         session_leases: 65_536,
+        leased: 1 << 20,
         inode_pieces: 64,
         session_requests: 1024,
         request_wants: 40,
         session_keeps: kos_types::lease::KEEPS_MAX,
-        keeps: 1 << 19,
+        kept: 1 << 19,
     };
 }

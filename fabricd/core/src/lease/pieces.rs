@@ -13,20 +13,15 @@ pub(super) struct Piece {
     pub(super) lane: Lane,
     pub(super) span: Span,
     pub(super) mode: Mode,
-    /// The newest grant it came from.
-    pub(super) id: GrantId,
     /// When its newest part was granted.
     pub(super) since: u64,
-    /// Commits of this number and below were sent before it was granted.
-    pub(super) floor: u64,
     /// The recall it is under.
     pub(super) recall: Option<GrantId>,
 }
 
 impl Piece {
-    pub(super) fn new(owner: SessionId, want: &Want, id: GrantId) -> Self {
-        let (lane, span, mode) = (want.lane, want.span, want.mode);
-        Self { owner, lane, span, mode, id, since: 0, floor: 0, recall: None }
+    pub(super) const fn new(owner: SessionId, want: &Want, since: u64) -> Self {
+        Self { owner, lane: want.lane, span: want.span, mode: want.mode, since, recall: None }
     }
 
     fn is_in(&self, lane: Lane, span: Span) -> bool {
@@ -63,11 +58,16 @@ impl Pieces {
         self.0.iter().filter(|piece| piece.owner == owner).count()
     }
 
+    /// Add leases of sessions that have none in that lane.
+    pub(super) fn extend(&mut self, new: impl Iterator<Item = Piece>) {
+        self.0.extend(new);
+    }
+
     /// Add a lease in place of the same and weaker ones of its owner, where that has none that is stronger: what is not under
     /// a recall is never of two kinds. Join neighbours that were held for `hold`.
     pub(super) fn insert(&mut self, new: Piece, hold: u64) {
         let own = |p: &Piece| p.owner == new.owner && p.recall.is_none();
-        self.remove(new.lane, new.span, |p| own(p) && p.mode <= new.mode);
+        self.cut(new.lane, new.span, |p| own(p) && p.mode <= new.mode, |_| None);
         let mut spans = Vec::from([new.span]);
         for piece in self.0.iter().filter(|p| own(p) && p.is_in(new.lane, new.span)) {
             spans = spans.iter().flat_map(|span| span.minus(piece.span)).collect();
@@ -79,17 +79,10 @@ impl Pieces {
             let joins = piece.owner == new.owner && piece.joins(next, new.since, hold);
             if joins {
                 piece.span.end = next.span.end;
-                piece.id = piece.id.max(next.id);
-                piece.floor = piece.floor.max(next.floor);
                 piece.since = piece.since.max(next.since);
             }
             joins
         });
-    }
-
-    /// Cut `span` out of the pieces that `which` names.
-    pub(super) fn remove(&mut self, lane: Lane, span: Span, which: impl Fn(&Piece) -> bool) {
-        self.cut(lane, span, which, |_| None);
     }
 
     /// Put the owner's pieces within `span` under a recall, splitting them at its ends: also newer ones than the recall, which

@@ -86,6 +86,7 @@ impl Table {
         }
         let mut is_free = true;
         for want in &wants {
+            self.unfold_for(want);
             // Anew for each: the one before may have taken a part of the same piece.
             for (ino, piece) in self.blockers(session, want).collect::<Vec<_>>() {
                 is_free = false;
@@ -107,7 +108,7 @@ impl Table {
             .any(|other| other.session != session && other.wants.iter().any(|theirs| theirs.conflicts(want)))
     }
 
-    /// What others hold that does not go with `want`.
+    /// What others hold that does not go with `want`, once that is [unfolded](Self::unfold_for).
     pub(super) fn blockers(&self, session: SessionId, want: &Want) -> impl Iterator<Item = Blocker> {
         let own = self.inodes.get(&want.ino).into_iter();
         let own = own.flat_map(move |inode| inode.pieces.blocking(session, want).map(|p| (want.ino, *p)));
@@ -135,6 +136,7 @@ impl Table {
         self.retired |= retire;
         if retire {
             self.recall_keeps(now);
+            self.unfold_all();
         }
         let mut all: Vec<Blocker> = Vec::new();
         for (&ino, inode) in &self.inodes {
@@ -151,7 +153,7 @@ impl Table {
         }
     }
 
-    fn recall(&mut self, now: u64, ino: Ino, piece: &Piece, span: Span) {
+    pub(super) fn recall(&mut self, now: u64, ino: Ino, piece: &Piece, span: Span) {
         let id = self.next_id();
         let (session, lane) = (piece.owner, piece.lane);
         if !self.change(session, ino, |pieces| pieces.mark(session, lane, span, id)) {
@@ -163,45 +165,19 @@ impl Table {
         self.send(session, message);
     }
 
-    /// Whether the session may hold so many more. If not, its oldest leases are recalled, shared ones
-    /// first.
-    fn make_room(&mut self, now: u64, session: SessionId, more: usize) -> bool {
-        let bound = self.limits.session_leases;
-        let held = self.sessions.get(&session).map_or(0, |known| known.pieces);
-        if held + more <= bound {
-            return true;
-        }
-        let leaving = self.recalls.values().filter(|recall| recall.session == session).count();
-        if held + more > bound + leaving {
-            let own = |p: &&Piece| p.owner == session && p.recall.is_none();
-            let mut all: Vec<Blocker> = Vec::new();
-            for (&ino, inode) in &self.inodes {
-                all.extend(inode.pieces.iter().filter(own).map(|p| (ino, *p)));
-            }
-            all.sort_by_key(|(_, p)| (p.mode, p.id));
-            // An eighth at once, so that the search is paid for by many grants.
-            for (ino, piece) in all.into_iter().take(more.max(bound / 8)) {
-                self.recall(now, ino, &piece, piece.span);
-            }
-        }
-        false
-    }
-
     fn grant(&mut self, now: u64, arrival: u64) {
         let Some(mut request) = self.drop_request(arrival) else { return };
         let (session, id) = (request.session, self.next_id());
-        let hold = self.limits.hold;
-        let floor = self.sessions.get(&session).map_or(0, |known| known.settled);
         for want in &mut request.wants {
             let wide = Want { span: Span::ALL, ..*want };
             // Nobody minds: most files have one user, and one lease for all of it.
             if want.lane == Lane::Data && self.is_free(session, &wide) {
                 *want = wide;
             }
-            let piece = Piece { since: now, floor, ..Piece::new(session, want, id) };
-            self.change(session, want.ino, |pieces| pieces.insert(piece, hold));
+            self.hold(now, session, want);
         }
         self.send(session, ToClient::Granted { request: request.id, id, grants: request.wants });
+        self.shed(now);
     }
 
     fn is_free(&self, session: SessionId, want: &Want) -> bool {

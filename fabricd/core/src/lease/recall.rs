@@ -38,7 +38,6 @@ impl Client {
             // Sent again over a new connection.
             return;
         }
-        self.stamp = self.stamp.max(id);
         if let Some(pieces) = self.held.get_mut(&ino) {
             pieces.mark(owner, lane, span, id);
         }
@@ -105,7 +104,7 @@ impl Client {
                 self.held.remove(&recall.ino);
             }
         }
-        self.send(ToLeader::Ack { recall: id, seq: self.seq });
+        self.send(ToLeader::Ack { recall: id, seq: 0 });
         self.advance_all();
     }
 }

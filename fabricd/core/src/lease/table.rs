@@ -6,10 +6,11 @@ use alloc::vec::Vec;
 
 use kos_types::{Ino, SessionId};
 
+use super::holders::{Holders, Seat, Seats};
 use super::keeps::Keeps;
-use super::pieces::{Piece, Pieces};
+use super::pieces::Pieces;
 use super::queue::Request;
-use super::{Epoch, GrantId, Lane, Limits, RequestId, Span, TREE, ToClient, ToLeader, Want};
+use super::{Epoch, GrantId, Lane, Limits, RequestId, TREE, ToClient, ToLeader, Want};
 
 /// What happens to a leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,34 +112,6 @@ pub enum Action {
 /// No time comes after it.
 pub(super) const NEVER: u64 = u64::MAX;
 
-/// A change that needs a lease.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Commit {
-    /// Who sends it.
-    pub session: SessionId,
-    /// In which epoch.
-    pub epoch: Epoch,
-    /// The newest grant it had seen when it sent this.
-    pub stamp: GrantId,
-    /// Grows with every commit of the session.
-    pub seq: u64,
-    /// The lease it is made under.
-    pub want: Want,
-}
-
-/// Why a commit is not applied now.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
-    /// A new leader does not know yet what the session holds: it is sent again as it is. With another
-    /// number both could be applied, in any order.
-    Later,
-    /// The session is over: it is never applied.
-    Gone,
-    /// Not under a lease that the session holds now: it is never applied. With a newer stamp and number it
-    /// may be tried again, if the session still holds one.
-    NotHeld,
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     /// A new leader does not know yet what it holds.
@@ -160,27 +133,13 @@ pub(super) struct Session {
     expires: u64,
     /// Since when it is on the leader's machine.
     pub(super) beside: Option<u64>,
-    /// The last commit that an acknowledged recall named.
-    pub(super) settled: u64,
-    pub(super) pieces: usize,
+    pub(super) seat: Seat,
+    /// Its pieces, and its bits among the readers.
+    pub(super) leases: usize,
+    /// The last of those that went to make room.
+    pub(super) hand: (Ino, Lane),
     pub(super) waiting: usize,
     pub(super) keeps: usize,
-}
-
-impl Session {
-    const fn new(epoch: Epoch, state: State, expires: u64) -> Self {
-        Self {
-            epoch,
-            state,
-            unknown: false,
-            expires,
-            beside: None,
-            settled: 0,
-            pieces: 0,
-            waiting: 0,
-            keeps: 0,
-        }
-    }
 }
 
 /// What is known of one inode.
@@ -207,7 +166,10 @@ pub struct Table {
     last: GrantId,
     pub(super) arrivals: u64,
     pub(super) sessions: BTreeMap<SessionId, Session>,
+    pub(super) seats: Seats,
     pub(super) inodes: BTreeMap<Ino, Inode>,
+    /// Shared leases of whole lanes that nobody wants back.
+    pub(super) readers: Holders<(Ino, Lane)>,
     pub(super) requests: BTreeMap<u64, Request>,
     pub(super) named: BTreeMap<(SessionId, RequestId), u64>,
     pub(super) recalls: BTreeMap<GrantId, Recall>,
@@ -236,14 +198,14 @@ impl Table {
         limits: Limits,
         logged: impl IntoIterator<Item = (SessionId, Epoch)>,
     ) -> Self {
-        let expires = now + limits.ttl + limits.margin;
-        let unclaimed = |epoch| Session { unknown: true, ..Session::new(epoch, State::Unclaimed, expires) };
-        Self {
+        let mut table = Self {
             limits,
             last: GrantId { term, counter: 0 },
             arrivals: 0,
-            sessions: logged.into_iter().map(|(id, epoch)| (id, unclaimed(epoch))).collect(),
+            sessions: BTreeMap::new(),
+            seats: Seats::default(),
             inodes: BTreeMap::new(),
+            readers: Holders::default(),
             requests: BTreeMap::new(),
             named: BTreeMap::new(),
             recalls: BTreeMap::new(),
@@ -254,7 +216,25 @@ impl Table {
             holds: BTreeSet::new(),
             lead: u64::MAX,
             out: Vec::new(),
-        }
+        };
+        logged.into_iter().for_each(|(session, epoch)| table.add(now, (session, epoch), State::Unclaimed));
+        table
+    }
+
+    fn add(&mut self, now: u64, (id, epoch): (SessionId, Epoch), state: State) {
+        let session = Session {
+            epoch,
+            state,
+            unknown: state == State::Unclaimed,
+            expires: now + self.limits.ttl + self.limits.margin,
+            beside: None,
+            seat: self.seats.take(id),
+            leases: 0,
+            hand: (TREE, Lane::Data),
+            waiting: 0,
+            keeps: 0,
+        };
+        self.sessions.insert(id, session);
     }
 
     /// Take one event at the time `now`, which never goes back.
@@ -314,22 +294,6 @@ impl Table {
         let sessions = self.sessions.values().filter(|s| s.state != State::Fencing).map(|s| s.expires);
         let recall = self.recalls.values().map(|recall| recall.deadline).min();
         sessions.chain(recall).chain(self.holds.first().map(|hold| hold.0)).min()
-    }
-
-    /// Whether a commit may be proposed now, in the term that this table is of. Of its own kind it
-    /// is not the last word: what is applied must also be of the epoch that the log has.
-    ///
-    /// # Errors
-    /// Why not.
-    pub fn check(&self, now: u64, commit: &Commit) -> Result<(), Refusal> {
-        match self.sessions.get(&commit.session).filter(|s| s.epoch == commit.epoch) {
-            Some(s) if s.state == State::Live && now < s.expires => {}
-            Some(s) if s.state == State::Unclaimed => return Err(Refusal::Later),
-            _ => return Err(Refusal::Gone),
-        }
-        let current = |p: &Piece| p.owner == commit.session && p.id <= commit.stamp && p.floor < commit.seq;
-        let held = |want: &Want| self.inodes.get(&want.ino).is_some_and(|i| i.pieces.cover(want, current));
-        if held(&commit.want) || held(&Want::TREE) { Ok(()) } else { Err(Refusal::NotHeld) }
     }
 
     /// From now on nobody else can lead for so long.
@@ -417,12 +381,11 @@ impl Table {
             return;
         }
         self.forget(session);
-        let expires = now + self.limits.ttl + self.limits.margin;
-        self.sessions.insert(session, Session::new(epoch, State::Live, expires));
+        self.add(now, (session, epoch), State::Live);
     }
 
     fn message(&mut self, now: u64, session: SessionId, epoch: Epoch, message: ToLeader) {
-        let Some(known) = self.sessions.get_mut(&session).filter(|s| s.epoch == epoch) else {
+        let Some(known) = self.sessions.get(&session).filter(|s| s.epoch == epoch) else {
             return self.out.push(Action::Send { session, epoch, message: ToClient::Gone });
         };
         match known.state {
@@ -455,15 +418,8 @@ impl Table {
                     self.drop_request(arrival);
                 }
             }
-            ToLeader::Release { ino, lane, stamp } => {
-                if lane == Lane::Attr {
-                    self.unkeep(session, ino);
-                }
-                let given = |p: &Piece| p.owner == session && p.id <= stamp;
-                self.change(session, ino, |pieces| pieces.remove(lane, Span::ALL, given));
-            }
-            ToLeader::Ack { recall, seq } => {
-                known.settled = known.settled.max(seq);
+            ToLeader::Release { ino, .. } => self.unkeep(session, ino),
+            ToLeader::Ack { recall, .. } => {
                 if self.recalls.get(&recall).is_some_and(|r| r.session == session)
                     && let Some(done) = self.recalls.remove(&recall)
                 {
@@ -485,13 +441,12 @@ impl Table {
 
     /// Take over what a session holds from the leader before. Answers whether that can be.
     fn claim(&mut self, now: u64, session: SessionId, held: &[Want]) -> bool {
-        let (id, hold) = (GrantId { term: self.last.term, counter: 0 }, self.limits.hold);
         for want in held {
+            self.unfold_for(want);
             if self.blockers(session, want).next().is_some() {
                 return false;
             }
-            let piece = Piece { since: now, ..Piece::new(session, want, id) };
-            self.change(session, want.ino, |pieces| pieces.insert(piece, hold));
+            self.hold(now, session, want);
         }
         if let Some(known) = self.sessions.get_mut(&session) {
             (known.state, known.unknown) = (State::Live, false);
@@ -529,7 +484,10 @@ impl Table {
         for ino in held {
             self.change(session, ino, |pieces| pieces.retain(|p| p.owner != session));
         }
-        self.sessions.remove(&session);
+        if let Some(gone) = self.sessions.remove(&session) {
+            self.readers.remove_all(gone.seat);
+            self.seats.free(gone.seat);
+        }
         self.stale.extend(self.requests.keys());
     }
 
@@ -548,8 +506,8 @@ impl Table {
             self.inodes.remove(&ino);
         }
         if let Some(known) = self.sessions.get_mut(&session) {
-            let was_full = known.pieces + self.limits.request_wants > self.limits.session_leases;
-            known.pieces = known.pieces + after - before;
+            let was_full = known.leases + self.limits.request_wants > self.limits.session_leases;
+            known.leases = known.leases + after - before;
             if was_full && after < before {
                 let own = self.requests.iter().filter(|(_, r)| r.session == session);
                 self.stale.extend(own.map(|(&arrival, _)| arrival));

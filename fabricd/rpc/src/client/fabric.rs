@@ -3,11 +3,11 @@
 use std::fs::File;
 use std::time::Duration;
 
-use kos_types::fabric;
+use kos_types::fabric::{self, Changed};
 use kos_types::lease::Unkept;
 use kos_types::{
-    Access, Attr, Dirent, Error, ExtentMap, Fabric, FileLock, Ino, Job, JobId, JobTask, Kind, LockAnswer, Op,
-    Policy, Reply, Result, Seal, Sharing, Snapshot, SpaceUsage, StripeId, lock,
+    Access, Attr, Dirent, Error, ExtentMap, Fabric, FileLock, Ino, Job, JobId, JobTask, Kind, LockAnswer,
+    Once, Op, Policy, Reply, Result, Seal, Sharing, Snapshot, SpaceUsage, StripeId, lock,
 };
 
 use super::{Client, Gets, Opens, answer, unexpected};
@@ -16,21 +16,11 @@ use crate::message::{Answer, Request};
 
 impl Fabric for Client {
     fn propose(&self, op: Op) -> Result<Reply> {
-        let (seq, answered) = {
-            let mut proposals = lock(&self.proposals);
-            proposals.last += 1;
-            let seq = proposals.last;
-            proposals.waiting.insert(seq);
-            (seq, proposals.waiting.first().map_or(0, |first| first - 1))
-        };
-        let makes = matches!(op, Op::Create { .. });
-        let answer = self.ask(&Request::Propose { seq, answered, op });
-        if let (true, Ok(Answer::Reply(Reply::Attr(made)))) = (makes, &answer) {
-            self.keeping.with(|kept, now| kept.made(now, made.ino));
-        }
-        // Answered or given up: it is not asked for again.
-        lock(&self.proposals).waiting.remove(&seq);
-        answer!(Reply, answer)
+        self.propose_with(op, None).map(|changed| changed.reply)
+    }
+
+    fn propose_in(&self, op: Op, _once: Option<Once>, dir: Ino, opens: Option<Access>) -> Result<Changed> {
+        self.propose_with(op, Some((dir, opens)))
     }
 
     fn sync(&self) -> Result<()> {

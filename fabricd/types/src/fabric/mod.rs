@@ -12,7 +12,7 @@ pub use jobs::Jobs;
 pub use locks::Locks;
 pub use stripes::Stripes;
 
-use crate::{Once, Op, Reply, Result, SpaceUsage, StripeId};
+use crate::{Attr, Ino, Once, Op, Reply, Result, SpaceUsage, StripeId};
 
 /// Where the bytes of a range are.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,6 +60,24 @@ pub enum Access {
     Write,
 }
 
+/// The answer to a change of a name, and what else a fabric in another process has said with it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct Changed {
+    /// As of [`Fabric::propose`].
+    pub reply: Reply,
+    /// The directory's attributes after it.
+    pub dir: Option<Attr>,
+    /// What was made is [open](Files::open) now, as it was wanted, with these attributes.
+    pub opened: Option<Attr>,
+}
+
+impl From<Reply> for Changed {
+    fn from(reply: Reply) -> Self {
+        Self { reply, dir: None, opened: None }
+    }
+}
+
 /// What a front end can ask of the fabric. All methods may be called from many threads and
 /// return within a deadline; none calls back into the front end.
 pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
@@ -76,6 +94,15 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
     /// As [`Self::propose`].
     fn propose_once(&self, op: Op, _once: Option<Once>) -> Result<Reply> {
         self.propose(op)
+    }
+
+    /// The same of a name in `dir`. Where that saves round trips, the answer has what the kernel asks for next: the directory's
+    /// attributes, and the new file open for `opens`.
+    ///
+    /// # Errors
+    /// As [`Self::propose`].
+    fn propose_in(&self, op: Op, once: Option<Once>, _dir: Ino, _opens: Option<Access>) -> Result<Changed> {
+        self.propose_once(op, once).map(Changed::from)
     }
 
     /// The same for several, in order: each is applied or refused by itself. Cheaper than one after the
@@ -130,5 +157,5 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
 
     /// Run `act`, under the same rule, if an inode has these attributes until that is told. It is given the time that the session
     /// has left.
-    fn while_kept(&self, _attr: &crate::Attr, _act: &mut dyn FnMut(std::time::Duration)) {}
+    fn while_kept(&self, _attr: &Attr, _act: &mut dyn FnMut(std::time::Duration)) {}
 }

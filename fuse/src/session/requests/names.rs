@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use kos_types::lease::{Mode, Want};
-use kos_types::{Attr, Error, Fabric, FileKind, Ino, Kind, RenameMode};
+use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, RenameMode};
 
 use super::answer::{Answer, Found, Reply, entry, errno, plain, sized};
 use super::{From, Requests};
 use crate::fs::{self, Fs, Name, Place};
 use crate::kernel_cache::{Caching, no_copy};
-use crate::leases::whole;
+use crate::leases::{may_change, whole};
 
 /// A name that may get a time, and the thread that looks it up.
 type Asked = (Vec<u8>, u32);
@@ -31,8 +31,11 @@ impl<F: Fabric + 'static> Requests<F> {
         if alone.is_none() && by_handle.is_none() && self.fs.is_remote {
             match self.fs.control_target((dir, name)) {
                 Some(found) => {
-                    let (want, asked) = (Want::names(found, Mode::Shared), (name.to_vec(), from.caller.pid));
-                    return found_entry(&self.fs, dir, Some(asked), want, reply);
+                    let asked = Some((name.to_vec(), from.caller.pid));
+                    return match self.fs.to_keep(found) {
+                        Some(want) => found_entry(&self.fs, dir, asked, want, reply),
+                        None => reply(named(&self.fs, dir, asked, self.fs.attr(found))),
+                    };
                 }
                 None if Place::of(dir).is_shared() => {
                     return self.kept_entry((dir, name), from.caller.pid, reply);
@@ -49,9 +52,9 @@ impl<F: Fabric + 'static> Requests<F> {
 
     /// Look a name up in a directory whose names may be cached.
     fn kept_entry(&self, (dir, name): Name<'_>, thread: u32, reply: impl Reply<Found>) {
-        let name = name.to_vec();
-        self.fs.ask(vec![Want::names(dir, Mode::Shared)], move |fs, leased| {
-            match leased.and_then(|()| fs.find((dir, &name))) {
+        let (name, want) = (name.to_vec(), self.fs.to_keep(dir));
+        self.fs.ask(Vec::from_iter(want), move |fs, leased| {
+            match leased.and_then(|()| fs.find((dir, &name), want.is_some())) {
                 Ok(fs::Found::Nothing) => reply(Err(libc::ENOENT)),
                 Ok(fs::Found::Attr(attr)) => reply(named(fs, dir, Some((name, thread)), Ok(attr))),
                 Ok(fs::Found::Inode(want)) => found_entry(fs, dir, Some((name, thread)), want, reply),
@@ -154,29 +157,16 @@ impl<F: Fabric + 'static> Requests<F> {
         reply: impl Reply<Created>,
     ) {
         let (held_up, once) = (self.watch(from), self.opens(from));
-        let bits = (mode & 0o7777, umask, 0);
-        let caller = from.caller;
-        if let Some(_alone) = self.fs.alone() {
-            let _doing = once.doing();
-            let attr = self.fs.create((dir, name), FileKind::File, bits, caller, b"");
-            return reply(created(&self.fs, dir, flags, attr));
-        }
-        let name = name.to_vec();
+        let (name, bits) = (name.to_vec(), (mode & 0o7777, umask, 0));
+        // Nobody else finds the file before this lease is given back, so it needs none of its own yet.
         self.fs.under_names((vec![dir], from.caller.pid), Vec::new(), move |fs, leased| {
             let (_held_up, _doing) = (held_up, once.doing());
-            match leased.and_then(|()| fs.create((dir, &name), FileKind::File, bits, caller, b"")) {
-                // It is about to be written.
-                Ok(attr) => fs.ask(vec![whole(attr.ino, Mode::Exclusive)], move |fs, leased| {
-                    let _doing = once.doing();
-                    reply(created(fs, dir, flags, leased.map(|()| attr)));
-                }),
-                Err(e) => reply(created(fs, dir, flags, Err(e))),
-            }
+            let make =
+                |()| fs.make((dir, &name), (FileKind::File, b""), bits, from.caller, Some(access(flags)));
+            reply(created(fs, dir, flags, leased.and_then(make)));
         });
     }
-}
 
-impl<F: Fabric + 'static> Requests<F> {
     /// A file without a name. `bits` are mode and umask, `flags` open(2)'s.
     pub(crate) fn tmpfile(
         &self,
@@ -214,15 +204,30 @@ fn unnamed<F: Fabric>(
     made: &Attr,
     leased: Result<(), Error>,
 ) -> Answer<Created> {
-    let opened = created(fs, dir, flags, leased.map(|()| made.clone()));
+    let opened = created(fs, dir, flags, leased.map(|()| (made.clone(), false)));
     fs.unlinked(made);
     opened
 }
 
-/// Open what was just created.
-fn created<F: Fabric>(fs: &Fs<F>, dir: Ino, flags: i32, result: Result<Attr, Error>) -> Answer<Created> {
+const fn access(flags: i32) -> Access {
+    if may_change(flags) { Access::Write } else { Access::Read }
+}
+
+/// Open what was just created, and may be open in the fabric.
+fn created<F: Fabric>(
+    fs: &Fs<F>,
+    dir: Ino,
+    flags: i32,
+    result: Result<(Attr, bool), Error>,
+) -> Answer<Created> {
     // Nothing of it is buffered yet, so the fabric's attributes are all.
-    let open = |made: Attr| fs.open_stored(made.ino, (flags, fs.consistency_in(dir)?), &no_copy);
+    let open = |(made, is_open): (Attr, bool)| {
+        let consistency = fs.consistency_in(dir);
+        if is_open && consistency.is_err() {
+            fs.fabric.close(made.ino, access(flags));
+        }
+        fs.open_stored((made.ino, is_open.then_some(made)), (flags, consistency?), &no_copy)
+    };
     match result.and_then(open) {
         Ok(((handle, caching), attr)) => {
             let (ino, kept) = (attr.ino, fs.job_name_ttl(attr.ino));
@@ -260,7 +265,7 @@ fn found_entry<F: Fabric + 'static>(
     reply: impl Reply<Found>,
 ) {
     fs.ask(vec![want], move |fs, leased| {
-        sized(fs, named(fs, dir, asked, leased.and_then(|()| fs.found(want.ino))), reply);
+        sized(fs, named(fs, dir, asked, leased.and_then(|()| fs.found(want))), reply);
     });
 }
 

@@ -13,7 +13,7 @@ use crate::rng::{Rng, for_seeds};
 const MOUNTS: u64 = 1000;
 const INODES: u64 = 6;
 /// Less than all would have.
-const LIMITS: Limits = Limits { keeps: 1500, ..Limits::DEFAULT };
+const LIMITS: Limits = Limits { kept: INODES as usize - 1, ..Limits::DEFAULT };
 const EPOCH: Epoch = Epoch(1);
 /// Microseconds: of a step, and when the next leader comes and the run ends.
 const STEP: u64 = 10_000;

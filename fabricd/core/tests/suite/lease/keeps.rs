@@ -75,12 +75,12 @@ fn a_new_leader_changes_nothing_before_all_have_left_the_last_one() {
 
 #[test]
 fn keeps_are_bounded_and_end_with_the_leader() {
-    let mut leader = Leader::new(2, Limits { session_keeps: 2, keeps: 3, ..LIMITS });
-    let granted = [(0, 100), (0, 101), (0, 102), (1, 100), (1, 101)];
+    let mut leader = Leader::new(2, Limits { session_keeps: 2, kept: 2, ..LIMITS });
+    let granted = [(0, 100), (0, 101), (0, 102), (1, 100), (1, 103)];
     let granted = granted.map(|(session, ino)| keep(&mut leader, session, Ino(ino)));
     assert_eq!(granted, [true, true, false, true, false]);
     release(&mut leader, 0, TREE);
-    assert!(keep(&mut leader, 1, Ino(101)));
+    assert!(keep(&mut leader, 1, Ino(103)));
     let asked = recalls(&leader.step(Event::RecallAll { retire: true }));
     assert!(matches!(asked[..], [(1, _, TREE)]), "{asked:?}");
     assert!(!keep(&mut leader, 0, FILE));

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kos_core::lease::{Commit, Epoch, Lane, Mode, Want};
+use kos_core::lease::{Epoch, Lane, Mode, Want};
 use kos_types::limits::STRIPE_BYTES_MAX;
 use kos_types::{Ino, SessionId};
 
@@ -16,6 +16,14 @@ pub(super) fn want(cell: Cell, mode: Mode) -> Want {
         (ino, Lane::Attr, _) => Want::attr(Ino(ino), mode),
         (ino, Lane::Names, _) => Want::names(Ino(ino), mode),
     }
+}
+
+/// A change as a mount sends it: in its session, and numbered, so that it is applied once.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Commit {
+    pub(super) session: SessionId,
+    pub(super) epoch: Epoch,
+    pub(super) seq: u64,
 }
 
 /// A version and the session that wrote it.

@@ -6,6 +6,7 @@ mod locks;
 mod log;
 mod mount;
 mod programs;
+mod readers;
 mod rules;
 mod world;
 
@@ -41,6 +42,7 @@ fn planted_mistakes_are_found() {
     let bugs = [
         Bug::FenceNotLogged,
         Bug::LateCommits,
+        Bug::NextSession,
         Bug::NoMargin,
         Bug::CountedFromArrival,
         Bug::NotFlushed,

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use kos_core::lease::{Client, Commit, Epoch, GrantId, Holds, Lane, Limits, RequestId, Span, TREE, Want};
+use kos_core::lease::{Client, Epoch, GrantId, Holds, Lane, Limits, RequestId, Span, TREE, Want};
 use kos_types::{Ino, SessionId};
 
-use super::log::{Cell, want};
+use super::log::{Cell, Commit, want};
 use super::world::Event;
 use kos_core::lease::Mode;
 

@@ -1,11 +1,9 @@
 //! What the mounts and their programs do in the simulation, and what they check.
 
-use kos_core::lease::{
-    Epoch, Holds, Input, Lane, Mode, Output, Refusal, RequestId, TREE, ToClient, ToLeader,
-};
+use kos_core::lease::{Epoch, Holds, Input, Lane, Mode, Output, RequestId, TREE, ToClient, ToLeader};
 use kos_types::Ino;
 
-use super::log::{Cell, want};
+use super::log::{Cell, Commit, want};
 use super::mount::{Flight, Kind, Mount, Op};
 use super::world::{Bug, Event, REST, WAIT_MAX, World};
 
@@ -49,7 +47,7 @@ impl World {
                     self.call(c, Input::Tick);
                 }
             }
-            Event::Committed(c, seq, verdict) => self.committed(c, seq, verdict),
+            Event::Committed(c, seq, is_applied) => self.committed(c, seq, is_applied),
             Event::Again(c, seq) => {
                 if let Some(flight) = self.mounts[c].flights.get(&seq).copied() {
                     self.send_commit(c, flight);
@@ -89,7 +87,7 @@ impl World {
                 self.after(1..2 * MS, Event::Gone(c, recall));
             }
             Event::Gone(c, recall) => self.call(c, Input::Invalidated { recall }),
-            Event::Abandoned(c, discarded) => self.call(c, Input::Abandoned { discarded }),
+            Event::Abandoned(c) => self.call(c, Input::Abandoned),
             Event::Connect(c) => {
                 if self.mounts[c].connection.is_none() {
                     self.connect(c);
@@ -186,8 +184,7 @@ impl World {
         for (&cell, &version) in &dirty {
             self.log.discarded(cell, version);
         }
-        let discarded = dirty.keys().map(|cell| Ino(cell.0)).collect();
-        self.after(1..2 * MS, Event::Abandoned(c, discarded));
+        self.after(1..2 * MS, Event::Abandoned(c));
     }
 
     fn ask_for_session(&mut self, c: usize) {
@@ -354,13 +351,11 @@ impl World {
         if mount.flights.values().any(|flight| flight.cell == cell) {
             return;
         }
-        let now = mount.clock.at(self.now);
-        let Some(commit) = mount.client.commit(now, want(cell, Mode::Exclusive)) else {
-            if mount.client.valid_until().is_some_and(|until| now < until) {
-                self.wrong = Some(format!("mount {c}: {cell:?} is dirty without a lease"));
-            }
-            return;
-        };
+        if mount.is_live(self.now) && !mount.client.holds(&want(cell, Mode::Exclusive)) {
+            self.wrong = Some(format!("mount {c}: {cell:?} is dirty without a lease"));
+        }
+        // Also while nobody knows whether the session lives: the log does.
+        let commit = Commit { session: mount.session, epoch: mount.epoch, seq: mount.next_request().0 };
         let flight = Flight { cell, version, commit };
         mount.flights.insert(commit.seq, flight);
         self.send_commit(c, flight);
@@ -385,18 +380,14 @@ impl World {
         self.after(30 * MS..60 * MS, Event::Again(c, commit.seq));
     }
 
-    fn committed(&mut self, c: usize, seq: u64, verdict: Result<(), Refusal>) {
-        if verdict == Err(Refusal::Later) {
-            // It is sent again by itself.
-            return;
-        }
+    fn committed(&mut self, c: usize, seq: u64, is_applied: bool) {
         let mount = &mut self.mounts[c];
         let Some(Flight { cell, version, .. }) = mount.flights.remove(&seq) else { return };
-        if verdict == Ok(()) && mount.dirty.get(&cell) == Some(&version) {
+        if is_applied && mount.dirty.get(&cell) == Some(&version) {
             mount.dirty.remove(&cell);
             mount.cache.insert(cell, version);
         }
-        if verdict != Err(Refusal::Gone) && !mount.flushing.is_empty() {
+        if is_applied && !mount.flushing.is_empty() {
             self.flush(c, cell);
         }
         self.check_flushed(c);

@@ -1,8 +1,8 @@
 //! Single rules of the leases, told step by step.
 
 use kos_core::lease::{
-    Action, Client, Commit, Epoch, Event, FileId, GrantId, Holds, Input, Limits, Mode, Output, Refusal,
-    RequestId, Span, Table, ToClient, ToLeader, Want,
+    Action, Client, Epoch, Event, GrantId, Holds, Input, Limits, Mode, Output, RequestId, Span, Table,
+    ToClient, ToLeader, Want,
 };
 use kos_types::limits::STRIPE_BYTES_MAX;
 use kos_types::{Ino, SessionId};
@@ -40,11 +40,6 @@ impl Leader {
         self.requests += 1;
         self.say(session, ToLeader::Ask { request: RequestId(self.requests), wants: wants.to_vec() })
     }
-
-    fn check(&self, session: u64, stamp: GrantId, seq: u64, want: Want) -> Result<(), Refusal> {
-        let commit = Commit { session: SessionId(session), epoch: Epoch(1), stamp, seq, want };
-        self.table.check(self.now, &commit)
-    }
 }
 
 /// The grants in some actions: to whom, and their id.
@@ -67,26 +62,6 @@ pub(super) fn recalls(actions: &[Action]) -> Vec<(u64, GrantId, Ino)> {
 }
 
 #[test]
-fn a_commit_from_before_an_acknowledged_recall_is_refused() {
-    let mut leader = Leader::new(2, LIMITS);
-    let want = Want::data(FILE, 0, 1, Mode::Exclusive);
-    let first = grants(&leader.ask(0, &[want]))[0].1;
-    assert_eq!(leader.check(0, first, 1, want), Ok(()));
-    let (_, recall, _) = recalls(&leader.ask(1, &[want]))[0];
-    // The flush itself still passes.
-    assert_eq!(leader.check(0, recall, 2, want), Ok(()));
-    assert_eq!(leader.check(1, recall, 1, want), Err(Refusal::NotHeld));
-    assert_eq!(grants(&leader.say(0, ToLeader::Ack { recall, seq: 2 }))[0].0, 1);
-    assert_eq!(leader.check(0, recall, 2, want), Err(Refusal::NotHeld));
-    // Also when it holds the lease again.
-    let (_, recall, _) = recalls(&leader.ask(0, &[want]))[0];
-    let again = grants(&leader.say(1, ToLeader::Ack { recall, seq: 0 }))[0].1;
-    assert_eq!(leader.check(0, first, 1, want), Err(Refusal::NotHeld));
-    assert_eq!(leader.check(0, again, 2, want), Err(Refusal::NotHeld));
-    assert_eq!(leader.check(0, again, 3, want), Ok(()));
-}
-
-#[test]
 fn a_silent_holder_is_fenced_and_its_caches_outlive_nothing() {
     let mut leader = Leader::new(2, LIMITS);
     let want = Want::attr(FILE, Mode::Exclusive);
@@ -100,7 +75,6 @@ fn a_silent_holder_is_fenced_and_its_caches_outlive_nothing() {
         assert!(leader.now < 2 * LIMITS.recall);
     }
     assert_eq!(fence, [Action::Fence { session: SessionId(0), epoch: Epoch(1) }]);
-    assert_eq!(leader.check(0, GrantId { term: 9, counter: 0 }, 9, want), Err(Refusal::Gone));
     // Its epoch is raised, but it may still answer from its caches until its own clock says no.
     let fenced = leader.step(Event::Fenced { session: SessionId(0), epoch: Epoch(2) });
     assert!(grants(&fenced).is_empty());
@@ -197,7 +171,7 @@ fn a_session_holds_a_bounded_number_of_leases() {
         let actions = leader.ask(0, &[Want::attr(Ino(100 + ino), mode)]);
         held += grants(&actions).len() as u64;
         for (_, recall, given) in recalls(&actions) {
-            // The oldest, but what is buffered stays while there are others.
+            // What is buffered stays while there are others.
             assert!(given > Ino(100));
             held -= 1;
             held += grants(&leader.say(0, ToLeader::Ack { recall, seq: 0 })).len() as u64;
@@ -224,19 +198,15 @@ fn a_mount_that_was_taken_over_discards_what_it_has_and_then_has_a_session() {
     let mut client = Client::after_loss(LIMITS);
     assert_eq!(client.step(0, Input::Tick), [Output::Abandon]);
     assert_eq!(client.step(5, Input::Tick), []);
-    assert_eq!(client.step(9, Input::Abandoned { discarded: vec![Ino(1)] }), [Output::Open]);
+    assert_eq!(client.step(9, Input::Abandoned), [Output::Open]);
 }
 
 #[test]
-fn a_lost_session_is_abandoned_before_the_next_and_each_file_hears_of_it_once() {
+fn a_lost_session_is_abandoned_before_the_next() {
     let mut client = Client::new(LIMITS);
     let opened = |epoch, sent| Input::Opened { session: SessionId(1), epoch: Epoch(epoch), term: 1, sent };
     assert_eq!(client.step(0, Input::Tick), [Output::Open]);
     assert!(client.step(10, opened(1, 5)).iter().all(|out| matches!(out, Output::Send { .. })));
-    for file in 0..3 {
-        client.file_opened(FileId(file), Ino(file));
-    }
-    client.file_locked(FileId(2), true);
     let granted = ToClient::Granted {
         request: RequestId(1),
         id: GrantId { term: 1, counter: 1 },
@@ -256,19 +226,15 @@ fn a_lost_session_is_abandoned_before_the_next_and_each_file_hears_of_it_once() 
     assert_eq!(client.valid_until(), Some(over));
     assert!(client.may(over - 1, &Want::attr(Ino(0), Mode::Shared)));
     assert!(!client.may(over, &Want::attr(Ino(0), Mode::Shared)));
-    assert!(client.commit(over, Want::attr(Ino(0), Mode::Exclusive)).is_none());
     assert!(client.step(over, Input::Tick).contains(&Output::Freeze));
     let gone = Input::Message { epoch: Epoch(1), message: ToClient::Gone };
     assert_eq!(client.step(over, gone), [Output::Abandon]);
     assert!(client.step(over, begin(2)).is_empty());
     // The request may have left something after the first look.
-    assert!(client.step(over, Input::Abandoned { discarded: vec![] }).is_empty());
+    assert!(client.step(over, Input::Abandoned).is_empty());
     let end = client.step(over, Input::End { request: RequestId(1) });
     assert_eq!(end, [Output::Lost { request: RequestId(1) }, Output::Abandon]);
-    assert_eq!(client.step(over, Input::Abandoned { discarded: vec![Ino(0)] }), [Output::Open]);
-    assert!(client.file_fails(FileId(0)) && !client.file_fails(FileId(0)));
-    assert!(!client.file_fails(FileId(1)));
-    assert!(client.file_fails(FileId(2)) && client.file_fails(FileId(2)) && client.file_closed(FileId(2)));
+    assert_eq!(client.step(over, Input::Abandoned), [Output::Open]);
     // The new session asks for what still waits.
     let again = client.step(over + 9, opened(2, over));
     assert!(again.iter().any(|out| matches!(
@@ -324,16 +290,15 @@ fn what_waits_for_a_recall_is_let_in_if_its_leases_are_held_still() {
         client.step(2, Input::Admit { recalls: vec![recall], ino: FILE, span: want.span }).is_empty(),
         "once"
     );
-    assert!(client.commit(2, want).is_some(), "what it changes is committed under the lease");
+    assert!(client.holds(&want), "what it changes is committed under the lease");
     // Others go on.
     let both = GrantId { term: 1, counter: 3 };
     tell(&mut client, ToClient::Granted { request: RequestId(4), id: both, grants: vec![other] });
     assert!(client.step(2, Input::End { request: RequestId(4) }).is_empty());
     assert!(client.step(2, Input::End { request }).is_empty());
     let given = client.step(2, Input::Invalidated { recall });
-    let seq = 1;
-    assert_eq!(given, [Output::Send { epoch, message: ToLeader::Ack { recall, seq } }]);
-    assert!(client.commit(2, want).is_none());
+    assert_eq!(given, [Output::Send { epoch, message: ToLeader::Ack { recall, seq: 0 } }]);
+    assert!(!client.holds(&want));
 }
 
 #[test]
@@ -592,7 +557,7 @@ fn the_session_of_the_leaders_process_is_never_late() {
     }
     let fenced: Vec<_> = fenced.iter().filter(|action| matches!(action, Action::Fence { .. })).collect();
     assert_eq!(fenced, [&Action::Fence { session: SessionId(0), epoch: Epoch(1) }], "the other one is");
-    assert_eq!(leader.check(9, GrantId { term: 1, counter: u64::MAX }, 1, want), Ok(()));
+    assert_eq!(grants(&leader.ask(9, &[Want::attr(Ino(10), Mode::Exclusive)])).len(), 1);
 }
 
 #[test]
@@ -606,7 +571,7 @@ fn while_nobody_leads_a_session_stays() {
     for at in (3..later).step_by(LIMITS.renew as usize) {
         assert!(client.step(at, Input::Leaderless { at }).is_empty());
     }
-    assert!(client.commit(later, Want::attr(FILE, Mode::Exclusive)).is_some());
+    assert!(client.may(later, &Want::attr(FILE, Mode::Exclusive)));
     let hello = client.step(later, Input::Connected { term: 2 });
     assert!(
         matches!(&hello[..], [Output::Send { message: ToLeader::Hello { held, .. }, .. }] if held.len() == 1),

@@ -4,12 +4,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use kos_core::lease::{
-    self, Action, Commit, Epoch, GrantId, Input, Lane, Limits, Mode, Refusal, RequestId, Span, Table,
-    ToClient, ToLeader,
+    self, Action, Epoch, GrantId, Input, Lane, Limits, Mode, RequestId, Span, Table, ToClient, ToLeader,
 };
 use kos_types::{Ino, SessionId};
 
-use super::log::{Cell, Log};
+use super::log::{Cell, Commit, Log};
 use super::mount::{Clock, Connection, Mount};
 use crate::rng::Rng;
 
@@ -23,6 +22,7 @@ pub(super) const LIMITS: Limits = Limits {
     recall: 400 * MS,
     away: 3000 * MS,
     session_leases: 6,
+    leased: 9,
     inode_pieces: 3,
     session_requests: 64,
     request_wants: 4,
@@ -41,8 +41,10 @@ pub(super) const WAIT_MAX: u64 = 700 * MS;
 pub(super) enum Bug {
     /// The leader is told of fences that the log does not have.
     FenceNotLogged,
-    /// Late commits are neither refused nor known to be repeated.
+    /// Late commits are not known to be repeated.
     LateCommits,
+    /// What a lost session has buffered goes out in the next one, which a connection got first.
+    NextSession,
     /// The leader counts less than the sessions do.
     NoMargin,
     /// Sessions count from the arrival of an answer.
@@ -75,7 +77,8 @@ pub(super) enum Event {
     LeaderTick(u64),
     Tick(usize),
     Commit(usize, u64, Commit, Cell, u64),
-    Committed(usize, u64, Result<(), Refusal>),
+    /// Whether it was applied; else its session is over.
+    Committed(usize, u64, bool),
     Again(usize, u64),
     Open(usize, u64),
     OpenAgain(usize, u64),
@@ -86,7 +89,7 @@ pub(super) enum Event {
     Invalidated(usize, GrantId, (Ino, Lane, Span)),
     /// What was thrown out is out, and the mount comes to say so.
     Gone(usize, GrantId),
-    Abandoned(usize, Vec<Ino>),
+    Abandoned(usize),
     Break(usize),
     /// Nothing that a mount sends arrives any more, until its connection breaks.
     Mute(usize),
@@ -308,7 +311,7 @@ impl World {
             | Event::Flush(c)
             | Event::Invalidated(c, ..)
             | Event::Gone(c, ..)
-            | Event::Abandoned(c, ..)
+            | Event::Abandoned(c)
             | Event::Connect(c) => {
                 if self.mounts[c].stopped {
                     self.mounts[c].backlog.push(event);
@@ -431,24 +434,17 @@ impl World {
         if term != self.term() {
             return;
         }
-        let leader = &self.leaders[term as usize - 1];
-        let mut verdict = leader.table.check(leader.clock.at(self.now), commit);
-        if matches!(self.bug, Some(Bug::LateCommits | Bug::FenceNotLogged)) {
-            verdict = Ok(());
-        }
-        if self.log.has_reply(commit) && self.bug != Some(Bug::LateCommits) {
-            verdict = Ok(());
-        } else if self.log.epoch(commit.session) != commit.epoch && self.bug != Some(Bug::FenceNotLogged) {
-            verdict = Err(Refusal::Gone);
-        } else if verdict.is_ok() {
+        let is_repeated = self.log.has_reply(commit) && self.bug != Some(Bug::LateCommits);
+        let lives = self.log.epoch(commit.session) == commit.epoch || self.bug == Some(Bug::NextSession);
+        if lives && !is_repeated {
             let holds = |m: &Mount| m.session != commit.session && m.believes(self.now, cell, Mode::Shared);
             let others = self.mounts.iter().any(holds);
             if let Err(wrong) = self.log.apply(commit, cell, version, others) {
                 self.wrong = Some(wrong);
             }
         }
-        self.stats.refused += u64::from(verdict.is_err());
-        self.after(10..2 * MS, Event::Committed(c, commit.seq, verdict));
+        self.stats.refused += u64::from(!lives && !is_repeated);
+        self.after(10..2 * MS, Event::Committed(c, commit.seq, lives || is_repeated));
     }
 
     /// Connect a mount to whoever leads now.

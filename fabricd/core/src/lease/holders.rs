@@ -1,0 +1,124 @@
+//! Who holds what many hold alike: a bit for each session. A thousand mounts that read the same files cost the leader 128 bytes
+//! for each file.
+
+use alloc::collections::BTreeMap;
+use alloc::collections::btree_map::Entry;
+use alloc::vec::Vec;
+use core::ops::RangeBounds;
+
+use kos_types::SessionId;
+
+/// A session's bit: the lowest that was free when it came.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Seat(usize);
+
+impl Seat {
+    const fn word(self) -> usize {
+        self.0 / 64
+    }
+
+    const fn bit(self) -> u64 {
+        1 << (self.0 % 64)
+    }
+
+    fn is_in(self, words: &[u64]) -> bool {
+        words.get(self.word()).is_some_and(|word| word & self.bit() != 0)
+    }
+
+    /// Answers whether it was there.
+    fn leave(self, words: &mut Vec<u64>) -> bool {
+        let was_there = self.is_in(words);
+        if was_there {
+            words[self.word()] &= !self.bit();
+            while words.pop_if(|last| *last == 0).is_some() {}
+        }
+        was_there
+    }
+}
+
+/// Whose each bit is.
+#[derive(Debug, Default)]
+pub(super) struct Seats(Vec<Option<SessionId>>);
+
+impl Seats {
+    pub(super) fn take(&mut self, session: SessionId) -> Seat {
+        let free = self.0.iter().position(Option::is_none).unwrap_or(self.0.len());
+        self.0.resize(self.0.len().max(free + 1), None);
+        self.0[free] = Some(session);
+        Seat(free)
+    }
+
+    /// It holds nothing any more.
+    pub(super) fn free(&mut self, seat: Seat) {
+        self.0[seat.0] = None;
+    }
+
+    pub(super) fn whose(&self, seat: Seat) -> Option<SessionId> {
+        self.0[seat.0]
+    }
+}
+
+/// The holders of each thing that has any.
+#[derive(Debug)]
+pub(super) struct Holders<K>(BTreeMap<K, Vec<u64>>);
+
+impl<K> Default for Holders<K> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K: Ord + Copy> Holders<K> {
+    /// How many things are held.
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn is_held(&self, key: K) -> bool {
+        self.0.contains_key(&key)
+    }
+
+    pub(super) fn has(&self, key: K, seat: Seat) -> bool {
+        self.0.get(&key).is_some_and(|words| seat.is_in(words))
+    }
+
+    pub(super) fn first(&self) -> Option<K> {
+        self.0.keys().next().copied()
+    }
+
+    /// Who holds one.
+    pub(super) fn of(&self, key: K) -> Vec<Seat> {
+        let words = self.0.get(&key).map_or(&[][..], Vec::as_slice);
+        (0..words.len() * 64).map(Seat).filter(|seat| seat.is_in(words)).collect()
+    }
+
+    /// What one holds of these.
+    pub(super) fn held_by(&self, seat: Seat, keys: impl RangeBounds<K>) -> impl Iterator<Item = K> {
+        self.0.range(keys).filter(move |(_, words)| seat.is_in(words)).map(|(&key, _)| key)
+    }
+
+    /// Answers whether it is new.
+    pub(super) fn insert(&mut self, key: K, seat: Seat) -> bool {
+        let words = self.0.entry(key).or_default();
+        let (is_new, len) = (!seat.is_in(words), words.len().max(seat.word() + 1));
+        words.reserve_exact(len - words.len());
+        words.resize(len, 0);
+        words[seat.word()] |= seat.bit();
+        is_new
+    }
+
+    /// Answers whether it was there.
+    pub(super) fn remove(&mut self, key: K, seat: Seat) -> bool {
+        let Entry::Occupied(mut words) = self.0.entry(key) else { return false };
+        let was_there = seat.leave(words.get_mut());
+        if words.get().is_empty() {
+            words.remove();
+        }
+        was_there
+    }
+
+    /// It holds nothing any more.
+    pub(super) fn remove_all(&mut self, seat: Seat) {
+        self.0.retain(|_, words| !seat.leave(words) || !words.is_empty());
+    }
+}

@@ -1,0 +1,295 @@
+//! How a client connects, and has its session with whichever server is there: one that knows nothing of it is told what it holds.
+
+use std::io::{self, ErrorKind, Read};
+use std::sync::PoisonError;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_types::{Error, Kind, LockAnswer, Result, lock};
+use serde::Serialize;
+
+use super::{Client, Connection, Gets, Lost, away, talk};
+use crate::address::Address;
+use crate::frame;
+use crate::greeting::{self, Greeting, Speech};
+use crate::leases::refused;
+use crate::limits::{ANSWER_DEADLINE, FRAME_DEADLINE, LOCKS_TOLD_MAX};
+use crate::message::{Answer, Claim, ClientId, Hello, Request, Welcome, decode, encode};
+use crate::stream::Stream;
+
+/// Between tries to connect.
+const CONNECT_PAUSE: Duration = Duration::from_millis(50);
+/// For the first connection, which was let in before, to begin to tell what is open.
+const FIRST_LIMIT: Duration = Duration::from_millis(200);
+
+/// A session that a server gave.
+#[derive(Clone, Copy)]
+pub(super) struct Had {
+    claim: Claim,
+    /// What proves that it is its own.
+    proof: u128,
+    /// The server's.
+    pub(super) term: u64,
+}
+
+/// Which server knows what is open here.
+#[derive(Default)]
+pub(super) struct Told {
+    /// This client's number there, and the server's term.
+    server: Option<(ClientId, u64)>,
+    is_telling: bool,
+}
+
+/// Why a connection was not made.
+#[derive(Debug)]
+pub enum Refused {
+    /// Nobody listens; a server may come.
+    Nobody(String),
+    /// A server may get room.
+    ForNow(String),
+    /// Another try is of no use.
+    ForGood(Error),
+}
+
+impl Refused {
+    /// What a server's refusal means.
+    pub(crate) fn of(kind: Kind, why: String) -> Self {
+        match kind {
+            Kind::NotPermitted | Kind::Invalid => Self::ForGood(Error::new(kind, why)),
+            _ => Self::ForNow(why),
+        }
+    }
+
+    /// What went wrong on the way to another machine, or with who it is.
+    pub(crate) fn by_network(e: &io::Error) -> Self {
+        if e.kind() == ErrorKind::InvalidData {
+            let what = format!("one of the two is not of this cluster ({e}); to belong to it: kos join");
+            return Self::ForGood(Error::new(Kind::NotPermitted, what));
+        }
+        Self::ForNow(e.to_string())
+    }
+}
+
+/// Connect and greet, with the first message; each answer may take as long as `patience`. Also says whether that went out: a
+/// server without room has its answer ready and listens to nothing.
+pub(crate) fn open<M: Serialize>(
+    server: &Address,
+    (speech, first): (Speech, &M),
+    patience: Duration,
+) -> std::result::Result<(Stream, io::Result<()>), Refused> {
+    let stream = server.connect()?;
+    let for_now = |e: io::Error| {
+        if stream.is_remote() { Refused::by_network(&e) } else { Refused::ForNow(e.to_string()) }
+    };
+    stream.set_read_timeout(Some(patience)).map_err(for_now)?;
+    let first = encode(first).map_err(Refused::ForGood)?;
+    let said = greeting::send(&stream, speech).and_then(|()| frame::send(&stream, &first, b""));
+    match greeting::receive(&stream, Instant::now() + FRAME_DEADLINE).map_err(for_now)? {
+        Greeting::Known(heard) if heard == speech => Ok((stream, said)),
+        // It has no room, and did not hear who asks.
+        Greeting::Known(_) => Err(Refused::ForNow("it lets nobody in now".to_owned())),
+        Greeting::Other(how) => {
+            let why = format!("the daemon cannot be asked: {how}: install both anew, umount and mount again");
+            Err(Refused::ForGood(Error::new(Kind::Io, why)))
+        }
+    }
+}
+
+impl Client {
+    /// The session it has now, and the term of whoever gave it.
+    ///
+    /// # Errors
+    /// `Io` when it has none.
+    pub fn session(&self) -> Result<(Claim, u64)> {
+        let had = lock(&self.session).map(|had| (had.claim, had.term));
+        had.ok_or_else(|| away("no session"))
+    }
+
+    /// The same, for who holds leases of it from now on, and nothing of those before.
+    ///
+    /// # Errors
+    /// `Io` when it has none.
+    pub fn lease_session(&self) -> Result<(Claim, u64)> {
+        self.session().inspect(|(claim, _)| *lock(&self.leased) = Some(claim.session))
+    }
+
+    /// Have another session: what the present one holds is lost.
+    ///
+    /// # Errors
+    /// `Io` when nobody answers.
+    pub fn renew_session(&self) -> Result<()> {
+        *lock(&self.number) = new_number()?;
+        *lock(&self.session) = None;
+        self.hang_up();
+        self.lend(Instant::now())?.give_back();
+        Ok(())
+    }
+
+    /// A connection that is for leases.
+    pub(crate) fn connect_for_leases(&self) -> std::result::Result<Connection, Refused> {
+        let connection = self.connect_once()?;
+        let request = encode(&Request::Leases).map_err(Refused::ForGood)?;
+        match talk(&connection.stream, &request, b"", &mut Gets::default()) {
+            Ok(Ok(Answer::Done)) => Ok(connection),
+            Ok(other) => Err(Refused::ForGood(refused(&other))),
+            Err(Lost::Unsent(e) | Lost::Unanswered(e)) => Err(Refused::ForNow(e.to_string())),
+        }
+    }
+
+    pub(super) fn connect_until(&self, until: Instant) -> Result<Connection> {
+        loop {
+            match self.connect_once() {
+                Ok(connection) => return Ok(connection),
+                Err(Refused::ForGood(e)) => return Err(e),
+                Err(Refused::Nobody(why) | Refused::ForNow(why))
+                    if Instant::now() + CONNECT_PAUSE > until =>
+                {
+                    let server = &self.options.server;
+                    return Err(away(format!("no daemon answers at {server} ({why}); start it: kos up")));
+                }
+                Err(Refused::Nobody(_) | Refused::ForNow(_)) => thread::sleep(CONNECT_PAUSE),
+            }
+        }
+    }
+
+    fn connect_once(&self) -> std::result::Result<Connection, Refused> {
+        let for_now = |e: io::Error| Refused::ForNow(e.to_string());
+        let asked_as = *lock(&self.number);
+        let (number, lost) = {
+            let mut pool = lock(&self.pool);
+            pool.last += 1;
+            (pool.last, pool.lost.clone())
+        };
+        let hello = Hello {
+            client: asked_as,
+            number,
+            lost: lost.clone(),
+            claim: lock(&self.session).map(|had| (had.claim, had.proof)),
+            lent: lock(&self.loans).all(),
+            locks: lock(&self.locks).all().into_iter().take(LOCKS_TOLD_MAX).collect(),
+            dir: self.options.dir.clone(),
+            source: self.options.source.clone(),
+        };
+        let (stream, said) = open(&self.options.server, (Speech::Mount, &hello), ANSWER_DEADLINE)?;
+        let mut message = Vec::new();
+        let welcome = match frame::receive(&stream, &mut message) {
+            Ok(Some(_)) => {
+                decode::<std::result::Result<Welcome, (Kind, String)>>(&message).map_err(Refused::ForGood)?
+            }
+            Ok(None) => return Err(Refused::ForNow("it closed the connection".to_owned())),
+            Err(e) => return Err(for_now(e)),
+        };
+        let welcome = welcome.map_err(|(kind, why)| Refused::of(kind, why))?;
+        said.map_err(for_now)?;
+        lock(&self.pool).lost.retain(|number| !lost.contains(number));
+        if *self.born.get_or_init(|| welcome.born) != welcome.born {
+            let why = "another filesystem is behind the socket now: unmount, and mount that one";
+            return Err(Refused::ForGood(Error::new(Kind::Io, why)));
+        }
+        {
+            // A session that was given up since is not taken again.
+            let number = lock(&self.number);
+            if *number != asked_as {
+                return Err(Refused::ForNow("the session was given up".to_owned()));
+            }
+            let Welcome { claim, proof, term, .. } = welcome;
+            let before = lock(&self.session).replace(Had { claim, proof, term });
+            if before.is_some_and(|before| before.claim.session != claim.session) {
+                lock(&self.locks).lose();
+            }
+            if before.is_some_and(|before| before.term != term) {
+                lock(&self.pool).end_before(term);
+                // The connection of leases may not know yet, and this leader may be of a build that does not wait for it.
+                self.keeping.with(|kept, _| kept.give_up());
+            }
+        }
+        if let Some(machine) = self.options.server.as_machine() {
+            machine.knows(welcome.nodes);
+        }
+        if !welcome.kept {
+            lock(&self.loans).forgotten(welcome.term);
+        }
+        self.tell_what_is_open(&stream, (asked_as, welcome.term), welcome.fresh)?;
+        let (claim, term) = (welcome.claim, welcome.term);
+        Ok(Connection { stream, claim, term, number, since: Instant::now() })
+    }
+
+    /// Have a server know what is open here: the first connection tells it. Where that broke off, or nobody heard that it was the
+    /// first, this client has another number from then on.
+    fn tell_what_is_open(
+        &self,
+        stream: &Stream,
+        server: (ClientId, u64),
+        is_first: bool,
+    ) -> std::result::Result<(), Refused> {
+        let done = if is_first {
+            lock(&self.told).is_telling = true;
+            let done = self.open_again(stream);
+            let mut told = lock(&self.told);
+            told.is_telling = false;
+            if done.is_ok() {
+                told.server = Some(server);
+            }
+            drop(told);
+            self.was_told.notify_all();
+            done
+        } else {
+            let lacks = |told: &Told| told.server != Some(server);
+            let wait = |told, limit, is_awaited: &dyn Fn(&Told) -> bool| {
+                let waited = self.was_told.wait_timeout_while(told, limit, |told| is_awaited(told));
+                waited.unwrap_or_else(PoisonError::into_inner).0
+            };
+            // The first one may be about to.
+            let told = wait(lock(&self.told), FIRST_LIMIT, &lacks);
+            let told = wait(told, ANSWER_DEADLINE, &|told| lacks(told) && told.is_telling);
+            if lacks(&told) { Err("it was not told what is open".to_owned()) } else { Ok(()) }
+        };
+        if done.is_err() {
+            let mut number = lock(&self.number);
+            if *number == server.0 {
+                *number = new_number().map_err(Refused::ForGood)?;
+            }
+        }
+        done.map_err(Refused::ForNow)
+    }
+
+    /// Tell a server that knows nothing of it what is open here.
+    fn open_again(&self, stream: &Stream) -> std::result::Result<(), String> {
+        let held: Vec<_> = {
+            let mut held = lock(&self.held);
+            held.values_mut().for_each(|open| open.has_spare = false);
+            held.retain(|_, open| open.times > 0);
+            held.iter().map(|(&of, open)| (of, open.times)).collect()
+        };
+        for ((ino, access), times) in held {
+            let request = encode(&Request::Open(ino, access, times)).map_err(|e| e.to_string())?;
+            match talk(stream, &request, b"", &mut Gets::default()) {
+                // Another session: the seal may be another one, too.
+                Ok(Ok(Answer::Opened(_, seal))) => {
+                    lock(&self.held).entry((ino, access)).and_modify(|open| open.seal = seal);
+                    lock(&self.loans).reopened(ino, seal);
+                }
+                // An inode that is gone answers so when it is used.
+                Ok(_) => {}
+                Err(Lost::Unsent(e) | Lost::Unanswered(e)) => return Err(e.to_string()),
+            }
+        }
+        for (ino, lock) in lock(&self.locks).all() {
+            let request = encode(&Request::KeepLock(ino, lock)).map_err(|e| e.to_string())?;
+            match talk(stream, &request, b"", &mut Gets::default()) {
+                Ok(Ok(Answer::LockSet(LockAnswer::Granted))) => {}
+                // Another mount was faster.
+                Ok(other) => kos_types::log!("kos-rpc: a lock on inode {} is lost: {other:?}", ino.0),
+                Err(Lost::Unsent(e) | Lost::Unanswered(e)) => return Err(e.to_string()),
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn new_number() -> Result<ClientId> {
+    let mut random = [0; 16];
+    let urandom = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut random));
+    urandom.map_err(|e| Error::io("session number", &e))?;
+    Ok(ClientId(u128::from_le_bytes(random)))
+}
