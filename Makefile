@@ -49,6 +49,8 @@ TEST_DEPS += googletest# an example: a real C++ project to compile
 SOAK_DEPS += postgresql# initdb, pgbench, recovery and checksums
 SOAK_DEPS += systemd-container mmdebstrap# a Debian of its own that boots with the package
 SOAK_DEPS += python3-venv# workflow tools that call Slurm's commands, and the linter of manifests
+SOAK_DEPS += prometheus# scrapes the console, with the rules and the board's queries
+SOAK_DEPS += nfs-ganesha nfs-ganesha-vfs libnfs-utils# exports a mount, and reads that
 SOAK_DEPS += openmpi-bin libopenmpi-dev python3-torch# programs over several machines
 # For the benchmark only
 BENCH_DEPS += task-spooler# a queue for programs of one machine
@@ -180,6 +182,7 @@ soak: build
 	@tests/suites/tools.sh
 	@$(STEP) tasks env KOS_SCALE=5 $(TEST) --test jobs a_large_array
 	@$(STEP) many-jobs env KOS_JOBS=100000 $(TEST) --test jobs pages_of_many
+	@$(STEP) console $(TEST) --test console -- --ignored --nocapture --test-threads 1
 	@$(STEP) firsts env KOS_FIRSTS=200 $(TEST) --test cli each_machine
 	@$(STEP) memory env KOS_SCALE=5 $(TEST) --test node footprint::
 	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- --skip inplace --skip fstab

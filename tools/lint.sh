@@ -6,7 +6,7 @@ set -euo pipefail
 if [ $# = 0 ]; then
     RUSTC_WORKSPACE_WRAPPER=$(realpath "$0")
     export RUSTC_WORKSPACE_WRAPPER CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings
-    exec cargo build --release --locked --workspace --all-targets
+    exec cargo build --release --locked --workspace --all-targets --keep-going
 fi
 
 case " $* " in

@@ -12,6 +12,7 @@ mod kernel_cache;
 mod leases;
 mod meter;
 mod mount;
+mod pause;
 pub mod probe;
 mod questions;
 mod session;
@@ -21,6 +22,7 @@ pub mod supervisor;
 mod tests;
 mod waiting;
 
+pub use arena::LAYOUT;
 pub use control::{AskControl, ControlFile, FIND, WriteControl};
 pub use jobs::{found_table, jobs_table};
 pub use meter::take_calls;

@@ -84,6 +84,22 @@ def registers(here: Here) -> None:
             os.close(directory)
 
 
+def looks(here: Here) -> None:
+    """Each machine seldom changes the time of a file of its own, at which the others look so often that their kernels answer."""
+    if random.random() < 0.05:
+        path, value = HOME / f"seen{here.machine}" / "file", time.monotonic_ns()
+        with op("write", path.parent.name, str(value)):
+            changed = random.choice((path, path.with_name("draft")))
+            with changed.open("ab", 0) as file:
+                os.utime(changed, ns=(value, value))
+                changed.rename(path)
+                os.fsync(file.fileno())
+        return
+    path = HOME / f"seen{random.randint(1, here.machines)}" / "file"
+    with op("read", path.parent.name) as got:
+        got.append(str([path.stat().st_mtime_ns for _ in range(10)][-1]))
+
+
 def appends(here: Here) -> None:
     """One log to which all add lines."""
     line = f"{here.machine}.{time.monotonic_ns()}"
@@ -207,7 +223,7 @@ def jobs(here: Here) -> None:
 
 
 LOADS: dict[str, Callable[[Here], None]] = {
-    load.__name__: load for load in (registers, appends, locks, names, maps, large, jobs)
+    load.__name__: load for load in (registers, looks, appends, locks, names, maps, large, jobs)
 }
 
 

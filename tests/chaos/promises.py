@@ -184,7 +184,8 @@ def standstills(ops: list[Op], faults: list[Fault], machines: list[int]) -> Iter
     yield f"{'at':>6} {'fault':18}{'machine':8}{'until all is well':>18}" + "".join(f"{name:>7}" for name in GROUPS)
     for fault in faults:
         near = [op for op in ops if fault.start - 1 < op.end and op.start < fault.end and op.machine != fault.machine]
-        gaps = []
+        # These are answered from memory for a while.
+        near, gaps = [op for op in near if not op.key.startswith("seen")], []
         for group, kinds in GROUPS.items():
             fits = [
                 op for op in near

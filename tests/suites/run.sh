@@ -390,11 +390,43 @@ overlay() {
     done
 }
 
+# nfs ROUNDS: a server in a network of its own exports the other mount, and finds its files by handles. This mount changes them.
+nfs() {
+    local far=${PWD/#$mount/$other} round
+    cat >"$tmp/ganesha.conf" <<END
+NFS_CORE_PARAM { Protocols = 4; Bind_addr = 127.0.0.1; Enable_NLM = false; Enable_RQUOTA = false; }
+NFSV4 { Graceless = true; Only_Numeric_Owners = true; RecoveryRoot = "$tmp/ganesha"; }
+MDCACHE { Dir_Chunk = 0; }
+EXPORT { Export_Id = 1; Path = "$far"; Pseudo = /kos; Access_Type = RW; Squash = None; Attr_Expiration_Time = 0; FSAL { Name = VFS; } }
+END
+    url() { echo "nfs://127.0.0.1/kos/$1?version=4"; }
+    ip link set lo up
+    ganesha.nfsd -F -f "$tmp/ganesha.conf" -L STDERR -p "$tmp/ganesha.pid" &
+    trap 'kill -9 $! && wait' EXIT
+    mkdir -p dir/below
+    until nfs-ls "$(url dir)" | grep -q below; do kill -0 $! && sleep 0.2; done
+    for round in $(seq "$1"); do
+        echo "round $round"
+        head -c $((round * 70001)) /dev/urandom >draft
+        mv draft dir/below/file
+        nfs-cat "$(url dir/below/file)" | cmp - dir/below/file
+        echo more >>dir/below/file
+        nfs-cat "$(url dir/below/file)" | cmp - dir/below/file
+        nfs-cp dir/below/file "$(url "dir/copy-$round")"
+        cmp dir/below/file "dir/copy-$round"
+        mv "dir/copy-$round" dir/below/moved
+        [ "$(nfs-ls "$(url dir)" | awk '{ print $NF }')" = below ]
+        nfs-cat "$(url dir/below/moved)" | cmp - dir/below/file
+    done
+}
+
+exported() { without_others unshare --net bash -euo pipefail -c 'nfs "$@"' bash "$@"; }
+
 mkdir "$mount" "$other" "$tmp/second"
 mount -t tmpfs none "$tmp/second"
 up
 export -f posix exercise exercise_two verify without_others stress sqlite postgres clone tree same round_trip archive build
-export -f there sqlite_rounds overlay
+export -f there sqlite_rounds overlay nfs exported
 # Debian keeps PostgreSQL's server programs off the PATH.
 initdb=$(command -v initdb || find /usr/lib/postgresql -path '*/bin/initdb' 2>/dev/null | sort -V | tail -n 1) || initdb=
 export here repository tools tmp mount other posix_skips posix_passes stressors initdb
@@ -459,6 +491,12 @@ else
     run overlay-two-mounts 300 overlay 2
     run posix-2 300 there posix # the paths of its sockets have no room for a longer name
     [ -z "$initdb" ] || run postgres-two-mounts 200 there postgres 1 3
+fi
+run git-two-mounts 300 there clone
+if command -v ganesha.nfsd >/dev/null; then
+    if [ -n "$long" ]; then run nfs-two-mounts 1200 exported 200; else run nfs-two-mounts 120 exported 5; fi
+else
+    echo "suites: nfs: left out: ganesha.nfsd is not installed (apt-get install nfs-ganesha-vfs libnfs-utils)"
 fi
 
 echo "suites: $ran suites, $(minutes $((SECONDS - began_all)))"

@@ -1,6 +1,6 @@
 //! What the user may type, what `kos` answers with, and the sizes in between. Decides nothing.
 
-use crate::daemon;
+use crate::mount_servers;
 use crate::mounts::{self, Mount};
 use crate::{config, jobs, rack, slurm, snap};
 use clap::{Parser, Subcommand};
@@ -441,7 +441,8 @@ impl At {
         let found = mounts::resolve(dir).and_then(|dir| mounts::at(&dir));
         let found = found.map_err(|error| Failure::at("look at", dir, &error))?.filter(Mount::is_kosfs);
         let beside = |mount: &Mount| Some(mounts::socket_of(&mount.source)?.parent()?.to_owned());
-        let state = found.and_then(|mount| beside(&mount).or_else(|| daemon::state_of_mount(&mount.point)));
+        let state =
+            found.and_then(|mount| beside(&mount).or_else(|| mount_servers::state_of_mount(&mount.point)));
         let none =
             || format!("{} is no mount of a node of this machine; name its data: --state DIR", dir.display());
         state.map(|state| Place { states: vec![state] }).ok_or_else(|| Failure::not_running(none()))

@@ -1,16 +1,17 @@
 //! The console that runs beside a node, `kos-serve`: its start and its end, which are never a reason for a command to fail.
 //!
 //! It is found by sockets in the abstract space, which are gone with it and for which no directory must be readable: one is named
-//! after its node, and one after its mount. Each says its address, and the kernel whose process it is.
+//! after its node, and one after its mount. Each says its address, and the kernel whose process it is. Where somebody has taken a
+//! name it has more letters behind it.
 
 use crate::cli::{Failure, Outcome, complain, say};
 use crate::daemon;
 use crate::join::Joined;
+use crate::mount_servers::ends_within;
 use crate::mounts;
 use crate::notify;
 use crate::state::{LOGS, State};
 use crate::up;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with, sockopt};
 use rustix::process::{Pid, PidfdFlags, Signal, geteuid, pidfd_open, pidfd_send_signal};
@@ -31,6 +32,8 @@ const START_LIMIT: Duration = Duration::from_secs(10);
 const STOP_LIMIT: Duration = Duration::from_secs(5);
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 const LINE_BYTES_MAX: u64 = 1024;
+/// Those of this network namespace.
+const SOCKETS: &str = "/proc/net/unix";
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
 fn beacon(what: &[&[u8]]) -> String {
@@ -49,21 +52,33 @@ fn beacon_of_mount(mount: &Path) -> io::Result<String> {
 
 /// A console that runs.
 struct Running {
+    name: String,
     pid: Pid,
     handle: OwnedFd,
     stream: UnixStream,
 }
 
 impl Running {
-    /// Anybody can take a name: only root's and one's own count.
     fn at(beacon: io::Result<String>) -> Option<Self> {
+        let beacon = beacon.ok()?;
+        Self::named(&beacon).or_else(|| {
+            let sockets = fs::read(SOCKETS).ok()?;
+            let sockets = String::from_utf8_lossy(&sockets);
+            let names = sockets.split_whitespace().filter_map(|word| word.strip_prefix('@'));
+            names.filter(|name| name.starts_with(&beacon)).find_map(Self::named)
+        })
+    }
+
+    /// Anybody can take a name: only root's and one's own count.
+    fn named(name: &str) -> Option<Self> {
         // One that is stopped takes no more connections some day.
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None).ok()?;
-        connect(&socket, &SocketAddrUnix::new_abstract_name(beacon.ok()?.as_bytes()).ok()?).ok()?;
+        connect(&socket, &SocketAddrUnix::new_abstract_name(name.as_bytes()).ok()?).ok()?;
         let owner = sockopt::socket_peercred(&socket).ok()?;
         let handle = pidfd_open(owner.pid, PidfdFlags::empty()).ok()?;
         (owner.uid.is_root() || owner.uid == geteuid()).then(|| Self {
+            name: name.to_owned(),
             pid: owner.pid,
             handle,
             stream: socket.into(),
@@ -81,13 +96,11 @@ impl Running {
 
     /// It holds nothing that could be lost, and its second process ends with it.
     fn end(self) -> io::Result<()> {
-        let limit = Timespec { tv_sec: STOP_LIMIT.as_secs().cast_signed(), tv_nsec: 0 };
-        let ended = pidfd_send_signal(&self.handle, Signal::KILL)
-            .and_then(|()| poll(&mut [PollFd::new(&self.handle, PollFlags::IN)], Some(&limit)));
-        match ended {
-            Ok(0) => Err(io::Error::other(format!("pid {} does not end", self.pid.as_raw_pid()))),
-            Ok(_) | Err(Errno::SRCH) => Ok(()),
+        match pidfd_send_signal(&self.handle, Signal::KILL) {
+            Err(Errno::SRCH) => Ok(()),
             Err(errno) => Err(errno.into()),
+            Ok(()) if ends_within(&self.handle, STOP_LIMIT)? => Ok(()),
+            Ok(()) => Err(io::Error::other(format!("pid {} does not end", self.pid.as_raw_pid()))),
         }
     }
 }
@@ -123,8 +136,10 @@ pub(crate) fn command(mount: &Path, node: Option<&State>) -> Outcome<Command> {
         let beacon = beacon_of_node(node).map_err(|error| Failure::at("find", &node.path, &error))?;
         command.arg("--state").arg(&node.path).args(["--beacon", &beacon]);
     }
-    command
-        .args(["--beacon", &beacon_of_mount(&mount).map_err(|error| Failure::at("find", &mount, &error))?]);
+    let beacon = beacon_of_mount(&mount).map_err(|error| Failure::at("find", &mount, &error))?;
+    // A login asks whoever has it.
+    let found = Running::at(Ok(beacon.clone())).filter(|_| node.is_none());
+    command.args(["--beacon", &found.map_or(beacon, |running| running.name)]);
     Ok(command)
 }
 

@@ -4,14 +4,11 @@
 use crate::cli::{Failure, Outcome};
 use crate::gpu_memory;
 use crate::state::State;
-use kos_fuse::supervisor::TAKE_OVER;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::{Errno, retry_on_intr};
+use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::Deserialize;
 use std::ffi::OsStr;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
@@ -175,63 +172,6 @@ pub(crate) fn is_of(pid: i32, program: &Path) -> bool {
     executed.is_ok_and(|executed| program.canonicalize().is_ok_and(|program| program == executed))
 }
 
-/// The processes that serve the mount at a directory of a machine that joined: `mount.kosfs`.
-pub(crate) struct MountServers(Vec<OwnedFd>);
-
-impl MountServers {
-    pub(crate) fn find(state: &State, dir: &Path) -> io::Result<Self> {
-        let serves = |pid: i32| {
-            let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            served_state(&cmdline, dir).is_some_and(|given| names_state(pid, given, state, Trust::Seen))
-        };
-        let mut found = Vec::new();
-        for entry in std::fs::read_dir("/proc")? {
-            let pid = entry?.file_name().to_str().and_then(|name| name.parse().ok());
-            let Some(pid) = pid.filter(|&pid| serves(pid)) else { continue };
-            // As in `signal`; it may have ended meanwhile.
-            let handle = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-            found.extend(handle.filter(|_| serves(pid)));
-        }
-        Ok(Self(found))
-    }
-
-    /// Ask them to flush, and to take it away.
-    pub(crate) fn end(&self) -> io::Result<()> {
-        self.0.iter().try_for_each(|handle| match pidfd_send_signal(handle, Signal::TERM) {
-            Ok(()) | Err(Errno::SRCH) => Ok(()),
-            Err(errno) => Err(errno.into()),
-        })
-    }
-
-    /// Wait until they have ended, for so long at most.
-    pub(crate) fn await_end(&self, limit: Duration) -> io::Result<()> {
-        let until = Instant::now() + limit;
-        for handle in &self.0 {
-            let left = Timespec::try_from(until.saturating_duration_since(Instant::now()));
-            let left = left.map_err(io::Error::other)?;
-            retry_on_intr(|| poll(&mut [PollFd::new(handle, PollFlags::IN)], Some(&left)))?;
-        }
-        Ok(())
-    }
-}
-
-/// That of the machine, where it is one of several and `kos up` has mounted them at `dir`.
-pub(crate) fn state_of_mount(dir: &Path) -> Option<PathBuf> {
-    let state = |process: std::fs::DirEntry| {
-        served_state(&std::fs::read(process.path().join("cmdline")).ok()?, dir).map(Path::to_owned)
-    };
-    std::fs::read_dir("/proc").ok()?.flatten().find_map(state)
-}
-
-/// The state by which a mount at `dir` is served, if that is what a command line is of.
-fn served_state<'a>(cmdline: &'a [u8], dir: &Path) -> Option<&'a Path> {
-    let words: Vec<&OsStr> = cmdline.split(|byte| *byte == 0).map(OsStr::from_bytes).collect();
-    let serves = words.get(1).is_some_and(|word| *word == "--serve" || *word == TAKE_OVER);
-    let is_it = words.first().is_some_and(|program| Path::new(program).ends_with("mount.kosfs"));
-    let state = words.iter().find_map(|word| word.as_bytes().strip_prefix(b"state="))?;
-    (is_it && serves && words.contains(&dir.as_os_str())).then(|| Path::new(OsStr::from_bytes(state)))
-}
-
 /// Send a signal to a process of this state, and to no other.
 pub(crate) fn signal(pid: i32, state: &State, signal: Signal) -> io::Result<()> {
     let Some(raw) = Pid::from_raw(pid) else { return Ok(()) };
@@ -249,7 +189,7 @@ pub(crate) fn signal(pid: i32, state: &State, signal: Signal) -> io::Result<()> 
 
 /// Where a process id comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Trust {
+pub(crate) enum Trust {
     /// The daemon of this state wrote it.
     Written,
     /// It was met in /proc.
@@ -323,7 +263,7 @@ fn states_of(cmdline: &[u8]) -> Option<(Role, Vec<&Path>)> {
 
 /// Whether the path that process `pid` was given is our directory: by inode, seen from that process, so that a
 /// relative path or another root means what it means there.
-fn names_state(pid: i32, given: &Path, state: &State, trust: Trust) -> bool {
+pub(crate) fn names_state(pid: i32, given: &Path, state: &State, trust: Trust) -> bool {
     let from = if given.is_absolute() { "root" } else { "cwd" };
     let seen =
         Path::new("/proc").join(pid.to_string()).join(from).join(given.strip_prefix("/").unwrap_or(given));
@@ -376,15 +316,6 @@ mod tests {
         assert_eq!(states_of(b"vim\0--state\0/a\0"), None);
         assert_eq!(states_of(b""), None);
         assert_eq!(states_of(b"fabricd\0--state"), Some((Role::Daemon, Vec::new())));
-    }
-
-    #[test]
-    fn the_server_of_a_mount_is_known_by_its_command_line() {
-        let line = b"mount.kosfs\0--serve\0n1:7660:/\0/kos\0-o\0state=/a\0";
-        assert_eq!(served_state(line, Path::new("/kos")), Some(Path::new("/a")));
-        assert_eq!(served_state(line, Path::new("/mnt")), None);
-        assert_eq!(served_state(b"mount.kosfs\0--watch\0/kos\0state=/a\0", Path::new("/kos")), None);
-        assert_eq!(served_state(b"vi\0--serve\0/kos\0state=/a\0", Path::new("/kos")), None);
     }
 
     #[test]

@@ -24,6 +24,7 @@ mod history;
 mod init;
 mod jobs;
 mod join;
+mod mount_servers;
 mod mounts;
 mod near;
 mod netns;

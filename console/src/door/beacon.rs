@@ -3,6 +3,7 @@
 
 use super::app::App;
 use kos_types::log_line;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
@@ -20,17 +21,17 @@ const HOME_LIMIT: Duration = Duration::from_secs(15);
 const CALLERS_MAX: usize = 32;
 const SAID_BYTES_MAX: u64 = 1024;
 
-/// A name that another console has stays that one's, but for the first one of a node's: by that it is ended.
-pub(super) fn bind(names: &[String], is_of_node: bool) -> Result<Vec<UnixListener>, String> {
-    let mut bound = Vec::new();
-    for (nth, name) in names.iter().enumerate() {
-        match SocketAddr::from_abstract_name(name).and_then(|addr| UnixListener::bind_addr(&addr)) {
-            Ok(listener) => bound.push(listener),
-            Err(e) if e.kind() == io::ErrorKind::AddrInUse && !(is_of_node && nth == 0) => {}
-            Err(e) => return Err(format!("cannot listen at @{name}: {e}")),
+/// Anybody can take a name. Then it gets letters behind it that nobody could foresee.
+pub(super) fn bind(name: &str) -> Result<UnixListener, String> {
+    let bind =
+        |name: &str| SocketAddr::from_abstract_name(name).and_then(|addr| UnixListener::bind_addr(&addr));
+    match bind(name) {
+        Err(e) if e.kind() == io::ErrorKind::AddrInUse => {
+            bind(&format!("{name}-{:08x}", RandomState::new().hash_one(0) as u32))
         }
+        bound => bound,
     }
-    Ok(bound)
+    .map_err(|e| format!("cannot listen at @{name}: {e}"))
 }
 
 /// For the runtime that this is called in.

@@ -34,7 +34,7 @@ pub(crate) fn run(
     let is_local = addr.ip().to_canonical().is_loopback();
     let tls = (!is_local).then(|| tls::acceptor(state, &own, addr.ip())).transpose()?;
     let address = listen::address(addr, &own, tls.is_some());
-    let beacons = beacon::bind(beacons, state.is_some())?;
+    let beacons: Vec<_> = beacons.iter().map(|name| beacon::bind(name)).collect::<Result<_, _>>()?;
     let (line, mut keeper) =
         Line::start(&mount, state).map_err(|e| format!("cannot start its keeper: {e}"))?;
     // What a user's own process reads, not everybody may.

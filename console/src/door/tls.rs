@@ -1,14 +1,12 @@
 //! The certificate: a node's is in its state directory, where its owner may put another one; else it is made at each start.
 
-use kos_types::make_dir;
+use kos_types::whole_file;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::error::Error;
-use std::fs::{self, File};
-use std::io::Write;
+use std::fs;
 use std::net::IpAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::TlsAcceptor;
@@ -41,14 +39,9 @@ fn kept(dir: &Path, names: Vec<String>) -> Tried<[String; 2]> {
     if !dir.try_exists()? {
         // Both or none, whenever the power fails.
         let draft = dir.with_extension("new");
-        make_dir(&draft)?;
         for (name, text) in [CHAIN, KEY].into_iter().zip(make(names)?) {
-            let mut file =
-                File::options().write(true).create(true).truncate(true).mode(0o600).open(draft.join(name))?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
+            whole_file::write(&draft, name, text)?;
         }
-        File::open(&draft)?.sync_all()?;
         fs::rename(draft, dir)?;
     }
     Ok([fs::read_to_string(dir.join(CHAIN))?, fs::read_to_string(dir.join(KEY))?])

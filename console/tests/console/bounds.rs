@@ -2,11 +2,13 @@
 
 use std::fs;
 use std::process::Command;
+use std::thread;
+use std::time::Duration;
 
 use kos_tests::wait_for;
 use serde_json::{Value, json};
 
-use crate::node::{Node, curl, expect};
+use crate::node::{ADDRESS, Node, curl, expect};
 
 const PAGE_BYTES_MAX: usize = 50_000;
 const NODES: u64 = 64;
@@ -89,4 +91,36 @@ fn pages_are_small_with_64_nodes_and_1000_mounts() {
     }
     expect(Command::new("kill").arg(server.id().to_string()));
     server.wait().expect("its end");
+}
+
+#[test]
+#[ignore = "it takes minutes: make soak"]
+fn pages_are_small_with_100_000_jobs() {
+    let node = Node::start();
+    let drop =
+        |nth| fs::write(node.path(&format!("kos/jobs/job-{nth}")), "#!/bin/sh\n#KOS --cpus=4000\ntrue\n");
+    thread::scope(|scope| {
+        for first in 0..4 {
+            scope.spawn(move || (first..100_000).step_by(4).try_for_each(drop).expect("a job"));
+        }
+    });
+    wait_for("all of them", || curl(&[], "/jobs").body.contains("100,000"));
+    for path in
+        ["/", "/jobs", "/jobs?name=job-77", "/jobs/50000", "/storage", "/nodes", "/api/jobs", "/metrics"]
+    {
+        assert!(curl(&[], path).is(200).body.len() < PAGE_BYTES_MAX, "{path}");
+        let time = |_| {
+            // What it shows may be a second old: each is made anew.
+            thread::sleep(Duration::from_millis(1100));
+            let took = expect(Command::new("curl").args([
+                "-so/dev/null",
+                "-w%{time_total}",
+                &format!("{ADDRESS}{path}"),
+            ]));
+            (took.parse::<f64>().expect("seconds") * 1e3) as u64
+        };
+        let mut times: Vec<_> = (0..7).map(time).collect();
+        times.sort_unstable();
+        println!("{path}: median {} ms, at most {}", times[3], times[6]);
+    }
 }

@@ -1,8 +1,9 @@
 //! It starts and ends with its node, and is never in its way.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use kos_tests::wait_for;
 
@@ -70,6 +71,29 @@ fn a_node_starts_whatever_happens_to_its_console() {
     fs::rename(node.path("state"), node.path("moved")).expect("renames");
     wait_for("its end", || node.processes().is_empty());
     fs::rename(node.path("moved"), node.path("state")).expect("renames");
+}
+
+#[test]
+fn a_user_who_takes_its_names_keeps_nobody_from_it() {
+    let node = Node::start();
+    let lines = node.processes().into_iter().map(|pid| fs::read_to_string(format!("/proc/{pid}/cmdline")));
+    let words = lines.collect::<Result<String, _>>().expect("their words");
+    node.kos("root", &["up", "--web", "off"]);
+    let takes = "import socket, sys; all = [socket.socket(socket.AF_UNIX) for _ in sys.argv[1:]]\n\
+        for one, name in zip(all, sys.argv[1:]): one.bind('\\0' + name); one.listen()\n\
+        print(len(all), flush=True); sys.stdin.read()";
+    let mut bob = node.command("bob", "/usr/bin/python3");
+    bob.args(["-c", takes]).args(words.split('\0').filter(|word| word.starts_with("kosfs-console-")));
+    let mut bob = bob.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("python");
+    let taken = BufReader::new(bob.stdout.take().expect("its words")).lines().next();
+    assert_eq!(taken.expect("a line").expect("a line"), "2");
+
+    assert!(node.kos("root", &["up"]).contains(&format!("its console is at {ADDRESS}/\n")));
+    assert!(node.kos("ann", &["status"]).contains(&format!("\nweb      {ADDRESS}/")));
+    by(&node.token("ann"), &[], "/").is(200).says("<b>ann</b>");
+    node.kos("root", &["down"]);
+    wait_for("its end", || node.processes().is_empty());
+    assert!(bob.wait().expect("its end").success());
 }
 
 #[test]

@@ -8,4 +8,5 @@ mod keys;
 mod life;
 mod node;
 mod pages;
+mod prometheus;
 mod top;

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use kos_core::lease::{Client, Input, Output};
 use kos_types::lease::{
-    Cache, Epoch, GrantId, Held, Holds, Lane, Leases, Mode, RequestId, Run, Span, ToClient, ToLeader, Want,
+    Cache, Epoch, GrantId, Held, Holdings, Holds, Lane, Leases, Mode, RequestId, Run, Span, ToClient,
+    ToLeader, Want,
 };
 use kos_types::{Error, Ino, Kind, Result, SessionId, lock};
 
@@ -180,7 +181,8 @@ impl LeaseClient {
     pub fn start(client: Client, cache: Arc<dyn Cache>, link: Arc<dyn Link>) -> Result<Self> {
         let state = State {
             client,
-            requests: 0,
+            // None has the number of one of an earlier process: there is less than one in a microsecond.
+            requests: now(),
             parked: HashMap::new(),
             ready: VecDeque::new(),
             returns: VecDeque::new(),
@@ -233,6 +235,12 @@ impl LeaseClient {
     /// The connection is gone.
     pub fn disconnected(&self) {
         self.shared.step(Input::Disconnected);
+    }
+
+    /// Do something while no lease comes or goes, unless the session is in doubt.
+    pub fn while_still<R>(&self, act: impl FnOnce(Holdings) -> R) -> Option<R> {
+        let state = lock(&self.shared.state);
+        state.client.holdings().map(act)
     }
 
     /// Nobody leads now: no connection can be made, and a leader that comes grants nothing for the time of a

@@ -8,6 +8,7 @@ mod proposals;
 mod room;
 mod scattered;
 mod session;
+mod standing;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -28,6 +29,7 @@ use self::scattered::Nodes;
 pub use self::session::Refused;
 pub(crate) use self::session::open;
 use self::session::{Had, Told, new_number};
+pub use self::standing::Standing;
 use crate::address::Address;
 use crate::frame;
 use crate::held::Held;
@@ -66,6 +68,8 @@ pub struct Client {
     returned: Condvar,
     /// Opens that the server knows of, to be told again to one that has forgotten.
     held: Mutex<HashMap<(Ino, Access), Opens>>,
+    /// Those of them that an earlier process had.
+    inherited: Mutex<Vec<(Ino, Access, u32)>>,
     told: Mutex<Told>,
     was_told: Condvar,
     /// Locks that the server knows of, likewise.
@@ -129,17 +133,24 @@ impl Client {
     /// # Errors
     /// `Io` when nobody answers; `NotPermitted`.
     pub fn connect(options: Options, wait: Duration) -> Result<Self> {
+        let client = Self::new(options, new_number()?);
+        client.lend(Instant::now() + wait)?.give_back();
+        Ok(client)
+    }
+
+    fn new(options: Options, number: ClientId) -> Self {
         let state = options.server.as_machine().map(|machine| machine.identity().state());
-        let client = Self {
+        Self {
             copies: Copies::new(state),
             options,
-            number: Mutex::new(new_number()?),
+            number: Mutex::new(number),
             born: OnceLock::new(),
             session: Mutex::default(),
             leased: Mutex::default(),
             pool: Mutex::default(),
             returned: Condvar::new(),
             held: Mutex::default(),
+            inherited: Mutex::default(),
             told: Mutex::default(),
             was_told: Condvar::new(),
             locks: Mutex::default(),
@@ -148,9 +159,7 @@ impl Client {
             nodes: Nodes::new(),
             keeping: Keeping::default(),
             rooms: Mutex::default(),
-        };
-        client.lend(Instant::now() + wait)?.give_back();
-        Ok(client)
+        }
     }
 
     /// The server's control files.

@@ -7,7 +7,7 @@ use kos_types::{FileLock, Ino};
 /// Ranges that are remembered of one owner in one file; more go lost with the daemon.
 const RANGES_MAX: usize = 1024;
 
-/// What each owner did to each file, in order; what later changes undo is left out.
+/// The ranges that each owner has of each file, the oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
     held: BTreeMap<(Ino, u64, bool), Vec<FileLock>>,
@@ -19,11 +19,21 @@ impl Held {
     /// A lock was granted or given back.
     pub(crate) fn note(&mut self, ino: Ino, lock: FileLock) {
         let own = self.held.entry((ino, lock.owner, lock.flock)).or_default();
-        own.retain(|old| old.start < lock.start || lock.end < old.end);
-        let overlaps = own.iter().any(|old| old.start < lock.end && lock.start < old.end);
-        if lock.kind.is_some() || overlaps {
-            own.push(lock);
+        let left = |old: FileLock| {
+            [
+                FileLock { end: old.end.min(lock.start), ..old },
+                FileLock { start: old.start.max(lock.end), ..old },
+            ]
+        };
+        *own = own.drain(..).flat_map(left).filter(|part| part.start < part.end).collect();
+        // Who locks one record after the other has one range.
+        let mut new = lock;
+        let touches =
+            |old: &mut FileLock| old.kind == lock.kind && (old.end == lock.start || old.start == lock.end);
+        for old in own.extract_if(.., touches) {
+            (new.start, new.end) = (new.start.min(old.start), new.end.max(old.end));
         }
+        own.extend(lock.kind.map(|_| new));
         if own.len() > RANGES_MAX {
             own.remove(0);
         }
@@ -32,7 +42,12 @@ impl Held {
         }
     }
 
-    /// What to ask for, in this order.
+    /// What one owner has of a file.
+    pub(crate) fn of(&self, ino: Ino, owner: u64, flock: bool) -> Vec<FileLock> {
+        self.held.get(&(ino, owner, flock)).cloned().unwrap_or_default()
+    }
+
+    /// What to ask for.
     pub(crate) fn all(&self) -> Vec<(Ino, FileLock)> {
         self.held.iter().flat_map(|((ino, ..), locks)| locks.iter().map(|lock| (*ino, *lock))).collect()
     }
@@ -70,7 +85,12 @@ mod tests {
             held.note(ino, lock(1, None, 10 + nth % 3, 12));
             held.note(ino, lock(2, read, 5, 6));
         }
-        assert!(held.all().len() < 10, "{:?}", held.all());
+        assert_eq!(
+            held.of(ino, 1, false),
+            [lock(1, write, 15, 20), lock(1, read, 0, 10), lock(1, read, 12, 15)]
+        );
+        (20..5000).for_each(|at| held.note(ino, lock(1, write, at, at + 1)));
+        assert_eq!(held.of(ino, 1, false)[2..], [lock(1, write, 15, 5000)]);
         held.note(ino, lock(1, None, 0, u64::MAX));
         assert_eq!(held.all(), [(ino, lock(2, read, 5, 6))]);
         held.lose();

@@ -56,7 +56,7 @@ mod versions;
 
 pub use address::{Address, is_of_one_machine};
 pub use authority::Authority;
-pub use client::{Client, Options, Refused};
+pub use client::{Client, Options, Refused, Standing};
 pub use disks::Disks;
 pub use door::Door;
 pub use following::{follow, followed};

@@ -107,16 +107,13 @@ impl Figures {
             let _ = writeln!(text, "kos_stripes_by_spare{{shards=\"{spare}\"}} {count}");
         }
         let rebuilding = *lock(&node.rebuilding);
-        let seconds_left = |(began, done): (Instant, u64)| {
-            (began.elapsed().as_millis() as u64)
-                .saturating_mul(left)
-                .checked_div(done)
-                .map(|ms| ms.div_ceil(1000))
-        };
         for (name, value) in [
             ("kos_rebuild_stripes_left", Some(left)),
             ("kos_rebuild_stripes_done", rebuilding.map(|(_, done)| done)),
-            ("kos_rebuild_seconds_left", rebuilding.and_then(seconds_left)),
+            (
+                "kos_rebuild_seconds_left",
+                rebuilding.and_then(|(began, done)| seconds_left(began.elapsed(), done, left)),
+            ),
         ] {
             text.extend(value.map(|value| format!("# TYPE {name} gauge\n{name} {value}\n")));
         }
@@ -153,5 +150,22 @@ impl Figures {
         let mut index = lock(&self.index);
         index.catch_up(&*node.db, &node.changed_for_lists, || true)?;
         index.find(&*node.db, filter, &reasons)
+    }
+}
+
+/// Of work that goes on as it has so far; unknown before any is done.
+fn seconds_left(took: Duration, done: u64, left: u64) -> Option<u64> {
+    (took.as_millis() as u64).saturating_mul(left).checked_div(done).map(|ms| ms.div_ceil(1000))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rebuild_is_taken_to_go_on_as_it_has() {
+        let left = [(0, 900), (300, 900), (100_000, 1), (300, 0)];
+        let left = left.map(|(done, left)| seconds_left(Duration::from_secs(20), done, left));
+        assert_eq!(left, [None, Some(60), Some(1), Some(0)]);
     }
 }

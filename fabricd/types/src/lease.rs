@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::limits::STRIPE_BYTES_MAX;
-use crate::{Ino, Result};
+use crate::{Ino, Result, SessionId};
 
 /// How often the log has opened or fenced a session. What carries an older one is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -165,6 +165,22 @@ impl Want {
         let exclusive = self.mode == Mode::Exclusive || other.mode == Mode::Exclusive;
         exclusive && (meets || self.ino == TREE || other.ino == TREE)
     }
+}
+
+/// A session and its leases, as one process of a mount leaves them to the next.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct Holdings {
+    /// Which.
+    pub session: SessionId,
+    /// Its epoch.
+    pub epoch: Epoch,
+    /// The leader's term.
+    pub term: u64,
+    /// The machine's clock when the last renewal that was answered left.
+    pub renewed: u64,
+    /// Also what is under a recall: the leader says that again.
+    pub held: Vec<Want>,
 }
 
 /// From a session to the leader.

@@ -25,7 +25,8 @@ pub(crate) use self::lock_records::LockRecords;
 pub(crate) use self::slots::{Slot, Slots};
 
 /// "kosfs ar" and the version of this layout: an arena of another version is not taken over.
-const MAGIC: u64 = u64::from_le_bytes(*b"kosfsar3");
+pub const LAYOUT: [u8; 8] = *b"kosfsar3";
+const MAGIC: u64 = u64::from_le_bytes(LAYOUT);
 const PAGE_BYTES: usize = 4096;
 const WORD_BYTES: usize = 8;
 

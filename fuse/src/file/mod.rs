@@ -500,6 +500,11 @@ impl<F: Fabric> Files<F> {
         }
     }
 
+    /// Those that are not dropped yet.
+    pub(crate) fn abandoned(&self) -> Vec<Ino> {
+        lock(&self.reaps).clone()
+    }
+
     /// Drop what was abandoned before this call.
     pub(crate) fn reap(&self) {
         let _one_at_a_time = lock(&self.reaping);

@@ -4,6 +4,7 @@ mod attributes;
 mod cached_names;
 mod caller;
 mod data;
+mod hand_over;
 mod handles;
 mod job_files;
 mod job_rejected;
@@ -39,6 +40,7 @@ use crate::control::{ControlFile, Tree};
 use crate::file::{Files, PATIENCE, now};
 use crate::jobs::{Confined, Drops, Outputs};
 use crate::leases::LeaseState;
+use crate::pause::Pause;
 use crate::waiting::{JobEnds, Locks, Signals};
 
 const SUID_SGID: u32 = 0o6000;
@@ -91,11 +93,12 @@ pub(crate) struct Fs<F> {
     pub(crate) locks: Arc<Locks>,
     pub(crate) signals: Arc<Signals>,
     pub(crate) confined: Confined,
+    pub(crate) pause: Arc<Pause>,
     /// Descriptors that only write go past the page cache: the kernel can map a file that is open that way.
     pub(crate) streams: AtomicBool,
     /// The fabric is another process.
     pub(crate) is_remote: bool,
-    /// The next process goes on with this mount, if this one is killed.
+    /// Another process may go on with this mount.
     pub(crate) outlives: AtomicBool,
     /// POSIX locks are asked of the fabric.
     pub(crate) share_locks: bool,
@@ -144,6 +147,7 @@ impl<F: Fabric> Fs<F> {
             locks: Arc::new(Locks::new(Arc::clone(&signals), &arena)),
             signals,
             confined: Confined::default(),
+            pause: Arc::default(),
             streams: AtomicBool::new(false),
             is_remote: false,
             share_locks: false,
@@ -201,8 +205,14 @@ impl<F: Fabric> Fs<F> {
 
     /// A file lost a name. Without any, it is dropped when the kernel forgets it, which is when its last user closes it.
     pub(crate) fn unlinked(&self, attr: &Attr) {
-        if attr.nlink == 0 && self.kernel_inodes.unnamed(attr.ino) {
-            self.files.abandon(attr.ino);
+        if attr.nlink == 0 {
+            self.lost_its_names(attr.ino);
+        }
+    }
+
+    fn lost_its_names(&self, ino: Ino) {
+        if self.kernel_inodes.unnamed(ino) {
+            self.files.abandon(ino);
         }
     }
 

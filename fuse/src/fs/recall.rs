@@ -33,6 +33,10 @@ fn told(ino: Ino, dropped: io::Result<()>) {
 }
 
 impl<F: Fabric> MountCache<F> {
+    fn await_recovery(&self) {
+        drop(self.fs.leases.recovery.read());
+    }
+
     fn files(&self, ino: Ino) -> Vec<Ino> {
         // Closed ones may have a buffer still.
         if ino == TREE { self.fs.files.known_files() } else { vec![ino] }
@@ -74,10 +78,11 @@ impl<F: Fabric> Cache for MountCache<F> {
     /// A write through the page cache holds its pages until it is answered, and may span two parts with leases of their
     /// own. If another mount had one of them, each could wait for the other.
     fn is_undivided(&self, ino: Ino) -> bool {
-        self.fs.files.is_cached(ino)
+        self.fs.leases.recovery.try_read().is_err() || self.fs.files.is_cached(ino)
     }
 
     fn flush(&self, ino: Ino, lane: Lane, _span: Span) {
+        self.await_recovery();
         // Changes of names are not buffered.
         if lane == Lane::Names && ino != TREE {
             return;
@@ -86,6 +91,7 @@ impl<F: Fabric> Cache for MountCache<F> {
     }
 
     fn invalidate(&self, recall: GrantId, ino: Ino, lane: Lane, span: Span, mode: Mode) {
+        self.await_recovery();
         if lane == Lane::Names && ino != TREE {
             return match mode {
                 Mode::Shared => self.fs.leases.names.recalled(Instant::now(), ino),
@@ -120,6 +126,7 @@ impl<F: Fabric> Cache for MountCache<F> {
     }
 
     fn freeze(&self) {
+        self.await_recovery();
         // On the leader's own machine another process may have to go on, and this one cannot end while the kernel waits here.
         let leases = self.fs.leases.client.get().and_then(Weak::upgrade).filter(|_| self.fs.is_remote);
         let Some(leases) = leases else { return self.empty() };
@@ -132,6 +139,7 @@ impl<F: Fabric> Cache for MountCache<F> {
     }
 
     fn abandon(&self) {
+        self.await_recovery();
         self.fs.leases.lost.store(true, Ordering::SeqCst);
         self.fs.files.forget_seals();
         self.empty();

@@ -23,17 +23,13 @@ impl<F: Fabric> Fs<F> {
             }
         }
         drop(copies);
+        self.fabric.reopened();
         self.locks.recover(&*self.fabric);
         // Those of another machine are its own.
         if !self.is_remote {
             self.confined.recover(&*self.fabric)?;
         }
-        for ino in self.fabric.unnamed()? {
-            // An unlinked inode is still in use where the kernel has it.
-            if self.kernel_inodes.unnamed(ino) {
-                self.files.abandon(ino);
-            }
-        }
+        self.fabric.unnamed()?.into_iter().for_each(|ino| self.lost_its_names(ino));
         kos_types::log!(
             "kos-fuse: taken over from the process before: {bytes} bytes to be flushed, {} open files, {} inodes",
             files.len(),

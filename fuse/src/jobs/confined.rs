@@ -146,6 +146,20 @@ impl Confined {
         Ok(())
     }
 
+    /// Each job in words, for [`Self::inherit`].
+    pub(crate) fn in_words(&self) -> Vec<String> {
+        self.jobs().iter().map(|(namespace, job)| format!("{namespace} {}", job.to_text())).collect()
+    }
+
+    /// Take over a job of the process before.
+    pub(crate) fn inherit(&self, words: &str) -> Option<()> {
+        let (namespace, job) = words.split_once(' ')?;
+        let mut jobs = self.jobs();
+        jobs.insert(namespace.parse().ok()?, Job::of_text(job.as_bytes())?);
+        self.set(jobs);
+        Some(())
+    }
+
     /// Whether process `pid` may change attributes of an inode.
     ///
     /// # Errors

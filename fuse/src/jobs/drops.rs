@@ -62,6 +62,12 @@ pub(crate) struct Drops {
 }
 
 impl Drops {
+    /// Whether any is open for writing.
+    pub(crate) fn are_written(&self) -> bool {
+        let all: Vec<_> = lock(&self.all).values().map(|entry| Arc::clone(&entry.dropped)).collect();
+        all.iter().any(|dropped| !lock(dropped).writers.is_empty())
+    }
+
     /// Whether one more may begin. Files that another mount has finished are removed first, as `is_gone` says.
     pub(crate) fn check_room(&self, is_gone: impl Fn(Ino) -> bool) -> Result<()> {
         if self.count.load(Ordering::Relaxed) >= DROPS_MAX {

@@ -9,7 +9,7 @@ mod times;
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
 
 use kos_types::lease::{Lane, Leases, Mode, Span, Want};
 use kos_types::{Ino, lock};
@@ -45,6 +45,8 @@ pub(crate) struct LeaseState {
     writable: Mutex<HashMap<Ino, Writable>>,
     /// The session was lost: pages that mappings write back now belong to it, and are refused.
     pub(crate) lost: AtomicBool,
+    /// Written while it is found out what an earlier process has left: the session is renewed meanwhile, and recalls wait.
+    pub(crate) recovery: RwLock<()>,
 }
 
 /// Whether pages of a file can be changed through a descriptor opened so.

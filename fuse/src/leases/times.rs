@@ -125,6 +125,8 @@ pub(crate) struct Times {
     loose: HashMap<Ino, HashSet<Vec<u8>>>,
     /// When this mount changed directories.
     changed: HashMap<Ino, Instant>,
+    /// Nothing gets a time: another process is to go on, which will know of none.
+    pub(crate) is_ending: bool,
 }
 
 impl Times {
@@ -172,7 +174,7 @@ impl Times {
 
     /// Whether the attributes that were just [answered](Self::answers) get a time. Their keep is held.
     pub(crate) fn time_attr(&mut self, now: Instant, attr: &Attr) -> bool {
-        let is_open = !self.has_loose(attr.ino);
+        let is_open = !self.has_loose(attr.ino) && !self.is_ending;
         let Some(inode) = self.inodes.get_mut(&attr.ino).filter(|_| is_open) else { return false };
         let gets = inode.is_proved(now) && inode.version == version(attr);
         inode.has_time |= gets;
@@ -185,7 +187,8 @@ impl Times {
         let is_loose = self.is_loose(&key);
         // With another size than it has the kernel waits for pages before it uses the answer.
         let is_proved = self.inodes.get(&ino).is_some_and(|inode| inode.is_proved(now));
-        if is_loose || !is_proved || self.is_busy(now, key.0) || self.names.len() >= ENTRIES_MAX {
+        let is_full = self.names.len() >= ENTRIES_MAX || self.is_ending;
+        if is_loose || !is_proved || self.is_busy(now, key.0) || is_full {
             return false;
         }
         let name = self.record(now, key, ino);
@@ -311,6 +314,11 @@ impl Times {
         if self.loose.get_mut(&key.0).is_some_and(|loose| loose.remove(&key.1) && loose.is_empty()) {
             self.loose.remove(&key.0);
         }
+    }
+
+    /// Whether the kernel answers no name any more.
+    pub(crate) fn have_lapsed(&self, now: Instant) -> bool {
+        self.names.values().all(|name| name.has_lapsed(now))
     }
 
     /// Forget what is over.

@@ -9,13 +9,14 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt;
-use std::sync::Arc;
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, PoisonError};
 use std::thread;
 
 use kos_types::lease::{Cache, Leases};
-use kos_types::{Error, Fabric, Ino, Result};
+use kos_types::{Error, Fabric, Ino, Kind, Result};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{major, minor};
 
@@ -32,6 +33,7 @@ pub(crate) use self::attach::{Detach, abort, attach, detach};
 pub use self::attach::{detach_dead, program as fusermount};
 #[cfg(test)]
 pub(crate) use self::loop_device::SINCE as LOOP_DEVICE_SINCE;
+use self::mounted::HandOver;
 pub use self::mounted::{AddControl, Mounted, Recall};
 pub use self::options::{MountFlags, MountOptions, SessionKind};
 
@@ -111,16 +113,13 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
     let arena = arena.map_err(|e| Error::io("mount: memory for the next process", &e))?;
     let resumes = !kept.devices.is_empty();
     let mut fs = Fs::new(fabric, control, arena);
-    fs.outlives.store(link.is_some_and(|link| !link.watches()), Ordering::Relaxed);
+    fs.outlives.store(options.remote || link.is_some_and(|link| !link.watches()), Ordering::Relaxed);
     fs.share_locks = options.share_locks;
     fs.shifts_users = options.shifts_users;
     fs.wanted_on_gpus = options.wanted_on_gpus.clone();
     fs.is_remote = options.remote;
     let fs = Arc::new(fs);
     let session = if resumes { resume(&fs, kept.devices)? } else { begin::<F, S>(&fs, options)? };
-    if options.first {
-        fs.job_leftovers(resumes)?;
-    }
     if let Some(link) = link.filter(|_| !resumes)
         && let Err(e) = keep(link, &fs.arena, &session)
     {
@@ -133,12 +132,16 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
     let tracked: Arc<dyn Caches> =
         Arc::new(TrackedCaches { fs: Arc::clone(&fs), kernel: Arc::clone(&caches) });
     let cache = MountCache { fs: Arc::clone(&fs), kernel: Arc::clone(&tracked) };
-    let leases = lease(Arc::new(cache)).inspect_err(|_| {
+    let lease = || lease(Arc::new(cache));
+    let leases = if resumes {
+        recover(&fs, &session, &kept.note, lease)?
+    } else {
         // One that has been there is still there for the next process.
-        if !resumes {
-            let _ = detach(&options.dir, Detach::Forced);
-        }
-    })?;
+        lease().inspect_err(|_| drop(detach(&options.dir, Detach::Forced)))?
+    };
+    if options.first {
+        fs.job_leftovers(resumes)?;
+    }
     let mut threads = None;
     if let Some(leases) = &leases {
         fs.leases.begin(leases);
@@ -148,14 +151,14 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
         session.serve_unanswered();
     }
     let was_gone = resumes && session.devices().iter().any(|device| is_over(device));
+    let hand_over = hand_over(&fs, &session);
     let session_ended = serve(session, ended)?;
-    let dev = fs::metadata(&options.dir).map_err(|e| Error::io("mount: stat", &e))?.dev();
-    // As the kernel numbers devices, and names connections.
-    let connection = major(dev) << 20 | minor(dev);
+    let connection = match fs.arena.server() {
+        // It has served as another program, and the mount may have been moved or covered since.
+        Some((process, connection)) if process == std::process::id() && options.remote => connection,
+        _ => find_connection(&options.dir, was_gone)?,
+    };
     fs.arena.set_server(std::process::id(), connection);
-    if !was_gone && let Err(e) = raise_readahead(dev) {
-        kos_types::log!("kos-fuse: readahead stays at the kernel's default: {e}");
-    }
     let flusher = Flusher::start(Arc::clone(&fs.files))?;
     let answerers = (
         Answerer::start(&fs.fabric, &fs.job_ends, F::jobs_changed)?,
@@ -181,6 +184,7 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
                 }
             }
         }),
+        hand_over,
         add_control: Arc::new({
             let fs = Arc::downgrade(&fs);
             move |files| {
@@ -204,11 +208,51 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
     })
 }
 
-/// Go on with the mount of an earlier process.
+/// The kernel's number of the connection of a mount that answers.
+fn find_connection(dir: &Path, was_gone: bool) -> Result<u32> {
+    let dev = fs::metadata(dir).map_err(|e| Error::io("mount: stat", &e))?.dev();
+    if !was_gone && let Err(e) = raise_readahead(dev) {
+        kos_types::log!("kos-fuse: readahead stays at the kernel's default: {e}");
+    }
+    // As the kernel numbers devices.
+    Ok(major(dev) << 20 | minor(dev))
+}
+
+/// Go on with the connection of an earlier process.
 fn resume<F: Fabric + 'static, S: Session<F>>(fs: &Arc<Fs<F>>, devices: Vec<OwnedFd>) -> Result<S> {
-    let session = S::resume(Arc::clone(fs), devices).map_err(|e| Error::io("mount: go on", &e))?;
-    fs.recover(session.copies())?;
-    Ok(session)
+    S::resume(Arc::clone(fs), devices).map_err(|e| Error::io("mount: go on", &e))
+}
+
+/// Take over what that had. The leases begin first: with many open files it takes longer than a session lasts.
+fn recover<F: Fabric, S: Session<F>, L>(
+    fs: &Fs<F>,
+    session: &S,
+    note: &str,
+    lease: impl FnOnce() -> Result<L>,
+) -> Result<L> {
+    let recovery = fs.leases.recovery.write().unwrap_or_else(PoisonError::into_inner);
+    let leases = lease()?;
+    let recovered = fs.recover(session.copies()).and_then(|()| fs.inherit(note));
+    // Before the leases, whose threads may wait for it.
+    drop(recovery);
+    recovered.map(|()| leases)
+}
+
+fn hand_over<F: Fabric + 'static, S: Session<F>>(fs: &Arc<Fs<F>>, session: &S) -> Box<HandOver> {
+    // The connection ends with the session's own descriptors.
+    let devices: Vec<_> = session.devices().iter().map(Arc::downgrade).collect();
+    let fs = Arc::clone(fs);
+    Box::new(move |patience, go| {
+        let devices: Vec<_> = devices.iter().filter_map(std::sync::Weak::upgrade).collect();
+        if devices.is_empty() {
+            return Error::new(Kind::Unsupported, "it takes session=dev");
+        }
+        let kept = |note| {
+            let devices = devices.iter().map(|device| device.try_clone()).collect::<io::Result<_>>()?;
+            io::Result::Ok(Kept { memory: Some(fs.arena.memory().try_clone_to_owned()?), devices, note })
+        };
+        fs.hand_over(patience, &|note| kept(note).map_or_else(|e| Error::io("its descriptors", &e), go))
+    })
 }
 
 /// Serve requests in a thread. The answer is disconnected when the session has ended and holds the fabric no more.

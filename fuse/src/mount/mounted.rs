@@ -16,10 +16,13 @@ use super::attach::{Detach, abort, detach};
 use crate::control::ControlFile;
 use crate::file::Flusher;
 use crate::fs::{CacheThreads, TTL};
+use crate::supervisor::Kept;
 use crate::waiting::{Answerer, JobEnds, Locks};
 
 /// Write everything out; answers what concerns a user's files, or everybody's.
 pub(super) type Flush = dyn Fn(Option<u32>) -> Result<()> + Send + Sync;
+/// As [`Mounted::hand_over`].
+pub(super) type HandOver = dyn Fn(Duration, &dyn Fn(Kept) -> Error) -> Error + Send + Sync;
 /// Shows more files in the control tree; those that are there stay.
 pub type AddControl = dyn Fn(Vec<ControlFile>) + Send + Sync;
 
@@ -43,6 +46,7 @@ pub struct Mounted {
     /// Drop what only the mount's users held.
     pub(super) end: Box<dyn Fn() + Send + Sync>,
     pub(super) forget_leases_before: Box<dyn Fn() + Send + Sync>,
+    pub(super) hand_over: Box<HandOver>,
     pub(super) add_control: Arc<AddControl>,
     /// The mount had gone when this process took it over.
     pub(super) was_gone: bool,
@@ -113,6 +117,12 @@ impl Mounted {
     /// buffered. Others may get leases of it only then; it waits for those that they have.
     pub fn forget_leases_before(&self) {
         (self.forget_leases_before)();
+    }
+
+    /// Have `go` replace this process, whose fabric is another one, at a moment when no request is half done. It is tried again
+    /// for `patience` while that answers `Busy`. Answers why this process still serves.
+    pub fn hand_over(&self, patience: Duration, go: &dyn Fn(Kept) -> Error) -> Error {
+        (self.hand_over)(patience, go)
     }
 
     /// For who hears of more control files later.

@@ -165,13 +165,7 @@ impl Keeper {
     fn spawn(&self) -> io::Result<Life> {
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-        if let Some(memory) = &self.kept.memory {
-            wire::send(ours.as_fd(), Word::Memory, Some(memory.as_fd()))?;
-        }
-        for device in &self.kept.devices {
-            wire::send(ours.as_fd(), Word::Device, Some(device.as_fd()))?;
-        }
-        wire::send(ours.as_fd(), Word::All, None)?;
+        self.kept.send(ours.as_fd())?;
         let mut child = (self.command)(&self.program).stdin(Stdio::from(theirs)).spawn()?;
         let handle = pidfd_open(Pid::from_child(&child), PidfdFlags::empty());
         let handle = handle.inspect_err(|_| {

@@ -1,15 +1,16 @@
 //! The daemon's half.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags};
-use rustix::fs::{Mode, OFlags, open};
+use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create, open};
 use rustix::io::fcntl_dupfd_cloexec;
-use rustix::net::SocketType;
 use rustix::net::sockopt::{socket_peercred, socket_type};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::stdio::{dup2_stdin, stdin};
 
 use super::wire::{self, Word};
@@ -36,6 +37,15 @@ pub(super) fn standard_input() -> io::Result<OwnedFd> {
 #[must_use]
 pub fn keeps_mount() -> bool {
     wire::first(stdin()).is_some_and(|word| word != Word::All)
+}
+
+impl Kept {
+    /// Tell a process that is about to begin of memory and connections.
+    pub(super) fn send(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
+        self.memory.iter().try_for_each(|memory| wire::send(socket, Word::Memory, Some(memory.as_fd())))?;
+        self.devices.iter().try_for_each(|device| wire::send(socket, Word::Device, Some(device.as_fd())))?;
+        wire::send(socket, Word::All, None)
+    }
 }
 
 /// The daemon's end of the connection to its supervisor.
@@ -69,14 +79,16 @@ impl Link {
     }
 
     pub(super) fn over(socket: OwnedFd, limit: Duration) -> io::Result<(Self, Kept)> {
-        let supervisor = socket_peercred(&socket)?.pid.as_raw_nonzero().get().cast_unsigned();
         let until = Instant::now() + limit;
-        let mut kept = Kept::default();
+        let (mut kept, mut before) = (Kept::default(), None);
         loop {
             let message = wire::await_message(socket.as_fd(), until)?;
             match (message.word, message.descriptor) {
                 (Some(Word::Memory), Some(memory)) => kept.memory = Some(memory),
                 (Some(Word::Device), Some(device)) => kept.devices.push(device),
+                (Some(Word::Note), Some(file)) => kept.note = io::read_to_string(File::from(file))?,
+                (Some(Word::Supervisor), Some(socket)) => before = Some((socket, false)),
+                (Some(Word::Watchdog), Some(socket)) => before = Some((socket, true)),
                 (Some(Word::All), _) => break,
                 _ => {
                     return Err(io::Error::new(
@@ -87,7 +99,25 @@ impl Link {
             }
         }
         let devices = AtomicUsize::new(kept.devices.len());
-        Ok((Self { socket, supervisor, devices, watches: false }, kept))
+        let (socket, watches) = before.unwrap_or((socket, false));
+        let supervisor = socket_peercred(&socket)?.pid.as_raw_nonzero().get().cast_unsigned();
+        Ok((Self { socket, supervisor, devices, watches }, kept))
+    }
+
+    /// The standard input for the program that this process becomes, from which that [takes](Self::take) this link and `kept`.
+    ///
+    /// # Errors
+    /// When there are no descriptors.
+    pub fn pass_on(&self, kept: &Kept) -> io::Result<OwnedFd> {
+        let (ours, theirs) =
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+        let mut note = File::from(memfd_create(c"kosfs-note", MemfdFlags::CLOEXEC)?);
+        note.write_all(kept.note.as_bytes()).and_then(|()| note.rewind())?;
+        let own = if self.watches { Word::Watchdog } else { Word::Supervisor };
+        wire::send(ours.as_fd(), own, Some(self.socket.as_fd()))?;
+        wire::send(ours.as_fd(), Word::Note, Some(note.as_fd()))?;
+        kept.send(ours.as_fd())?;
+        Ok(theirs)
     }
 
     /// The supervisor's process.

@@ -22,6 +22,10 @@ pub use watchdog::{watch, watched};
 /// The first word of a program of another mount that goes on with what a supervisor keeps.
 pub const TAKE_OVER: &str = "--take-over";
 
+/// In a state directory: the path of the program that its mounts become at SIGUSR1. Each answers in a file of this name with its
+/// pid behind a dot: why it has not, or nothing.
+pub const NEXT_MOUNT: &str = "next-mount";
+
 /// Connections of one mount: one for each of its threads, and room.
 const DEVICES_MAX: usize = 64;
 
@@ -32,4 +36,6 @@ pub struct Kept {
     pub memory: Option<OwnedFd>,
     /// The connections of its mount.
     pub devices: Vec<OwnedFd>,
+    /// What else there is to know, where it has handed the mount over.
+    pub note: String,
 }

@@ -28,11 +28,18 @@ pub(super) enum Word {
     All = 3,
     /// From the daemon: it serves.
     Serves = 4,
+    /// To the program that a process becomes: the connection to its supervisor.
+    Supervisor = 5,
+    /// The same to its watchdog.
+    Watchdog = 6,
+    /// To that program, too: a file with what else it is to know.
+    Note = 7,
 }
 
 impl Word {
     fn of(byte: u8) -> Option<Self> {
-        [Self::Memory, Self::Device, Self::All, Self::Serves].into_iter().find(|word| *word as u8 == byte)
+        let all = [Self::Memory, Self::Device, Self::All, Self::Serves];
+        all.into_iter().chain([Self::Supervisor, Self::Watchdog, Self::Note]).find(|word| *word as u8 == byte)
     }
 }
 

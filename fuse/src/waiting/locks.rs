@@ -2,7 +2,7 @@
 //! them apart. A request waits until the fabric grants its lock, or until a signal is pending.
 
 use std::collections::HashSet;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use kos_types::{Error, Fabric, FileLock, Ino, Kind, LockAnswer, Result, lock};
@@ -40,7 +40,6 @@ pub(crate) struct Locks {
     broken: Mutex<HashSet<u64>>,
     has_broken: AtomicBool,
     waiting: Waiting<Wanted, LockAnswer>,
-    last: AtomicU64,
 }
 
 impl Locks {
@@ -52,7 +51,6 @@ impl Locks {
             broken: Mutex::default(),
             has_broken: AtomicBool::new(false),
             waiting: Waiting::new(),
-            last: AtomicU64::new(0),
         }
     }
 
@@ -83,6 +81,11 @@ impl Locks {
         Ok(())
     }
 
+    /// Whether any open file has lost a lock.
+    pub(crate) fn are_broken(&self) -> bool {
+        !lock(&self.broken).is_empty()
+    }
+
     /// Release a range, given as a lock of no kind.
     pub(crate) fn give_back<F: Fabric>(
         &self,
@@ -105,7 +108,8 @@ impl Locks {
         deliver: Deliver<LockAnswer>,
     ) {
         self.note(ino, handle, &wanted);
-        let request = self.last.fetch_add(1, Ordering::Relaxed);
+        // By the kernel's number it keeps its place when the next process is asked for it.
+        let request = who.request;
         let waiter = Waiter { what: Wanted { request, ino, handle, lock: wanted, waits }, who, deliver };
         match waiter.what.ask(fabric) {
             Ok(LockAnswer::Waiting) => {}

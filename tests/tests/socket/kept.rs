@@ -305,3 +305,34 @@ fn writes_in_a_row_need_no_daemon_and_quotas_stay_exact() {
     second.umount(false);
     daemon.stop();
 }
+
+#[test]
+fn names_that_nobody_has_asked_for_are_missing_without_the_daemon_until_somebody_makes_them() {
+    let (mut daemon, second) = mounted(true);
+    let [here, there] = [daemon.mem(), second.mem()].map(|dir| dir.join("dir"));
+    fs::create_dir(&here).and_then(|()| fs::write(here.join("old"), b"")).expect("a file");
+    let last = AtomicU64::new(0);
+    let unasked = || assert!(!there.join(last.fetch_add(1, Ordering::SeqCst).to_string()).exists());
+    for (name, maker) in [("theirs", &here), ("own", &there)] {
+        until_unasked(&daemon, unasked);
+        fs::write(maker.join(name), b"").expect("create");
+        assert!(there.join(name).exists() && there.join("old").exists(), "{name}");
+        until_unasked(&daemon, unasked);
+        fs::rename(maker.join(name), maker.join("moved")).expect("rename");
+        assert!(there.join("moved").exists() && !there.join(name).exists(), "{name}");
+        fs::remove_file(maker.join("moved")).expect("unlink");
+        let [ours, theirs] = [&there, &here].map(|dir| look(dir, Path::new("")));
+        assert_eq!(ours, theirs, "the directory's times are those of its last change");
+    }
+    let long = fs::metadata(there.join("n".repeat(256))).map_err(|e| e.raw_os_error());
+    assert_eq!(long.map(drop), Err(Some(libc::ENAMETOOLONG)));
+
+    // The mount removes this name itself, and the inode stays.
+    fs::write(there.join("job"), "#!/bin/sh\ntrue\n").expect("write");
+    fs::hard_link(there.join("job"), there.join("other")).expect("link");
+    assert!(there.join("job").exists());
+    fs::rename(there.join("job"), second.dir().join("jobs/job")).expect("a job");
+    assert!(!there.join("job").exists());
+    second.umount(false);
+    daemon.stop();
+}

@@ -79,19 +79,20 @@ impl Joined {
         Ok(was_mounted || stopped)
     }
 
-    /// `kos upgrade`: a mount goes on with the program that it has, but for one that the first node lets in no more.
+    /// `kos upgrade`. A mount that the first node lets in no more is made anew.
     pub(crate) fn upgrade(&self, state: &State) -> Outcome {
         let is_upgraded = nodes::upgrade(self.node(state))? > 0;
-        let dir = self.mount.display();
-        let is_renewed = self.is_mounted()? && self.usable()?.is_none();
-        if is_renewed {
+        if self.is_mounted()? && self.usable()?.is_none() {
             self.attach(state)?;
-        }
-        match (is_upgraded, is_renewed) {
-            (false, false) => return Err(not_running(state)),
-            (true, false) => say(format_args!("upgraded the node; for {dir} type: kos down; kos up")),
-            (true, true) => say(format_args!("upgraded the node and {dir}")),
-            (false, true) => say(format_args!("upgraded {dir}")),
+            let node = if is_upgraded { "the node and " } else { "" };
+            say(format_args!("upgraded {node}{}", self.mount.display()));
+        } else {
+            if is_upgraded {
+                say(format_args!("upgraded the node"));
+            }
+            if !self.upgrade_mounts(state)? && !is_upgraded {
+                return Err(not_running(state));
+            }
         }
         self.work(state)?;
         Ok(Exit::Done)

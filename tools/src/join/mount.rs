@@ -2,7 +2,7 @@
 
 use super::Joined;
 use crate::cli::{Failure, Outcome, complain, say};
-use crate::daemon::MountServers;
+use crate::mount_servers::{self, MountServer};
 use crate::mounts;
 use crate::notify;
 use crate::state::State;
@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -26,6 +26,13 @@ const FLUSH_LIMIT: Duration = Duration::from_secs(10);
 /// For a mount that is taken away to end its session.
 const LEAVE_LIMIT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(20);
+
+fn mount_program() -> Outcome<PathBuf> {
+    let own = std::env::current_exe().map_err(|error| Failure::new(format!("find this program: {error}")))?;
+    let found =
+        MOUNT_PROGRAMS.into_iter().map(|name| own.with_file_name(name)).find(|program| program.is_file());
+    found.ok_or_else(|| Failure::new("mount.kosfs is missing; install it: make install"))
+}
 
 impl Joined {
     pub(super) fn is_mounted(&self) -> Outcome<bool> {
@@ -69,13 +76,14 @@ impl Joined {
     /// Have what programs wrote flushed, and take the mount away. Those that still use it are cut off.
     pub(super) fn detach(&self, state: &State) -> Outcome<()> {
         let failed = |error| Failure::at("end the mount at", &self.mount, &error);
-        let servers = MountServers::find(state, &self.mount).map_err(failed)?;
+        let mut servers = MountServer::all(state).map_err(failed)?;
+        servers.retain(|server| server.dir == self.mount);
         self.take_away(state, &servers)?;
         // It tells the leader last. Where that is on this machine and ends first, the next one waits for the mount, and all with it.
-        servers.await_end(LEAVE_LIMIT).map_err(failed)
+        servers.iter().try_for_each(|server| server.await_end(LEAVE_LIMIT)).map_err(failed)
     }
 
-    fn take_away(&self, state: &State, servers: &MountServers) -> Outcome<()> {
+    fn take_away(&self, state: &State, servers: &[MountServer]) -> Outcome<()> {
         let (dir, log) = (self.mount.display(), state.path.join("log/mount.log"));
         let flushed = probe::fsync(&self.mount, FLUSH_LIMIT, |_waited| ());
         let serves = match flushed.map_err(|error| Failure::at("flush", &self.mount, &error))? {
@@ -103,7 +111,10 @@ impl Joined {
         say(format_args!("{dir} is in use: its open files are cut off"));
         if serves {
             // It takes what programs have written and still map, too.
-            servers.end().map_err(|error| Failure::at("end the mount at", &self.mount, &error))?;
+            servers
+                .iter()
+                .try_for_each(MountServer::end)
+                .map_err(|error| Failure::at("end the mount at", &self.mount, &error))?;
             let began = Instant::now();
             while self.is_mounted()? && began.elapsed() < FLUSH_LIMIT {
                 thread::sleep(POLL);
@@ -112,17 +123,26 @@ impl Joined {
         if self.is_mounted()? { self.cut_off() } else { Ok(()) }
     }
 
+    /// Have all mounts of this machine take the program beside this one, and say how that went. Answers whether there are any.
+    pub(super) fn upgrade_mounts(&self, state: &State) -> Outcome<bool> {
+        let answers = mount_servers::upgrade(state, &mount_program()?);
+        let answers = answers.map_err(|error| Failure::at("upgrade the mounts of", &state.path, &error))?;
+        for (dir, why) in &answers {
+            let how = if *dir == self.mount { "type: kos down; kos up" } else { "mount it anew" };
+            let dir = dir.display();
+            match why {
+                None => say(format_args!("upgraded {dir}")),
+                Some(why) => say(format_args!("{dir} keeps its program: {why}; for the new one {how}")),
+            }
+        }
+        Ok(!answers.is_empty())
+    }
+
     /// What mounts it.
     fn mount_command(&self, state: &State, mode: Option<&str>) -> Outcome<Command> {
-        let own =
-            std::env::current_exe().map_err(|error| Failure::new(format!("find this program: {error}")))?;
-        let programs = MOUNT_PROGRAMS.map(|name| own.with_file_name(name));
-        let program = programs.iter().find(|program| program.is_file());
-        let program =
-            program.ok_or_else(|| Failure::new("mount.kosfs is missing; install it: make install"))?;
         let mut options = OsString::from("state=");
         options.push(&state.path);
-        let mut command = Command::new(program);
+        let mut command = Command::new(mount_program()?);
         command.args(mode).args([
             // With a slash at its end it could not name the device by which sync(2) comes.
             OsString::from(&self.host),

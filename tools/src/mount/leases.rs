@@ -6,7 +6,7 @@ use std::time::Duration;
 use kos_core::lease::{self, Limits};
 use kos_lease::{LeaseClient, Link, Opened};
 use kos_rpc::{Client, LeaseEnd, LeaseLink};
-use kos_types::lease::{Cache, Epoch, ToClient, ToLeader};
+use kos_types::lease::{Cache, Epoch, Holdings, ToClient, ToLeader};
 use kos_types::{Result, SessionId, lock};
 
 /// The way to the daemon.
@@ -84,8 +84,17 @@ impl LeaseEnd for End {
     }
 }
 
-/// Hold leases for `cache`, which is another session's where the mount was `taken_over`. Requests wait `away` for a daemon that
-/// does not listen.
+/// Of which session the kernel's caches and the buffers are, as a process begins.
+pub(crate) enum Start {
+    /// Of none, or of one for which the leader waits.
+    Anew,
+    /// Of one that is lost.
+    AfterLoss,
+    /// Of this one, which goes on.
+    With(Holdings),
+}
+
+/// Hold leases for `cache`. Requests wait `away` for a daemon that does not listen.
 ///
 /// # Errors
 /// `Io` when there are no threads.
@@ -93,13 +102,17 @@ pub(crate) fn hold(
     client: &Arc<Client>,
     away: Duration,
     cache: Arc<dyn Cache>,
-    taken_over: bool,
+    start: Start,
 ) -> Result<Arc<LeaseClient>> {
     let away = u64::try_from(away.as_micros()).unwrap_or(u64::MAX);
     let limits = Limits { away, ..Limits::DEFAULT };
     let link = LeaseLink::new(Arc::clone(client));
-    let socket = Arc::new(Socket { client: Arc::clone(client), link, current: Mutex::default() });
-    let leases = if taken_over { lease::Client::after_loss(limits) } else { lease::Client::new(limits) };
+    let (current, leases) = match start {
+        Start::Anew => (None, lease::Client::new(limits)),
+        Start::AfterLoss => (None, lease::Client::after_loss(limits)),
+        Start::With(holdings) => (Some(holdings.session), lease::Client::going_on(limits, holdings)),
+    };
+    let socket = Arc::new(Socket { client: Arc::clone(client), link, current: Mutex::new(current) });
     let holder = Arc::new(LeaseClient::start(leases, cache, Arc::clone(&socket) as _)?);
     let end = End { holder: Arc::downgrade(&holder), socket: Arc::clone(&socket) };
     socket.link.start(Arc::new(end))?;

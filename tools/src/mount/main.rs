@@ -3,7 +3,9 @@
 //! It starts itself again as the process that serves the mount, and returns when that answers.
 
 mod args;
+mod control;
 mod leases;
+mod next;
 mod report;
 mod serve;
 
@@ -17,6 +19,7 @@ use std::time::Duration;
 
 use args::{Args, SERVE, Server, WATCH};
 use kos_fuse::supervisor::TAKE_OVER;
+use serve::Origin;
 
 /// mount(8)'s exit codes.
 const USAGE: u8 = 1;
@@ -31,6 +34,11 @@ fn main() -> ExitCode {
     if words.first().is_some_and(|word| word == WATCH) {
         return kos_fuse::supervisor::watch();
     }
+    if let [first, format] = &words[..]
+        && first == next::TAKES
+    {
+        return ExitCode::from(u8::from(*format != *next::format()));
+    }
     let takes_over = words.first().is_some_and(|word| word == TAKE_OVER);
     let serving = takes_over || words.first().is_some_and(|word| word == SERVE);
     let args = match args::parse(&words[usize::from(serving)..]) {
@@ -38,11 +46,16 @@ fn main() -> ExitCode {
         Err(why) => return fail(USAGE, &why),
     };
     if serving {
-        return match serve::run(&args, takes_over) {
+        let origin = match std::env::var_os(next::GOES_ON) {
+            Some(_) => Origin::GoesOn,
+            None if takes_over => Origin::TakenOver,
+            None => Origin::New,
+        };
+        return match serve::run(&args, origin) {
             Ok(()) => ExitCode::SUCCESS,
             Err(why) => {
                 // Heard by the starter before the mount answers, and by the log after.
-                if !takes_over {
+                if origin == Origin::New {
                     let _unheard = write!(io::stdout(), "{why}");
                 }
                 eprintln!("mount.kosfs: {}: {why}", args.dir.display());

@@ -7,24 +7,26 @@ use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
 
 use kos_fuse::supervisor::{Kept, Link};
-use kos_fuse::{AddControl, AskControl, ControlFile, FIND, MountOptions, Mounted, WriteControl};
+use kos_fuse::{MountOptions, Mounted};
 use kos_kernels::gpu_memory;
 use kos_rpc::{Address, Client, ControlInfo, Identity, Options, site};
 use kos_types::gone;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 
 use crate::READY;
 use crate::args::{Args, Server, WATCH};
-use crate::{leases, report};
+use crate::leases::{self, Start};
+use crate::next::{self, Note, Serving};
+use crate::{control, report};
 
 /// How long a mount waits for a daemon of this machine that is just starting.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
@@ -32,14 +34,31 @@ const CONNECT_WAIT: Duration = Duration::from_secs(5);
 /// a process that is just starting it may be closing a file of this mount.
 const THREADS: usize = kos_rpc::limits::CLIENT_CONNECTIONS_MAX;
 
-/// Between two looks whether another daemon answers.
-const CONTROL_PERIOD: Duration = Duration::from_secs(1);
-
 type Outcome<T = ()> = Result<T, String>;
 
-enum End {
+enum News {
     Signal,
+    Upgrade,
     Unmounted,
+}
+
+/// Whose mount a process serves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    New,
+    /// A daemon's, which a supervisor keeps.
+    TakenOver,
+    /// Its own, as another program.
+    GoesOn,
+}
+
+/// What a process begins with.
+struct Beginning {
+    origin: Origin,
+    dir: PathBuf,
+    supervised: (Link, Kept),
+    control: Vec<ControlInfo>,
+    leases: Start,
 }
 
 /// How long a mount waits for the first answer. At boot another machine, or the way there, may be later than this one.
@@ -50,13 +69,19 @@ pub(crate) const fn connect_wait(args: &Args) -> Duration {
     }
 }
 
-/// Serve a new mount, or one that a supervisor keeps.
-pub(crate) fn run(args: &Args, takes_over: bool) -> Outcome {
+/// Serve a mount to its end.
+pub(crate) fn run(args: &Args, origin: Origin) -> Outcome {
     // Fails only for a group leader, which has its own session already.
     let _own_session = rustix::process::setsid();
-    // Where it is mounted nobody answers yet.
-    let dir = if takes_over { args.dir.clone() } else { directory(&args.dir)? };
-    let source = args.source.to_string_lossy().into_owned();
+    let (client, beginning) = if origin == Origin::GoesOn { go_on(args)? } else { begin(args, origin)? };
+    let outcome = serve(args, &client, beginning);
+    if let Err(e) = client.leave() {
+        eprintln!("mount.kosfs: {}: {e}; its session ends by itself", args.dir.display());
+    }
+    outcome
+}
+
+fn options(args: &Args, dir: &Path) -> Outcome<Options> {
     let server = match &args.server {
         Server::Socket(path) => {
             let path = std::path::absolute(path).map_err(|e| e.to_string())?;
@@ -69,18 +94,38 @@ pub(crate) fn run(args: &Args, takes_over: bool) -> Outcome {
             Address::machine(name, identity).map_err(|e| e.to_string())?
         }
     };
-    let options = Options {
-        server,
-        dir: dir.to_string_lossy().into_owned(),
-        source: source.clone(),
-        patience: args.patience,
+    let (dir, source) = (dir.to_string_lossy().into_owned(), args.source.to_string_lossy().into_owned());
+    Ok(Options { server, dir, source, patience: args.patience })
+}
+
+/// While this file is there the leader waits for a mount that the daemon before it has left. Else others may have gone on without.
+fn awaited(args: &Args) -> PathBuf {
+    args.state.join(site::COPY).join(site::TAKES_OVER)
+}
+
+fn begin(args: &Args, origin: Origin) -> Outcome<(Arc<Client>, Beginning)> {
+    let is_new = origin == Origin::New;
+    // Where it is mounted nobody answers yet.
+    let dir = if is_new { directory(&args.dir)? } else { args.dir.clone() };
+    let supervised = if is_new {
+        (start_watchdog().map_err(|e| format!("cannot start the watchdog: {e}"))?, Kept::default())
+    } else {
+        Link::take().map_err(|e| format!("supervisor: {e}"))?
     };
-    let client = Arc::new(Client::connect(options, connect_wait(args)).map_err(|e| e.to_string())?);
-    let outcome = serve(args, &client, (dir, takes_over), source);
-    if let Err(e) = client.leave() {
-        eprintln!("mount.kosfs: {}: {e}; its session ends by itself", args.dir.display());
-    }
-    outcome
+    let client = Client::connect(options(args, &dir)?, connect_wait(args)).map_err(|e| e.to_string())?;
+    let control = client.control_files().map_err(|e| e.to_string())?;
+    let leases = if is_new || awaited(args).exists() { Start::Anew } else { Start::AfterLoss };
+    Ok((Arc::new(client), Beginning { origin, dir, supervised, control, leases }))
+}
+
+fn go_on(args: &Args) -> Outcome<(Arc<Client>, Beginning)> {
+    let failed = |e: io::Error| format!("what the program before has left: {e}");
+    let (link, kept) = Link::take().map_err(failed)?;
+    let Note { dir, control, standing, holdings, leftovers } =
+        serde_json::from_str(&kept.note).map_err(|e| failed(e.into()))?;
+    let client = Arc::new(Client::going_on(options(args, &dir)?, standing));
+    let (supervised, leases) = ((link, Kept { note: leftovers, ..kept }), Start::With(holdings));
+    Ok((client, Beginning { origin: Origin::GoesOn, dir, supervised, control, leases }))
 }
 
 fn directory(given: &Path) -> Outcome<PathBuf> {
@@ -88,15 +133,17 @@ fn directory(given: &Path) -> Outcome<PathBuf> {
     if dir.is_dir() { Ok(dir) } else { Err(format!("{} is not a directory", dir.display())) }
 }
 
-fn serve(args: &Args, client: &Arc<Client>, (dir, takes_over): (PathBuf, bool), source: String) -> Outcome {
-    let (ends, ended) = mpsc::channel();
-    watch_signals(ends.clone()).map_err(|e| format!("signals: {e}"))?;
-    let own = args.subtree.as_os_str().is_empty();
-    let first = if own { dir.clone() } else { hidden_dir()? };
-    let wanted_on_gpus = gpu_memory::loads(args.own_state(), &dir).map_err(|e| format!("thread: {e}"))?;
+fn serve(args: &Args, client: &Arc<Client>, beginning: Beginning) -> Outcome {
+    let Beginning { origin, dir, supervised: (link, kept), control, leases } = beginning;
+    let (tells, news) = mpsc::channel();
+    watch_signals(tells.clone()).map_err(|e| format!("signals: {e}"))?;
+    let (own, state) = (args.subtree.as_os_str().is_empty(), args.own_state());
+    let is_hidden = !own && origin == Origin::New;
+    let first = if is_hidden { hidden_dir()? } else { dir.clone() };
+    let wanted_on_gpus = gpu_memory::loads(state, &dir).map_err(|e| format!("thread: {e}"))?;
     let options = MountOptions {
         dir: first.clone(),
-        source,
+        source: args.source.to_string_lossy().into_owned(),
         threads: THREADS,
         flags: args.flags,
         remote: true,
@@ -106,41 +153,39 @@ fn serve(args: &Args, client: &Arc<Client>, (dir, takes_over): (PathBuf, bool), 
         session: args.session,
         first: false,
     };
-    let control = control(client, args.own_state())?;
-    // The leader waits for this mount where the daemon before it has left it so. Else others may have gone on without it.
-    let awaited = args.state.join(site::COPY).join(site::TAKES_OVER);
-    let is_awaited = takes_over && awaited.exists();
-    let lease = |cache| Ok(Some(leases::hold(client, args.patience, cache, takes_over && !is_awaited)? as _));
-    let (link, kept) = if takes_over {
-        Link::take().map_err(|e| format!("supervisor: {e}"))?
-    } else {
-        (start_watchdog().map_err(|e| format!("cannot start the watchdog: {e}"))?, Kept::default())
+    let (files, mut holder) = (control::files(client, state, &control), Weak::new());
+    let lease = |cache| {
+        let held = leases::hold(client, args.patience, cache, leases)?;
+        holder = Arc::downgrade(&held);
+        Ok(Some(held as _))
     };
-    let supervised = Some((&link, kept));
-    let mounted = kos_fuse::mount(Arc::clone(client), &options, supervised, control, lease, move || {
-        // Nobody listens any more when this process itself unmounts.
-        let _ = ends.send(End::Unmounted);
-    })
-    .map_err(|e| e.to_string())?;
+    // Nobody listens any more when this process itself unmounts.
+    let ended = move || _ = tells.send(News::Unmounted);
+    let failed = |e: kos_types::Error| e.to_string();
+    let mounted = kos_fuse::mount(Arc::clone(client), &options, Some((&link, kept)), files, lease, ended);
+    let mounted = mounted.map_err(failed)?;
     mounted.forget_leases_before();
-    if is_awaited {
-        gone(std::fs::remove_file(&awaited)).map_err(|e| format!("{}: {e}", awaited.display()))?;
-    }
-    if !own {
+    if is_hidden {
         show_subtree(&first, &args.subtree, &dir)?;
     }
-    if let Err(e) = if takes_over { link.serving() } else { say_ready() } {
+    if let Err(e) = say_ready(args, origin, &link) {
         end(mounted, &dir)?;
         return Err(format!("cannot say that it is ready: {e}"));
     }
-    follow_control(Arc::clone(client), args.own_state().to_owned(), mounted.add_control());
+    let control = Arc::new(Mutex::new(control));
+    control::follow(Arc::clone(client), state.to_owned(), Arc::clone(&control), mounted.add_control());
     let _reports = report::start(Arc::clone(client));
-    let failed = |e: kos_types::Error| e.to_string();
-    match ended.recv() {
-        Ok(End::Unmounted) => mounted.finish().map_err(failed),
-        // As the first machine's: who uses it is cut off, and what he still maps is written out.
-        Ok(End::Signal) | Err(_) if own => mounted.unmount().map_err(failed),
-        Ok(End::Signal) | Err(_) => end(mounted, &dir),
+    loop {
+        match (news.recv(), holder.upgrade()) {
+            (Ok(News::Upgrade), Some(leases)) => {
+                let (mounted, link, leases, control) = (&mounted, &link, &*leases, &control);
+                Serving { state, dir: &dir, mounted, link, client, leases, control }.upgrade();
+            }
+            (Ok(News::Unmounted), _) => break mounted.finish().map_err(failed),
+            // As the first machine's: who uses it is cut off, and what he still maps is written out.
+            _ if own => break mounted.unmount().map_err(failed),
+            _ => break end(mounted, &dir),
+        }
     }
 }
 
@@ -149,50 +194,6 @@ fn start_watchdog() -> io::Result<Link> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("mount.kosfs").arg(WATCH);
     kos_fuse::supervisor::watched(command)
-}
-
-/// The server's control files, read when they are opened here.
-fn control(client: &Arc<Client>, state: &Path) -> Outcome<Vec<ControlFile>> {
-    let files = client.control_files().map_err(|e| e.to_string())?;
-    let state = state.to_owned();
-    let file = |info: ControlInfo| {
-        let (reader, name) = (Arc::clone(client), info.path.clone());
-        let read = move || read_control(&reader, &name);
-        let (writer, name) = (Arc::clone(client), info.path.clone());
-        // What is to be stable then is stable with the daemon: nothing waits here.
-        let write: WriteControl = Box::new(move |bytes, _sync| writer.write_control(&name, bytes));
-        let write = info.writable.then_some(write);
-        if info.path == gpu_memory::FILE {
-            // Of this machine, wherever the others are.
-            let state = state.clone();
-            let read = Box::new(move || gpu_memory::line(&state).into_bytes());
-            return ControlFile { path: info.path, read, live: info.live, write, ask: None };
-        }
-        let ask = (info.path == FIND).then(|| {
-            let client = Arc::clone(client);
-            Box::new(move |name: &str| read_control(&client, &FIND.replace("help", name))) as AskControl
-        });
-        ControlFile { path: info.path, read: Box::new(read), live: info.live, write, ask }
-    };
-    Ok(files.into_iter().map(file).collect())
-}
-
-fn read_control(client: &Client, path: &str) -> Vec<u8> {
-    client.control(path).unwrap_or_else(|e| format!("error {e}\n").into_bytes())
-}
-
-/// Nodes that belong to the cluster later have files, too: the daemon that knows them is another one.
-fn follow_control(client: Arc<Client>, state: PathBuf, add: Arc<AddControl>) {
-    thread::spawn(move || {
-        let mut known = None;
-        loop {
-            let term = client.session().map(|(_, term)| term).ok();
-            if term.is_some() && term != known && control(&client, &state).map(&*add).is_ok() {
-                known = term;
-            }
-            thread::sleep(CONTROL_PERIOD);
-        }
-    });
 }
 
 /// Where the whole tree is for a moment; nobody but root may look in.
@@ -222,8 +223,19 @@ fn bind(whole: &Path, subtree: &Path, dir: &Path) -> io::Result<()> {
     Ok(mount_bind(format!("/proc/self/fd/{}", found.as_raw_fd()), dir)?)
 }
 
-/// The starter hears it and ends; from here on nobody listens.
-fn say_ready() -> io::Result<()> {
+fn say_ready(args: &Args, origin: Origin, link: &Link) -> io::Result<()> {
+    match origin {
+        Origin::New => tell_starter(),
+        Origin::TakenOver => gone(std::fs::remove_file(awaited(args))).and_then(|()| link.serving()),
+        Origin::GoesOn => {
+            next::answer(args.own_state(), "");
+            Ok(())
+        }
+    }
+}
+
+/// It ends then; from here on nobody listens.
+fn tell_starter() -> io::Result<()> {
     io::stdout().write_all(READY.as_bytes())?;
     io::stdout().flush()?;
     std::env::set_current_dir("/")?;
@@ -238,14 +250,9 @@ fn end(mounted: Mounted, dir: &Path) -> Outcome {
     flushed.map_err(|e| e.to_string())
 }
 
-fn watch_signals(ends: Sender<End>) -> io::Result<()> {
-    let mut signals = Signals::new([SIGTERM, SIGINT])?;
-    thread::spawn(move || {
-        for _ in signals.forever() {
-            if ends.send(End::Signal).is_err() {
-                break;
-            }
-        }
-    });
+fn watch_signals(tells: Sender<News>) -> io::Result<()> {
+    let mut signals = Signals::new([SIGTERM, SIGINT, SIGUSR1])?;
+    let news = |signal| if signal == SIGUSR1 { News::Upgrade } else { News::Signal };
+    thread::spawn(move || signals.forever().try_for_each(|signal| tells.send(news(signal))));
     Ok(())
 }

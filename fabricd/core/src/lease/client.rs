@@ -4,6 +4,7 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+use kos_types::lease::Holdings;
 use kos_types::{Ino, SessionId};
 
 use super::pieces::{Piece, Pieces};
@@ -270,6 +271,31 @@ impl Client {
         Self { phase, out: Vec::from([Output::Abandon]), ..Self::new(limits) }
     }
 
+    /// A mount that goes on in another process, which has no connection yet.
+    #[must_use]
+    pub fn going_on(limits: Limits, Holdings { session: id, epoch, term, renewed, held }: Holdings) -> Self {
+        let session = Some(Session { id, epoch, term, renewed });
+        let mut client = Self { phase: Phase::Live, session, ..Self::new(limits) };
+        held.iter()
+            .for_each(|want| client.held.entry(want.ino).or_default().insert(Piece::new(id, want, 0), 0));
+        client
+    }
+
+    /// What the next process would go on with; nothing while the session is in doubt.
+    #[must_use]
+    pub fn holdings(&self) -> Option<Holdings> {
+        let is_sure = self.phase == Phase::Live && self.connected;
+        let &Session { id, epoch, term, renewed } = self.session.as_ref().filter(|_| is_sure)?;
+        Some(Holdings { session: id, epoch, term, renewed, held: self.all_held() })
+    }
+
+    fn all_held(&self) -> Vec<Want> {
+        let of = |(&ino, pieces): (&Ino, &Pieces)| {
+            pieces.iter().map(|p| Want { ino, lane: p.lane, span: p.span, mode: p.mode }).collect::<Vec<_>>()
+        };
+        self.held.iter().flat_map(of).collect()
+    }
+
     /// Take one input at the time `now`, which never goes back.
     #[must_use]
     pub fn step(&mut self, now: u64, input: Input) -> Vec<Output> {
@@ -383,11 +409,7 @@ impl Client {
             self.recalls.clear();
             self.held.values_mut().flat_map(Pieces::iter_mut).for_each(|piece| piece.recall = None);
         }
-        let held = self.held.iter().flat_map(|(&ino, pieces)| {
-            pieces.iter().map(move |p| Want { ino, lane: p.lane, span: p.span, mode: p.mode })
-        });
-        let held = held.collect();
-        self.send(ToLeader::Hello { sent: now, held });
+        self.send(ToLeader::Hello { sent: now, held: self.all_held() });
         self.renew_at = now + self.limits.renew;
         self.ask_all();
         self.tree_asked = false;

@@ -53,6 +53,10 @@ impl fabric::Files for Client {
         self.attributes(&Request::Lookup(parent, name.to_vec()))
     }
 
+    fn reopened(&self) {
+        self.close_inherited();
+    }
+
     fn attr(&self, ino: Ino) -> Result<Attr> {
         self.attributes(&Request::Attr(ino))
     }
@@ -159,6 +163,10 @@ impl fabric::Locks for Client {
 
     fn keep_lock(&self, ino: Ino, held: &FileLock) -> Result<LockAnswer> {
         self.take_lock(&Request::KeepLock(ino, *held), ino, held)
+    }
+
+    fn locks_held(&self, ino: Ino, owner: u64, flock: bool) -> Vec<FileLock> {
+        lock(&self.locks).of(ino, owner, flock)
     }
 
     fn lose_locks(&self) -> Vec<(Ino, FileLock)> {

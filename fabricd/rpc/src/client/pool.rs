@@ -24,6 +24,8 @@ pub(super) struct Pool {
     pub(super) lost: Vec<u64>,
     /// The last connection before the last one broke: the server heard of that only by later ones.
     told_after: u64,
+    /// The last one for leases.
+    pub(super) leases: u64,
 }
 
 pub(crate) struct Connection {
@@ -83,6 +85,12 @@ impl Client {
 }
 
 impl Pool {
+    /// All over which something may still reach the server.
+    pub(super) fn all(&self) -> Vec<u64> {
+        let idle = self.idle.iter().map(|connection| connection.number);
+        idle.chain(self.asked.keys().copied()).chain(self.lost.clone()).chain([self.leases]).collect()
+    }
+
     fn lend<'a>(&mut self, client: &'a Client, connection: Connection) -> Lent<'a> {
         let number = connection.number;
         self.asked.insert(number, (connection.term, connection.stream.clone()));

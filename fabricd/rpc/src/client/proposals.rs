@@ -11,7 +11,7 @@ use crate::message::{Answer, Request};
 /// Numbers of proposals, from 1.
 #[derive(Default)]
 pub(super) struct Proposals {
-    last: u64,
+    pub(super) last: u64,
     /// Those without an answer yet.
     waiting: BTreeSet<u64>,
     /// The term of a leader that does not know [`Request::ProposeIn`].

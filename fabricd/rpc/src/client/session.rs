@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_types::{Error, Kind, LockAnswer, Result, lock};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{Client, Connection, Gets, Lost, away, talk};
 use crate::address::Address;
@@ -23,9 +23,9 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(50);
 const FIRST_LIMIT: Duration = Duration::from_millis(200);
 
 /// A session that a server gave.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Had {
-    claim: Claim,
+    pub(super) claim: Claim,
     /// What proves that it is its own.
     proof: u128,
     /// The server's.
@@ -36,7 +36,7 @@ pub(super) struct Had {
 #[derive(Default)]
 pub(super) struct Told {
     /// This client's number there, and the server's term.
-    server: Option<(ClientId, u64)>,
+    pub(super) server: Option<(ClientId, u64)>,
     is_telling: bool,
 }
 
@@ -128,6 +128,7 @@ impl Client {
     /// A connection that is for leases.
     pub(crate) fn connect_for_leases(&self) -> std::result::Result<Connection, Refused> {
         let connection = self.connect_once()?;
+        lock(&self.pool).leases = connection.number;
         let request = encode(&Request::Leases).map_err(Refused::ForGood)?;
         match talk(&connection.stream, &request, b"", &mut Gets::default()) {
             Ok(Ok(Answer::Done)) => Ok(connection),

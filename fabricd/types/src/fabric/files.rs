@@ -18,6 +18,9 @@ pub trait Files: Send + Sync {
         Ok(Vec::new())
     }
 
+    /// All that an earlier process of this mount had open is open again, by this one.
+    fn reopened(&self) {}
+
     /// Attributes.
     ///
     /// # Errors

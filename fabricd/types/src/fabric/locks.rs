@@ -33,8 +33,7 @@ pub trait Locks: Send + Sync {
         self.set_lock(ino, lock, None)
     }
 
-    /// What an owner holds of a file, for who keeps it over the end of this process. A fabric that is another process keeps
-    /// it itself.
+    /// What an owner holds of a file, for who keeps it over the end of this process.
     fn locks_held(&self, _ino: Ino, _owner: u64, _flock: bool) -> Vec<FileLock> {
         Vec::new()
     }

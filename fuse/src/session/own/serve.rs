@@ -14,7 +14,7 @@ use super::dispatch::Dispatch;
 use super::reply::Reply;
 use super::threads::{ThreadPool, Worker};
 use super::unanswered::{RequestBuffer, Unanswered};
-use crate::session::protocol::{HEADER_BYTES, Header, split};
+use crate::session::protocol::{Agreed, HEADER_BYTES, Header, Operation, decode, opcode, split};
 
 /// Serve /dev/fuse with a thread for each descriptor at least, until the connection ends.
 pub(super) fn serve_device<F: Fabric + 'static>(
@@ -88,17 +88,36 @@ fn serve_channel<F: Fabric + 'static>(
     }
 }
 
+/// Whether the next process may do all of a request again, however far this one has come with it.
+fn may_be_repeated(header: &Header, request: &[u8], agreed: &Agreed) -> bool {
+    match header.opcode {
+        // Pages of a mapping: recalls wait for them.
+        opcode::WRITE => {
+            split(header.opcode, &request[HEADER_BYTES..], agreed).is_ok_and(|(args, payload)| {
+                matches!(decode(header, args, payload, agreed), Ok(Operation::Write { cache: true, .. }))
+            })
+        }
+        opcode::LOOKUP | opcode::READDIRPLUS | opcode::FORGET | opcode::BATCH_FORGET | opcode::INTERRUPT => {
+            true
+        }
+        opcode::GETLK | opcode::SETLK | opcode::SETLKW | opcode::FSYNCDIR | opcode::SYNCFS => true,
+        other => may_be_given_up(other),
+    }
+}
+
 fn answer<F: Fabric + 'static>(
     channel: &Arc<Channel>,
     header: &Header,
     request: &[u8],
     dispatch: &Dispatch<F>,
 ) {
+    let fs = &dispatch.requests.fs;
+    let pauses = fs.is_remote && !may_be_repeated(header, request, &dispatch.agreed);
+    let unanswered = Arc::new(Unanswered::new(pauses.then(|| fs.pause.begin())));
     let may_end = may_be_given_up(header.opcode);
     if may_end {
         channel.begin(header.unique, header.pid);
     }
-    let unanswered = Arc::<Unanswered>::default();
     let reply = Reply::to(channel, header.unique, may_end, Arc::clone(&unanswered));
     match split(header.opcode, &request[HEADER_BYTES..], &dispatch.agreed) {
         Ok((args, payload)) => {
@@ -113,7 +132,6 @@ fn answer<F: Fabric + 'static>(
             reply.error(libc::EIO);
         }
     }
-    let fs = &dispatch.requests.fs;
     // Another thread has the reply, and this one reads its next request over this one.
     if Arc::strong_count(&unanswered) > 1
         && fs.outlives.load(Ordering::Relaxed)

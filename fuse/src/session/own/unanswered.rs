@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use kos_types::{Result, lock};
 
 use crate::arena::{Buf, Buffers, Left};
+use crate::pause::UnderWay;
 use crate::session::protocol::{Agreed, HEADER_BYTES, Header, args_bytes, opcode};
 
 const PAGE_BYTES: usize = 4096;
@@ -55,16 +56,23 @@ impl RequestBuffer {
 
 /// A request that another thread answers. It is copied here when its buffer is used again.
 #[derive(Debug, Default)]
-pub(super) struct Unanswered(Mutex<Option<Buf>>);
+pub(super) struct Unanswered {
+    kept: Mutex<Option<Buf>>,
+    _under_way: Option<UnderWay>,
+}
 
 impl Unanswered {
+    pub(super) fn new(under_way: Option<UnderWay>) -> Self {
+        Self { kept: Mutex::default(), _under_way: under_way }
+    }
+
     /// Keep it until this is dropped.
     ///
     /// # Errors
     /// `NoSpace` when as many are kept as can be.
     pub(super) fn keep(&self, buffers: &Arc<Buffers>, request: &[u8]) -> Result<()> {
         let kept = Buf::of_request(buffers, 0, request)?;
-        *lock(&self.0) = Some(kept);
+        *lock(&self.kept) = Some(kept);
         Ok(())
     }
 }
@@ -119,7 +127,7 @@ mod tests {
         // A thread's buffer has room for more, and remains of others.
         let mut room = vec![9; 100];
         room.extend([request(opcode::READ, 2), vec![9; 100]].concat());
-        *lock(&read.0) = Some(Buf::of_request(&buffers, 100, &room).expect("room"));
+        *lock(&read.kept) = Some(Buf::of_request(&buffers, 100, &room).expect("room"));
         kept.keep(&buffers, &request(opcode::WRITE, 4)).expect("room");
         answered.keep(&buffers, &request(opcode::WRITE, 6)).expect("room");
         drop(answered);

@@ -74,8 +74,9 @@ fn machines_are_upgraded_and_go_back_one_after_the_other_while_programs_write() 
     }
     write_through(&machines, || {
         for machine in &machines {
-            assert!(machine.other_kos(&["upgrade"]).contains("upgraded the node"));
-            assert!(runs(machine, "--store", other));
+            let said = machine.other_kos(&["upgrade"]);
+            assert!(said.contains("upgraded the node\nupgraded /kos\n"), "{said}");
+            assert!(runs(machine, "--store", other) && runs(machine, "mount.kosfs", "other/mount-kosfs"));
         }
     });
     for (number, machine) in (1..).zip(&machines) {
@@ -89,6 +90,90 @@ fn machines_are_upgraded_and_go_back_one_after_the_other_while_programs_write() 
     assert!(!runs(&machines[2], "--store", other));
     for machine in machines.iter().rev() {
         machine.other_kos(&["down"]);
+    }
+}
+
+/// It holds all kinds of things, and does what must be done once, until there is a file /tmp/stop.
+const HOLDS: &str = r#"exec python3 - <<'END'
+import fcntl, itertools, mmap, os
+os.chdir("/kos/mem")
+whole, part, gone, page = (open(name, "w+b", 0) for name in ("whole", "part", "gone", "page"))
+fcntl.flock(whole, fcntl.LOCK_EX)
+fcntl.lockf(part, fcntl.LOCK_EX, 30)
+fcntl.lockf(part, fcntl.LOCK_UN, 10, 10)
+gone.write(b"kept")
+os.unlink("gone")
+page.truncate(9)
+mapped = mmap.mmap(page.fileno(), 9)
+mapped[:5] = b"first"
+control = os.open("/kos/nodes/node-2/cpu", os.O_RDONLY)
+many = [open(f"/data/{nth}", "w") for nth in range(200)]
+with open("log", "ab", 0) as log:
+    for nth in itertools.count(1):
+        os.close(os.open("made", os.O_CREAT | os.O_EXCL))
+        os.link("made", "linked")
+        os.rename("made", "moved")
+        log.write(b"%d\n" % nth)
+        os.unlink("moved")
+        os.unlink("linked")
+        if os.path.exists("/tmp/stop"):
+            break
+assert os.pread(gone.fileno(), 9, 0) == b"kept" and b"cores" in os.read(control, 4096)
+mapped[5:] = b"last"
+END"#;
+
+#[test]
+fn mounts_take_another_program_while_theirs_hold_files_locks_and_mappings() {
+    let (machines, _switch) = cluster(2);
+    let [first, second] = &machines[..] else { panic!("two") };
+    second.install_other();
+    second.expect(&[
+        "sh",
+        "-ec",
+        &format!("mkdir /data /kos/mem/data; mount -t kosfs {}:/mem/data /data", first.addr()),
+    ]);
+    let inodes = || first.expect(&["grep", "inodes_used", "/kos/sys/usage"]);
+    let made =
+        "cd /kos/mem; touch whole part page log waited; for nth in $(seq 0 199); do : >data/$nth; done";
+    first.expect(&["sh", "-ec", made]);
+    let before = inodes();
+    let mut holds = second.begin(HOLDS);
+    wait_for("its work", || first.run(&["test", "-s", "/kos/mem/log"]).0 == Some(0));
+    let mut waits = second.begin("flock /kos/mem/whole echo got >/kos/mem/waited");
+
+    let mounts = second.find(&["--serve"]);
+    let said = second.other_kos(&["upgrade"]);
+    assert!(said.contains("upgraded /kos\n") && said.contains("upgraded /data\n"), "{said}");
+    let program = |pid: &Pid| fs::read_link(format!("/proc/{}/exe", pid.as_raw_nonzero())).expect("it runs");
+    assert!(mounts.len() == 2 && mounts.iter().all(|pid| program(pid).ends_with("other/mount-kosfs")));
+    second.expect(&["install", "-m", "755", "/bin/false", &format!("{OTHER}/mount-kosfs")]);
+    assert!(
+        second
+            .other_kos(&["upgrade"])
+            .contains("/kos keeps its program: /opt/other/mount-kosfs cannot go on")
+    );
+
+    let is_free = |at: u32| {
+        let lock = format!(
+            "import fcntl; fcntl.lockf(open('/kos/mem/part', 'r+'), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, {at})"
+        );
+        first.run(&["python3", "-c", &lock]).0 == Some(0)
+    };
+    assert_eq!([5, 15, 25].map(is_free), [false, true, false]);
+    assert_eq!(first.run(&["flock", "-n", "/kos/mem/whole", "true"]).0, Some(1));
+    assert_eq!(first.expect(&["head", "-c", "5", "/kos/mem/page", "/kos/mem/waited", "-q"]), "first");
+    second.expect(&["touch", "/tmp/stop"]);
+    assert!([&mut holds, &mut waits].map(|child| child.wait().expect("its end").success()) == [true; 2]);
+    assert_eq!(first.expect(&["cat", "/kos/mem/page", "/kos/mem/waited"]), "firstlastgot\n");
+    first.expect(&["bash", "-c", "cmp /kos/mem/log <(seq $(wc -l </kos/mem/log))"]);
+    // Nothing stays open or locked for the program before.
+    assert!(is_free(5) && first.run(&["flock", "-n", "/kos/mem/whole", "true"]).0 == Some(0));
+    wait_for("a seal", || first.try_kos(&["seal", "/kos/mem/log", "/kos/mem/data/7"]).0 == Some(0));
+    wait_for("the end of what has no name", || inodes() == before);
+    assert!(!first.expect(&["cat", "/kos/sys/events"]).contains("fenced"));
+    second.expect(&["umount", "/data"]);
+    for machine in [second, first] {
+        machine.kos(&["down"]);
     }
 }
 

@@ -1,0 +1,64 @@
+//! The rules and the board of examples/monitoring, in a Prometheus that scrapes a node.
+
+use std::fs;
+use std::process::{Command, Stdio};
+
+use kos_tests::{repository, wait_for};
+use serde_json::{Value, json};
+
+use crate::node::{Node, curl, expect};
+
+const API: &str = "http://127.0.0.1:9090/api/v1";
+
+/// What it answers, once it does.
+fn ask(path: &str, query: &str) -> Value {
+    let said = curl(&["--get", "--data-urlencode", &format!("query={query}")], &format!("{API}/{path}"));
+    serde_json::from_str::<Value>(&said.body).map(|said| said["data"].clone()).unwrap_or_default()
+}
+
+fn list(value: &Value) -> Vec<Value> {
+    value.as_array().cloned().unwrap_or_default()
+}
+
+#[test]
+#[ignore = "Debian's prometheus brings a service of its own: make soak"]
+fn prometheus_has_values_for_each_panel_and_raises_alerts() {
+    let (node, examples) = (Node::start(), repository().join("examples/monitoring"));
+    node.kos("root", &["submit", "--cpus=4000", "--", "true"]);
+    let config = json!({
+        "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
+        "rule_files": [examples.join("alerts.yml")],
+        "scrape_configs": [{ "job_name": "kosfs", "static_configs": [{ "targets": ["127.0.0.1:7670"] }] }],
+    });
+    fs::write(node.path("prometheus.yml"), config.to_string()).expect("writes");
+    expect(Command::new("promtool").args(["check", "config"]).arg(node.path("prometheus.yml")));
+    let mut prometheus = node.command("root", "prometheus");
+    prometheus
+        .args(["--web.listen-address=127.0.0.1:9090", "--config.file"])
+        .arg(node.path("prometheus.yml"));
+    let prometheus = prometheus.arg("--storage.tsdb.path").arg(node.path("series")).stderr(Stdio::null());
+    let mut prometheus = prometheus.spawn().expect("prometheus");
+
+    let board = fs::read_to_string(examples.join("grafana.json")).expect("the board");
+    let board: Value = serde_json::from_str(&board).expect("json");
+    let targets: Vec<_> = list(&board["panels"]).iter().flat_map(|panel| list(&panel["targets"])).collect();
+    assert!(targets.len() > 10, "{targets:?}");
+    for target in targets {
+        let query = target["expr"].as_str().expect("a query").replace("$__rate_interval", "1m");
+        wait_for(&query, || {
+            node.sh("root", "head -c 1M /dev/urandom > mem/a; dd if=mem/a of=/dev/null iflag=direct bs=1M");
+            list(&ask("query", &query)["result"]).iter().any(|series| series["value"][1] != "NaN")
+        });
+    }
+    let raised = || {
+        let alerts = list(&ask("alerts", "")["alerts"]);
+        alerts.iter().map(|alert| alert["labels"]["alertname"].clone()).collect::<Vec<_>>()
+    };
+    wait_for("the alert of the job", || raised().contains(&json!("KosfsJobsNeverRun")));
+    let rules = list(&ask("rules", "")["groups"][0]["rules"]);
+    assert!(rules.len() > 5 && rules.iter().all(|rule| rule["health"] == "ok"), "{rules:?}");
+    node.kos("root", &["up", "--web", "off"]);
+    wait_for("the alert of its silence", || raised().contains(&json!("KosfsSilent")));
+    expect(Command::new("kill").arg(prometheus.id().to_string()));
+    prometheus.wait().expect("its end");
+}

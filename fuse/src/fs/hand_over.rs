@@ -1,0 +1,87 @@
+//! Leaving a mount to another program, where the fabric is another process: that cannot tell a request that comes twice, so none
+//! may be half done. What the arena does not have goes along as lines of text.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_types::lease::TREE;
+use kos_types::{Error, Fabric, Ino, Kind, Result};
+
+use super::Fs;
+
+/// Programs wait so long at most for a try that comes to nothing.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Between two tries.
+const REST: Duration = Duration::from_millis(300);
+
+fn busy(why: &str) -> Error {
+    Error::new(Kind::Busy, why)
+}
+
+impl<F: Fabric> Fs<F> {
+    /// Call `go` with those lines while nothing is half done, and again for as long as it answers `Busy` and there is `patience`.
+    /// Answers why the mount is still here.
+    pub(crate) fn hand_over(&self, patience: Duration, go: &dyn Fn(String) -> Error) -> Error {
+        let (until, sweeps) = (Instant::now() + patience, &self.leases.sweeps);
+        sweeps.take_back(|times, now| {
+            times.is_ending = true;
+            times.unkept(now, TREE)
+        });
+        let why = loop {
+            let why = self.try_hand_over(go);
+            if why.kind() != Kind::Busy || Instant::now() > until {
+                break why;
+            }
+            thread::sleep(REST);
+        };
+        sweeps.with(|times, _| times.is_ending = false);
+        why
+    }
+
+    fn try_hand_over(&self, go: &dyn Fn(String) -> Error) -> Error {
+        if !self.leases.sweeps.with(|times, now| times.have_lapsed(now)) {
+            return busy("the kernel still answers names by itself");
+        }
+        // Most of it while programs go on. What fails stays buffered, and is told to its file.
+        drop(self.files.flush_all(None));
+        let tried = self.pause.during(PAUSE_MAX, || {
+            drop(self.files.flush_all(None));
+            self.what_stays().map_or_else(|| go(self.leftovers()), busy)
+        });
+        tried.unwrap_or_else(|| busy("requests wait for the leader, or for other mounts"))
+    }
+
+    /// What the next process could not go on with.
+    fn what_stays(&self) -> Option<&'static str> {
+        let mut handles = self.handles.files().into_iter().filter(|(_, opened)| opened.writes);
+        let is_untold = handles
+            .any(|(_, mut opened)| self.files.unseen_error(opened.ino, &mut opened.errors_seen).is_err());
+        if is_untold || self.locks.are_broken() {
+            return Some("a program has a file open of which bytes or a lock were lost");
+        }
+        self.drops.are_written().then_some("a job's file is being written")
+    }
+
+    fn leftovers(&self) -> String {
+        let orphans = self.kernel_inodes.all().into_iter().filter(|&ino| self.kernel_inodes.is_orphan(ino));
+        // In this order: one that the kernel forgets meanwhile goes from the first to the second.
+        let mut lines: Vec<String> = orphans.map(|ino| format!("unnamed {}\n", ino.0)).collect();
+        lines.extend(self.files.abandoned().iter().map(|ino| format!("unnamed {}\n", ino.0)));
+        let outputs = self.handles.files().into_iter().filter(|&(handle, _)| self.outputs.has(handle));
+        lines.extend(outputs.map(|(handle, _)| format!("output {handle}\n")));
+        lines.extend(self.confined.in_words().iter().map(|job| format!("confined {job}\n")));
+        lines.concat()
+    }
+
+    /// Take over what those lines say.
+    pub(crate) fn inherit(&self, leftovers: &str) -> Result<()> {
+        let take = |line: &str| match line.split_once(' ')? {
+            ("unnamed", ino) => ino.parse().ok().map(|ino| self.lost_its_names(Ino(ino))),
+            ("output", handle) => handle.parse().ok().map(|handle| self.outputs.add(handle)),
+            ("confined", job) => self.confined.inherit(job),
+            _ => None,
+        };
+        let unknown = |line| Error::new(Kind::Invalid, format!("mount: the process before left {line:?}"));
+        leftovers.lines().try_for_each(|line| take(line).ok_or_else(|| unknown(line)))
+    }
+}

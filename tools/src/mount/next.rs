@@ -1,0 +1,126 @@
+//! `kos upgrade` has the process of a mount become another program. That has the same pid and words, and goes on with the same
+//! session: programs wait for a moment, and keep their files, locks and mappings.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_fuse::supervisor::{Kept, Link, NEXT_MOUNT};
+use kos_fuse::{LAYOUT, Mounted};
+use kos_lease::LeaseClient;
+use kos_rpc::{Client, ControlInfo, Standing};
+use kos_types::lease::Holdings;
+use kos_types::{Error, Kind, Result, lock, whole_file};
+use serde::{Deserialize, Serialize};
+
+use crate::control::Shown;
+
+/// In the environment of a program that goes on: its standard input has all that it needs.
+pub(crate) const GOES_ON: &str = "KOS_MOUNT_GOES_ON";
+/// The first word of a program that only says, by its exit code, whether it could go on with what is of the next word's format.
+pub(crate) const TAKES: &str = "--takes";
+/// For a moment at which nothing is half done: names that the kernel answers lapse within 12 s, and a leader comes within 5.
+const PATIENCE: Duration = Duration::from_secs(30);
+const TAKES_LIMIT: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(5);
+
+/// The version of the note, and that of the memory.
+pub(crate) fn format() -> String {
+    format!("1-{}", LAYOUT.escape_ascii())
+}
+
+/// What the next program is told.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Note {
+    pub(crate) dir: PathBuf,
+    pub(crate) control: Vec<ControlInfo>,
+    pub(crate) standing: Standing,
+    pub(crate) holdings: Holdings,
+    /// Of the mount itself.
+    pub(crate) leftovers: String,
+}
+
+/// A process that serves a mount.
+pub(crate) struct Serving<'a> {
+    pub(crate) state: &'a Path,
+    pub(crate) dir: &'a Path,
+    pub(crate) mounted: &'a Mounted,
+    pub(crate) link: &'a Link,
+    pub(crate) client: &'a Client,
+    pub(crate) leases: &'a LeaseClient,
+    pub(crate) control: &'a Shown,
+}
+
+/// Tell `kos` why this process has not become the program; nothing where it has.
+pub(crate) fn answer(state: &Path, why: &str) {
+    if let Err(e) = whole_file::write(state, &format!("{NEXT_MOUNT}.{}", std::process::id()), why) {
+        kos_types::log!("mount.kosfs: no answer to kos upgrade in {}: {e}", state.display());
+    }
+}
+
+/// Nothing is tried with a program that would end the mount.
+fn check(program: &Path) -> Result<()> {
+    let failed = |e| Error::io(&program.display().to_string(), &e);
+    let mut command = Command::new(program);
+    command.args([TAKES, &format()]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    let (mut child, began) = (command.spawn().map_err(failed)?, Instant::now());
+    while child.try_wait().map_err(failed)?.is_none() && began.elapsed() < TAKES_LIMIT {
+        thread::sleep(POLL);
+    }
+    let ended = child.kill().and_then(|()| child.wait()).map_err(failed)?;
+    let other = || Error::new(Kind::Unsupported, format!("{} cannot go on with it", program.display()));
+    ended.success().then_some(()).ok_or_else(other)
+}
+
+impl Serving<'_> {
+    /// Become the program that `kos upgrade` has named, or say why not.
+    pub(crate) fn upgrade(&self) {
+        let why = self.program().map_or_else(
+            |e| e,
+            |program| self.mounted.hand_over(PATIENCE, &|kept| self.become_program(&program, kept)),
+        );
+        kos_types::log!("mount.kosfs: {}: not upgraded: {why}", self.dir.display());
+        answer(self.state, why.step());
+    }
+
+    fn program(&self) -> Result<PathBuf> {
+        if !self.client.is_far() {
+            return Err(Error::new(Kind::Unsupported, "its session would end with its connections"));
+        }
+        if self.state.is_relative() {
+            return Err(Error::new(Kind::Unsupported, "its state is named by a relative path"));
+        }
+        let named = fs::read(self.state.join(NEXT_MOUNT)).map_err(|e| Error::io(NEXT_MOUNT, &e))?;
+        let program = PathBuf::from(OsStr::from_bytes(&named));
+        check(&program).map(|()| program)
+    }
+
+    /// It returns only where that fails.
+    fn become_program(&self, program: &Path, mut kept: Kept) -> Error {
+        let control = lock(self.control);
+        let mut exec = |holdings, standing| {
+            let (dir, leftovers) = (self.dir.to_owned(), std::mem::take(&mut kept.note));
+            kept.note = serde_json::to_string(&Note {
+                dir,
+                control: control.clone(),
+                standing,
+                holdings,
+                leftovers,
+            })?;
+            let mut command = Command::new(program);
+            command.arg0("mount.kosfs").args(std::env::args_os().skip(1)).env(GOES_ON, "1");
+            Err::<(), _>(command.stdin(self.link.pass_on(&kept)?).exec())
+        };
+        let tried =
+            self.leases.while_still(|holdings| self.client.while_still(|standing| exec(holdings, standing)));
+        match tried.flatten().and_then(std::io::Result::err) {
+            Some(e) => Error::new(Kind::Io, format!("{}: {e}", program.display())),
+            None => Error::new(Kind::Busy, "no leader answers"),
+        }
+    }
+}

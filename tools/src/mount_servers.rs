@@ -1,0 +1,168 @@
+//! The processes of `mount.kosfs` that serve mounts of a state's cluster: found by their command lines, ended and upgraded.
+
+use crate::daemon::{Trust, names_state};
+use crate::state::State;
+use kos_fuse::supervisor::{NEXT_MOUNT, TAKE_OVER};
+use kos_types::gone;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, retry_on_intr};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use std::ffi::OsStr;
+use std::fs;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// Of a mount that names none.
+const STATE: &str = "/var/lib/kosfs";
+/// Longer than a mount tries, and its next program takes to begin.
+const UPGRADE_LIMIT: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(20);
+
+/// Wait for the end of a process. Answers whether it came in time.
+pub(crate) fn ends_within(process: &OwnedFd, limit: Duration) -> io::Result<bool> {
+    let limit = Timespec::try_from(limit).map_err(io::Error::other)?;
+    Ok(retry_on_intr(|| poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&limit)))? > 0)
+}
+
+/// Who serves one mount.
+pub(crate) struct MountServer {
+    pid: i32,
+    handle: OwnedFd,
+    pub(crate) dir: PathBuf,
+}
+
+/// The directory and the state of the mount that a command line serves, if it does.
+fn served(cmdline: &[u8]) -> Option<(&Path, &Path)> {
+    let path = |bytes| Path::new(OsStr::from_bytes(bytes));
+    let words: Vec<&[u8]> = cmdline.split(|byte| *byte == 0).collect();
+    let [program, mode, source, dir, options @ ..] = &words[..] else { return None };
+    let serves = path(program).ends_with("mount.kosfs") && [b"--serve", TAKE_OVER.as_bytes()].contains(mode);
+    let named = options
+        .iter()
+        .flat_map(|word| word.split(|byte| *byte == b','))
+        .find_map(|one| one.strip_prefix(b"state="));
+    let beside = || source.windows(9).position(|name| name == b"/kos.sock").map(|at| &source[..at]);
+    serves.then(|| (path(dir), named.or_else(beside).map_or_else(|| Path::new(STATE), path)))
+}
+
+fn cmdline(pid: i32) -> Vec<u8> {
+    fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()
+}
+
+fn pids() -> io::Result<impl Iterator<Item = i32>> {
+    Ok(fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
+}
+
+/// That of the machine, where it is one of several and has mounted them at `dir`.
+pub(crate) fn state_of_mount(dir: &Path) -> Option<PathBuf> {
+    let state = |pid| served(&cmdline(pid)).filter(|(at, _)| *at == dir).map(|(_, state)| state.to_owned());
+    pids().ok()?.find_map(state)
+}
+
+impl MountServer {
+    /// All of a state.
+    pub(crate) fn all(state: &State) -> io::Result<Vec<Self>> {
+        let dir = |pid| {
+            let words = cmdline(pid);
+            let (dir, given) = served(&words)?;
+            names_state(pid, given, state, Trust::Seen).then(|| dir.to_owned())
+        };
+        let server = |pid| {
+            dir(pid)?;
+            // The handle is taken before the last look, so no signal reaches a process that got the same id.
+            let handle = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
+            Some(Self { pid, handle, dir: dir(pid)? })
+        };
+        Ok(pids()?.filter_map(server).collect())
+    }
+
+    fn signal(&self, signal: Signal) -> io::Result<()> {
+        match pidfd_send_signal(&self.handle, signal) {
+            Ok(()) | Err(Errno::SRCH) => Ok(()),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
+    /// Ask it to flush, and to take its mount away.
+    pub(crate) fn end(&self) -> io::Result<()> {
+        self.signal(Signal::TERM)
+    }
+
+    /// Wait until it has ended, for so long at most.
+    pub(crate) fn await_end(&self, limit: Duration) -> io::Result<()> {
+        ends_within(&self.handle, limit).map(drop)
+    }
+
+    /// An earlier program would die by the signal.
+    fn can_be_asked(&self) -> bool {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
+        let caught = status
+            .lines()
+            .find_map(|line| u64::from_str_radix(line.strip_prefix("SigCgt:")?.trim(), 16).ok());
+        caught.is_some_and(|caught| caught >> (Signal::USR1.as_raw() - 1) & 1 == 1)
+    }
+
+    fn answer(&self, state: &State) -> PathBuf {
+        state.path.join(format!("{NEXT_MOUNT}.{}", self.pid))
+    }
+
+    /// Why it still has the program before, if it does.
+    fn await_answer(&self, state: &State, until: Instant) -> io::Result<Option<String>> {
+        loop {
+            match fs::read_to_string(self.answer(state)) {
+                Ok(why) => {
+                    return fs::remove_file(self.answer(state))
+                        .map(|()| Some(why).filter(|why| !why.is_empty()));
+                }
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                Err(_) if ends_within(&self.handle, POLL)? => {
+                    return Ok(Some("its process has ended".to_owned()));
+                }
+                Err(_) if Instant::now() > until => {
+                    return Ok(Some("its process does not answer".to_owned()));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+/// Have all mounts of a state become a program. Answers each one's directory, and why it has not.
+pub(crate) fn upgrade(state: &State, program: &Path) -> io::Result<Vec<(PathBuf, Option<String>)>> {
+    let (asked, earlier): (Vec<_>, Vec<_>) =
+        MountServer::all(state)?.into_iter().partition(MountServer::can_be_asked);
+    state.write(NEXT_MOUNT, program.as_os_str().as_bytes())?;
+    for server in &asked {
+        gone(fs::remove_file(server.answer(state))).and_then(|()| server.signal(Signal::USR1))?;
+    }
+    let until = Instant::now() + UPGRADE_LIMIT;
+    let answer = |server: MountServer| server.await_answer(state, until).map(|why| (server.dir, why));
+    let stays = |server: MountServer| Ok((server.dir, Some("its program cannot hand it over".to_owned())));
+    let answers = asked.into_iter().map(answer).chain(earlier.into_iter().map(stays)).collect();
+    state.remove(NEXT_MOUNT).and(answers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_line_says_which_mount_it_serves() {
+        for (line, found) in [
+            ("mount.kosfs --serve a:7660 /kos -o state=/s", Some(("/kos", "/s"))),
+            ("mount.kosfs --take-over a:7660 /kos -o state=/s", Some(("/kos", "/s"))),
+            ("mount.kosfs --serve a,b:/mem /data -o rw,state=/s,_netdev", Some(("/data", "/s"))),
+            ("mount.kosfs --serve a,b:/mem /data -o rw", Some(("/data", STATE))),
+            ("mount.kosfs --serve /s/kos.sock:/mem /data", Some(("/data", "/s"))),
+            ("mount.kosfs a:7660 /kos -o state=/s", None),
+            ("mount.kosfs --watch", None),
+            ("less --serve a:7660 /kos", None),
+        ] {
+            let found = found.map(|(dir, state)| (Path::new(dir), Path::new(state)));
+            assert_eq!(served(line.replace(' ', "\0").as_bytes()), found, "{line}");
+        }
+    }
+}
