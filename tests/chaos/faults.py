@@ -12,7 +12,6 @@ Fault = Callable[[Machines, int], None]
 # In a hundred frames, each way.
 LOST = 5
 NOBODY = "02:00:00:00:00:fe"
-MOUNT = "pgrep -x mount.kosfs"
 
 
 def daemons(machines: Machines, machine: int) -> str:
@@ -31,6 +30,14 @@ def supervisors(machines: Machines, machine: int) -> str:
     return " ".join(str(pid) for pid in {status["supervisor_pid"], *agents} if pid)
 
 
+def mounts(machines: Machines, machine: int) -> str:
+    """Who serves its mounts."""
+    pids = machines.on(machine, "pgrep -f '^mount.kosfs --(serve|take-over) '").stdout.split()
+    if not pids:
+        raise RuntimeError(f"nobody serves a mount on machine {machine}")
+    return " ".join(pids)
+
+
 def signal(machines: Machines, machine: int, name: str, pids: str) -> None:
     machines.on(machine, f"for pid in {pids}; do kill -{name} $pid; done")
 
@@ -42,24 +49,14 @@ def kill(*which: Callable[[Machines, int], str]) -> Fault:
     return fault
 
 
-def kill_mount(machines: Machines, machine: int) -> None:
-    signal(machines, machine, "KILL", f"$({MOUNT})")
-
-
-def stop(seconds: float) -> Fault:
+def stop(which: Callable[[Machines, int], str], seconds: float) -> Fault:
     def fault(machines: Machines, machine: int) -> None:
-        pids = daemons(machines, machine)
+        pids = which(machines, machine)
         signal(machines, machine, "STOP", pids)
         time.sleep(seconds)
         signal(machines, machine, "CONT", pids)
 
     return fault
-
-
-def stop_mount(machines: Machines, machine: int) -> None:
-    signal(machines, machine, "STOP", f"$({MOUNT})")
-    time.sleep(6)
-    signal(machines, machine, "CONT", f"$({MOUNT})")
 
 
 def cut(seconds: float) -> Fault:
@@ -162,17 +159,18 @@ def upgrade(machines: Machines, machine: int) -> None:
     done = machines.on(machine, "kos upgrade", 100)
     if done.returncode:
         raise RuntimeError(f"machine {machine} is not upgraded: {done.stderr}")
+    print(*(f"  {line}\n" for line in done.stdout.splitlines() if "keeps its program" in line), sep="", end="")
 
 
 FAULTS: dict[str, Fault] = {
     "kill-daemon": kill(daemons),
     "kill-supervisor": kill(supervisors),
     "kill-both": kill(supervisors, daemons),
-    "kill-mount": kill_mount,
-    "stop-2": stop(2),
-    "stop-6": stop(6),
-    "stop-20": stop(20),
-    "stop-mount-6": stop_mount,
+    "kill-mount": kill(mounts),
+    "stop-2": stop(daemons, 2),
+    "stop-6": stop(daemons, 6),
+    "stop-20": stop(daemons, 20),
+    "stop-mount-6": stop(mounts, 6),
     "cut-1": cut(1),
     "cut-5": cut(5),
     "cut-30": cut(30),

@@ -159,9 +159,4 @@ class Machines:
         return next((machine for machine, _, leads in self.nodes() if leads), self.all[0])
 
     def end(self) -> None:
-        """Their logs stay in the directory."""
-        for machine in self.all:
-            for log in ("log/fabricd.log", "log/mount.log", "first/log/events"):
-                said = self.on(machine, f"cat {STATE}/{log}", 10).stdout
-                (self.directory / f"{machine}.{Path(log).name}").write_text(said)
         self.run("end")

@@ -123,6 +123,10 @@ class Check:
         made, machine = int(tag.split(":")[1]) / 1e9 - self.began, int(tag.split(".")[0])
         return any(fault.hits(machine) and fault.start - 8 < made < fault.end for fault in self.faults)
 
+    def met_power_cut(self, op: Op) -> bool:
+        """All machines lost power before anybody's fsync had made it stable."""
+        return any(not fault.machine and fault.start - 1 < op.end < fault.start + 1 for fault in self.faults)
+
     def names(self) -> Iterator[str]:
         for op in self.by["held"]:
             if op.is_done() and op.answer != op.value and not self.is_excused(op.value, op.answer):
@@ -135,7 +139,7 @@ class Check:
         for op in self.ops:
             if op.kind not in ("create", "sync", "rename", "link", "unlink"):
                 continue
-            if not op.is_done():
+            if not op.is_done() or op.kind != "sync" and self.met_power_cut(op):
                 unsure |= {op.key, op.value}
                 continue
             makes = op.kind in ("create", "sync")
@@ -163,7 +167,7 @@ class Check:
             if len(own) < len(beats) or "7" not in [beat[2] for beat in own]:
                 yield f"jobs: {path.name} has other bytes, or not all of its own: {beats}"
         for op in self.by["submit"]:
-            if op.is_done() and tasks[op.answer] < 3:
+            if op.is_done() and tasks[op.answer] < 3 and not self.met_power_cut(op):
                 yield f"jobs: {op.answer} did not run, {op}"
 
     def programs(self) -> Iterator[str]:

@@ -2,8 +2,8 @@
 """Machines that are joined to one kosfs work on their mounts while one fault after the other comes, on the leading one each second
 time. Then it says how long the others stood still, and what was promised and not kept.
 
-It takes root, iproute2, nftables and e2fsprogs. Machines and logs are in a directory of their own, which goes unless something
-was not kept. With `--loads names` nothing is ever synced.
+It takes root, iproute2, nftables and e2fsprogs. Machines, operations and a timeline of their logs are in a directory of their own,
+which goes unless something was not kept. With `--loads names` nothing is ever synced.
 """
 
 import argparse
@@ -15,6 +15,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import timeline
 from faults import FAULTS
 from history import Fault, Op, history
 from loads import HOME, LOADS, STOP
@@ -53,6 +54,7 @@ class Run:
             self.machines.boot(machine)
         if self.machines.before:
             self.machines.exchange(self.machines.all[-1])
+        timeline.start(self.machines, self.began)
         self.machines.join()
         first = self.machines.all[0]
         # What is there when programs begin: values that were written at time 0.
@@ -154,6 +156,7 @@ def main() -> None:
         help="programs of an earlier build: the last machine begins with them, and upgrade changes between both",
     )
     parser.add_argument("--keep", action="store_true", help="leave the machines as they are")
+    parser.add_argument("--logs", action="store_true", help="leave operations and logs, too, where all was kept")
     args = parser.parse_args()
     names, loads = chosen(list(FAULTS), args.faults), chosen(list(LOADS), args.loads)
     random.seed(args.seed)
@@ -183,7 +186,9 @@ def main() -> None:
             print(f"the machines are in {directory}; to end them: CLUSTER={directory} {HERE}/machines.sh end")
         else:
             machines.end()
-            if not bad:
+            if bad or args.logs:
+                print(f"operations and logs are in {directory}")
+            else:
                 shutil.rmtree(directory)
     sys.exit(bool(bad))
 

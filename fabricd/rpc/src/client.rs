@@ -17,7 +17,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Condvar, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use kos_types::{Access, Attr, Error, Ino, Kind, Result, SessionId, Time, lock};
+use kos_types::{Access, Attr, Error, Ino, Kind, LockAnswer, Result, SessionId, Time, lock};
 
 use self::copies::Copies;
 use self::opens::Opens;
@@ -35,7 +35,7 @@ use crate::frame;
 use crate::held::Held;
 use crate::keeping::Keeping;
 use crate::kept::Question;
-use crate::limits::FRAME_DEADLINE;
+use crate::limits::{ANSWER_DEADLINE, FRAME_DEADLINE};
 use crate::loans::Loans;
 use crate::message::{Answer, ClientId, ControlInfo, Outcome, Request, decode, encode};
 use crate::stream::Stream;
@@ -62,7 +62,7 @@ pub struct Client {
     born: OnceLock<Time>,
     /// The session it has; another one when it was away for too long.
     session: Mutex<Option<Had>>,
-    /// The one whose leases the mount holds. In another one nothing is changed that needs them.
+    /// The one whose leases and locks the mount holds. In another one nothing is done that needs them.
     leased: Mutex<Option<SessionId>>,
     pool: Mutex<Pool>,
     returned: Condvar,
@@ -253,6 +253,12 @@ impl Client {
             let Some(Connection { stream, claim, number, .. }) = &lent.connection else {
                 return Err(away("a connection without a socket"));
             };
+            // It was in use while the client got another session.
+            if lock(&self.session).is_none_or(|had| had.claim != *claim)
+                && Instant::now() < until + ANSWER_DEADLINE
+            {
+                continue;
+            }
             // Another session does not know whether it was done in the first.
             if request.op().is_some() && asked_in.is_some_and(|first| first != *claim) {
                 lent.give_back();
@@ -261,6 +267,10 @@ impl Client {
             // A connection may get the next session before the mount hears that its own has ended.
             if request.needs_leases() && lock(&self.leased).is_some_and(|leased| leased != claim.session) {
                 lent.give_back();
+                // It is asked for again, in the session that the mount takes next.
+                if matches!(request, Request::SetLock(..)) {
+                    return Ok(Answer::LockSet(LockAnswer::Waiting));
+                }
                 return Err(away("the session was lost, and its leases with it"));
             }
             let (claim, number) = (*claim, *number);

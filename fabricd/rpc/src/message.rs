@@ -202,14 +202,16 @@ impl Request {
         }
     }
 
-    /// Whether it changes bytes or names, of which others may have the leases once its session is lost.
+    /// Whether it changes bytes or names, of which others may have the leases once its session is lost, or takes a lock that goes
+    /// with that.
     pub(crate) const fn needs_leases(&self) -> bool {
         match self.op() {
+            None => matches!(self, Self::SetLock(_, FileLock { kind: Some(_), .. }, _)),
             Some(Op::Commit { .. } | Op::Punch { .. } | Op::Clone { .. }) => true,
             Some(Op::Create { .. } | Op::Link { .. } | Op::Rename { .. }) => true,
             Some(Op::Unlink { .. } | Op::Rmdir { .. }) => true,
             Some(Op::SetAttr { set, .. }) => set.size.is_some(),
-            _ => false,
+            Some(_) => false,
         }
     }
 

@@ -263,7 +263,10 @@ impl Node {
                 }
             }
         }
-        state.propose(Op::Job(JobOp::Open { resumes: options.resumes }))?;
+        // Who was dropping a job goes on with the next leader.
+        let has_mounts =
+            leads.is_some() && read::sessions(&*state.db)?.iter().any(|(.., has_ended)| !has_ended);
+        state.propose(Op::Job(JobOp::Open { resumes: options.resumes || has_mounts }))?;
         state.share_memory();
         state.stripes.survey(&index)?;
         let late = Arc::downgrade(&state);

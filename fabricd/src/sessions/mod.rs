@@ -8,9 +8,12 @@ mod border;
 mod changes;
 mod fabric;
 mod file_locks;
+mod joining;
 mod lease_log;
 mod lent_copies;
 mod losses;
+mod numbered;
+mod seals;
 mod silent_mounts;
 mod unnamed_files;
 
@@ -22,16 +25,11 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_lease::{Change, LeaseClient, LeaseServer};
+use kos_lease::{LeaseClient, LeaseServer};
 use kos_rpc::limits::MOUNTS_MAX;
-use kos_rpc::{Claim, LeaseOutbox, Numbered, Rights, Scattered};
-use kos_types::fabric::{Copies as _, Files as _, Stripes as _};
-use kos_types::lease::{Cache, Epoch, ToLeader, Want};
-use kos_types::xattr;
-use kos_types::{
-    Access, Error, Fabric, FileLock, Ino, Kind, NodeId, Op, Origin, Policy, Reply, Result, Seal, SessionId,
-    StripeId, lock,
-};
+use kos_types::fabric::Stripes as _;
+use kos_types::lease::{Cache, Epoch};
+use kos_types::{Access, Error, Fabric, Ino, Kind, NodeId, Op, Origin, Reply, Result, SessionId, lock};
 
 use kos_core::lease::Limits;
 
@@ -57,9 +55,6 @@ pub const KEPT: Duration = Duration::from_secs(3660);
 const LOCKS_AWAITED: Duration = Duration::from_secs(5);
 /// Logged sessions that wait for their clients; more, and the longest away end early.
 const KEPT_MAX: usize = MOUNTS_MAX + 256;
-
-/// Whoever mounts nothing, and only reads. The log has no such session: it refuses its changes, and nobody waits for it.
-const READER: SessionId = SessionId(u64::MAX);
 
 /// What stat shows of one that joined.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -363,123 +358,6 @@ impl Sessions {
         *lock(&self.local) = local.map(Arc::new);
     }
 
-    /// Let another one in, with the session it has of an earlier time or, if that has ended, with a new
-    /// one. It returns when the others know. `lent` are files of which it was lent copies, perhaps by an earlier
-    /// daemon. A guest has `rights`.
-    ///
-    /// # Errors
-    /// `Busy` when there are too many; what the local mount could not write out.
-    pub fn join(
-        self: &Arc<Self>,
-        who: Who,
-        claim: Option<Claim>,
-        (lent, locks): (&[Ino], &[(Ino, FileLock)]),
-        rights: Option<&Rights>,
-    ) -> Result<Arc<Session>> {
-        let _one_at_a_time = lock(&self.joining);
-        if self.others.load(Ordering::SeqCst) >= MOUNTS_MAX {
-            let what = format!("{MOUNTS_MAX} mounts are there, as many as one node serves: unmount one");
-            return Err(Error::new(Kind::Busy, what));
-        }
-        if who.dir.is_empty() && rights.is_none() {
-            self.others.fetch_add(1, Ordering::SeqCst);
-            let origin = Origin { session: READER, ..Origin::default() };
-            return Ok(Arc::new(self.session(self.number(), origin, false)));
-        }
-        self.share()?;
-        let known =
-            claim.filter(|claim| lock(&self.table).logged.get(&claim.session).is_some_and(|l| !l.ended));
-        let Claim { session, epoch } = known.map_or_else(|| self.new_session(), Ok)?;
-        self.others.fetch_add(1, Ordering::SeqCst);
-        let number = self.number();
-        // Before others, who wait for it, are given any.
-        for (ino, held) in locks {
-            // One that is refused is told of again, and then logged.
-            drop(self.locks.set(number, *ino, held, None));
-        }
-        let is_far = who.addr.is_some();
-        let mut table = lock(&self.table);
-        table.silent.returned(&who);
-        claim.inspect(|claim| table.losses.returned(claim.session, who.node, Instant::now()));
-        table.others.insert(number, who);
-        lent.iter().for_each(|&ino| _ = table.loans.begin(number, ino));
-        let new = || Logged::new(Instant::now(), false, false);
-        let logged = table.logged.entry(session).or_insert_with(new);
-        logged.users += 1;
-        // It is back, and says itself what goes.
-        logged.left.clear();
-        let kept = std::mem::take(&mut logged.awaited) && !logged.ended;
-        drop(table);
-        let origin = Origin { session, epoch, ..Origin::default() };
-        let mut joined = self.session(number, origin, kept);
-        joined.border = rights.map(Border::new);
-        joined.is_far = is_far;
-        let joined = Arc::new(joined);
-        if is_far {
-            let before = lock(&self.far).insert(session, Arc::clone(&joined));
-            drop(before);
-        }
-        Ok(joined)
-    }
-
-    /// From here on requests ask for leases; what is held without goes first.
-    fn share(&self) -> Result<()> {
-        let local = lock(&self.local).clone();
-        if !self.shared.swap(true, Ordering::SeqCst)
-            && let Some(local) = local
-            && let Err(e) = (local.write_back)()
-        {
-            // Nobody has joined: what has a lease by now is right without one too.
-            self.shared.store(false, Ordering::SeqCst);
-            return Err(e);
-        }
-        Ok(())
-    }
-
-    /// End and forget the sessions whose clients have left, or have been away for [`KEPT`] at `now`.
-    ///
-    /// # Errors
-    /// `Io`; the next call goes on.
-    pub fn expire(&self, now: Instant) -> Result<()> {
-        self.drop_left(now)?;
-        // Nobody comes back with a session that just ends.
-        let _no_joining = lock(&self.joining);
-        self.drop_left_of_all(now)?;
-        let mut away: Vec<(Instant, SessionId)> = {
-            let table = lock(&self.table);
-            let away = table.logged.iter().filter(|(_, logged)| logged.users == 0);
-            away.map(|(&id, logged)| (if logged.ended { now } else { logged.until }, id)).collect()
-        };
-        away.sort_unstable();
-        let excess = away.len().saturating_sub(KEPT_MAX);
-        let due = away.iter().enumerate().take_while(|(nth, (until, _))| *nth < excess || *until <= now);
-        for (_, &(_, session)) in due {
-            self.drop_left_of(session, now, now)?;
-            if lock(&self.table).logged.get(&session).is_some_and(|logged| !logged.ended) {
-                self.node.propose(Op::EndSession { session })?;
-                lock(&self.table).logged.entry(session).and_modify(|logged| logged.ended = true);
-            }
-            self.leases.closed(session);
-            self.node.propose(Op::ForgetSession { session })?;
-            lock(&self.table).logged.remove(&session);
-        }
-        // Where another machine may lead one day, what is here without a lease would be old then.
-        let is_alone = self.others.load(Ordering::SeqCst) == 0
-            && !self.leases.has_others()
-            && self.node.leads_for() == Duration::MAX;
-        if is_alone {
-            self.shared.store(false, Ordering::SeqCst);
-            return Ok(());
-        }
-        self.share()
-    }
-
-    fn new_session(&self) -> Result<Claim> {
-        let (session, epoch) = self.node.propose(Op::OpenSession)?.into_session()?;
-        self.leases.opened(session, Epoch(epoch));
-        Ok(Claim { session, epoch })
-    }
-
     /// Those that joined and are there.
     #[must_use]
     pub fn others(&self) -> Vec<Who> {
@@ -511,56 +389,6 @@ impl Sessions {
         // Held to the end: an open that comes meanwhile finds it gone.
         let mut table = lock(&self.table);
         if self.is_kept(&mut table, ino, now) { Ok(Reply::Done) } else { self.node.propose(Op::Reap { ino }) }
-    }
-
-    /// Seal a file, or take the seal off.
-    fn seal(&self, ino: Ino, seals: bool, propose: impl FnOnce() -> Result<Reply>) -> Result<Reply> {
-        // Held to the end: an open that comes meanwhile finds it sealed.
-        let table = lock(&self.table);
-        let mut opens = table.opens.get(&ino).into_iter().flat_map(BTreeMap::values);
-        if seals && opens.any(|opens| opens.writes > 0) {
-            return Err(Error::new(Kind::InUse, "seal: the file is open for writing"));
-        }
-        if seals {
-            let sealed = propose();
-            drop(table);
-            if sealed.is_ok() {
-                self.node.sealed(ino);
-            }
-            return sealed;
-        }
-        drop(table);
-        self.unseal(ino, propose)
-    }
-
-    fn unseal(&self, ino: Ino, propose: impl FnOnce() -> Result<Reply>) -> Result<Reply> {
-        if !self.node.attr(ino)?.sealed {
-            return self.node.unseal(ino, propose);
-        }
-        // Not under the lock, where all opens would wait.
-        let _barred = self.node.bar(ino)?;
-        let table = lock(&self.table);
-        if table.loans.any(ino) || table.awaits() {
-            return Err(Error::new(Kind::InUse, "unseal: a mount reads it in place, or may do so"));
-        }
-        // Mounts keep what they have read of a sealed file that they have open.
-        if self.others.load(Ordering::SeqCst) > 0 && table.opens.contains_key(&ino) {
-            return Err(Error::new(Kind::InUse, "unseal: a mount has it open"));
-        }
-        self.node.unseal(ino, propose)
-    }
-
-    /// A mount has opened a sealed file, which was not open there.
-    fn opened_sealed(&self, ino: Ino) {
-        if !self.node.has_others() {
-            return;
-        }
-        let at: Vec<NodeId> = {
-            let table = lock(&self.table);
-            let numbers = table.opens.get(&ino).into_iter().flat_map(BTreeMap::keys);
-            numbers.filter_map(|number| table.others.get(number)?.node).collect()
-        };
-        self.node.opened_sealed(ino, &at);
     }
 
     /// Whether a mount may still come back with locks that an earlier daemon gave it.
@@ -662,118 +490,5 @@ impl Session {
 
     fn is_remote(&self) -> bool {
         self.origin.session != SessionId::default()
-    }
-}
-
-impl Numbered for Session {
-    type Prepared = Vec<Change>;
-
-    fn claim(&self) -> Claim {
-        Claim { session: self.origin.session, epoch: self.origin.epoch }
-    }
-
-    fn leave(&self) {
-        if !self.leaving.swap(true, Ordering::Relaxed) {
-            self.sessions.leaving.fetch_add(1, Ordering::SeqCst);
-        }
-        // It ends with the last connection, as those of this machine do.
-        let own = lock(&self.sessions.far).remove(&self.origin.session);
-        drop(own);
-    }
-
-    fn term(&self) -> u64 {
-        self.sessions.node.term()
-    }
-
-    fn kept(&self) -> bool {
-        self.kept
-    }
-
-    fn lease_begin(&self, outbox: LeaseOutbox) {
-        let is_beside = self.sessions.node.own().is_some_and(|own| self.node() == Some(own));
-        self.sessions.leases.connected(self.origin.session, outbox, is_beside);
-    }
-
-    fn is_guest(&self) -> bool {
-        self.border.is_some()
-    }
-
-    fn lease_message(&self, epoch: Epoch, message: ToLeader) {
-        if let ToLeader::Ask { request, wants } = &message
-            && Want::kept_by(wants).is_some()
-            && !self.may_keep()
-        {
-            return self.sessions.leases.refuse(self.origin.session, epoch, *request);
-        }
-        if !self.may_say(&message) {
-            return kos_types::log!("fabricd: a guest wants leases beyond its border: {message:?}");
-        }
-        self.sessions.leases.receive(self.origin.session, epoch, message);
-    }
-
-    fn assign_stripe(&self, policy: Policy) -> Result<Scattered> {
-        self.refuse_guest()?;
-        self.sessions.node.assign_stripe(policy)
-    }
-
-    fn keep_stripe(&self, stripe: StripeId, len: u64) -> Result<()> {
-        self.refuse_guest()?;
-        self.sessions.node.keep_stripe(stripe, len)
-    }
-
-    fn find_stripe(&self, stripe: StripeId) -> Result<Scattered> {
-        self.refuse_guest()?;
-        self.sessions.node.find_stripe(stripe)
-    }
-
-    fn near(&self, ino: Ino) -> Option<Seal> {
-        if !self.is_far || self.is_guest() || !self.has_open(ino) {
-            return None;
-        }
-        self.sessions.opened_sealed(ino);
-        self.sessions.node.seal(ino)
-    }
-
-    fn prepare(&self, op: &Op, goes_on: &dyn Fn() -> bool) -> Result<Vec<Change>> {
-        if self.is_guest() {
-            // Nothing is recalled for what it may not do.
-            self.allowed(op.clone())?;
-        }
-        self.before_changes(std::slice::from_ref(op), goes_on)
-    }
-
-    fn propose_numbered(&self, seq: u64, answered: u64, op: Op) -> Result<Reply> {
-        self.propose_as(Origin { seq, answered, ..self.origin }, self.allowed(op)?)
-    }
-}
-
-impl Session {
-    fn propose_as(&self, origin: Origin, op: Op) -> Result<Reply> {
-        if let Op::Reap { ino } = op {
-            self.forget_made(ino);
-            return self.sessions.reap(ino, Instant::now());
-        }
-        let touches = op.touches();
-        if self.is_remote() && touches.is_internal {
-            return Err(Error::new(Kind::NotPermitted, "propose: a change that only the node makes"));
-        }
-        if matches!(op, Op::TakeSnapshot { .. }) {
-            // It holds what programs have written, also what they did not flush.
-            self.sessions.flush_all()?;
-            self.sessions.node.destage();
-        }
-        let makes = matches!(op, Op::CreateUnnamed { .. });
-        let near = match &op {
-            Op::SetXattr { ino, name, .. } if name == xattr::NEAR => Some(*ino),
-            _ => None,
-        };
-        let propose = || self.sessions.node.propose_as(origin, op);
-        let reply = match touches.seal {
-            Some((ino, seals)) => self.sessions.seal(ino, seals, propose),
-            None if makes => self.note_made(propose()),
-            None => propose(),
-        }?;
-        near.into_iter().for_each(|ino| self.sessions.node.spread(ino));
-        Ok(reply)
     }
 }

@@ -361,6 +361,38 @@ fn a_client_that_was_away_for_too_long_gets_another_session() {
     assert_eq!(node.sessions().expect("sessions"), []);
 }
 
+/// A mount that waits for a lock has a connection in use at all times.
+#[test]
+fn nothing_is_asked_in_a_session_that_the_mount_has_lost_or_left() {
+    let state = tempfile::tempdir().expect("temporary directory");
+    let (socket, node) = (state.path().join("kos.sock"), node(state.path()));
+    let hub = Sessions::new(Arc::clone(&node)).expect("hub");
+    let server = kos_rpc::serve(&socket, None, 64, SocketHost(Arc::clone(&hub))).expect("serve");
+    let (patience, source) = (Duration::from_secs(60), String::new());
+    let options = kos_rpc::Options { server: Address::Socket(socket), dir: "/mnt".into(), source, patience };
+    let client = Client::connect(options, patience).expect("connects");
+    let wanted = FileLock { owner: 1, kind: Some(LockKind::Write), start: 0, end: 1, pid: 1, flock: true };
+    client.lease_session().expect("a session");
+    assert_eq!(client.lose_locks(), []);
+    assert_eq!(client.set_lock(ROOT, &wanted, None), Ok(LockAnswer::Waiting));
+    thread::scope(|scope| {
+        let seen = client.locks_changed(u64::MAX, Duration::ZERO).expect("a count");
+        let client = &client;
+        scope.spawn(move || client.locks_changed(seen, Duration::from_secs(1)).expect("a count"));
+        thread::sleep(Duration::from_millis(100));
+        client
+            .leave()
+            .and_then(|()| client.renew_session())
+            .and_then(|()| client.lease_session())
+            .expect("the next");
+    });
+    client.propose(mkdir("a")).expect("made in the next session");
+    assert_eq!(client.set_lock(ROOT, &wanted, None), Ok(LockAnswer::Granted));
+    client.leave().expect("leaves");
+    Server::stop(server).expect("stop");
+    assert_eq!(node.sessions().expect("sessions"), []);
+}
+
 /// Pass on what is said over `front`. The first time that `loses` is set the answer does not arrive, and the server goes on
 /// waiting.
 fn pass_on(front: &Path, back: &Path, loses: &Arc<AtomicBool>) {

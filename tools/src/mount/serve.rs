@@ -73,6 +73,8 @@ pub(crate) const fn connect_wait(args: &Args) -> Duration {
 pub(crate) fn run(args: &Args, origin: Origin) -> Outcome {
     // Fails only for a group leader, which has its own session already.
     let _own_session = rustix::process::setsid();
+    // For top(1), which would call it exe.
+    let _named = rustix::thread::set_name(c"mount.kosfs");
     let (client, beginning) = if origin == Origin::GoesOn { go_on(args)? } else { begin(args, origin)? };
     let outcome = serve(args, &client, beginning);
     if let Err(e) = client.leave() {

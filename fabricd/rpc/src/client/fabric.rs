@@ -7,7 +7,7 @@ use kos_types::fabric::{self, Changed};
 use kos_types::lease::Unkept;
 use kos_types::{
     Access, Attr, Dirent, Error, ExtentMap, Fabric, FileLock, Ino, Job, JobId, JobTask, Kind, LockAnswer,
-    Once, Op, Policy, Reply, Result, Seal, Sharing, Snapshot, SpaceUsage, StripeId, lock,
+    Once, Op, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId, lock,
 };
 
 use super::{Client, Gets, Opens, answer, unexpected};
@@ -171,6 +171,8 @@ impl fabric::Locks for Client {
 
     fn lose_locks(&self) -> Vec<(Ino, FileLock)> {
         let mut locks = lock(&self.locks);
+        // No client has this one.
+        *lock(&self.leased) = Some(SessionId::default());
         locks.lose();
         locks.take_lost()
     }
@@ -187,9 +189,15 @@ impl fabric::Locks for Client {
 impl Client {
     /// Ask for a lock, and remember it for the next server.
     fn take_lock(&self, request: &Request, ino: Ino, wanted: &FileLock) -> Result<LockAnswer> {
+        let leased = *lock(&self.leased);
         let answer = answer!(LockSet, self.ask(request))?;
-        if answer == LockAnswer::Granted {
-            lock(&self.locks).note(ino, *wanted);
+        if answer == LockAnswer::Granted && wanted.kind.is_some() {
+            let mut locks = lock(&self.locks);
+            // The answer was on its way while the session was lost, and the lock with it.
+            if leased.is_some() && leased != *lock(&self.leased) {
+                return Ok(LockAnswer::Waiting);
+            }
+            locks.note(ino, *wanted);
         }
         Ok(answer)
     }

@@ -22,7 +22,7 @@ pub(super) struct Pool {
     pub(super) last: u64,
     /// Connections that broke in the middle of something, and that the server has not been told of.
     pub(super) lost: Vec<u64>,
-    /// The last connection before the last one broke: the server heard of that only by later ones.
+    /// None up to this one is used again: the server heard only by later ones of one that broke, or of another session.
     told_after: u64,
     /// The last one for leases.
     pub(super) leases: u64,
@@ -40,7 +40,10 @@ pub(crate) struct Connection {
 
 impl Client {
     pub(super) fn hang_up(&self) {
-        lock(&self.pool).close_idle(|_| true);
+        let mut pool = lock(&self.pool);
+        // Those in use, too, once they are back.
+        pool.told_after = pool.last;
+        pool.close_idle(|_| true);
     }
 
     /// A connection broke. What was sent over it may still be on its way: the server is told to do nothing of it before

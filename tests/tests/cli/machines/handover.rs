@@ -178,6 +178,25 @@ fn mounts_take_another_program_while_theirs_hold_files_locks_and_mappings() {
 }
 
 #[test]
+fn a_job_whose_file_is_still_open_runs_after_another_machine_has_come_to_lead() {
+    let (machines, _switch) = cluster(3);
+    let (leader, other) =
+        if machines[0].leads() { (&machines[0], &machines[1]) } else { (&machines[1], &machines[0]) };
+    // The close of a copy of the descriptor has it accepted.
+    let mut drops = other.begin(
+        "exec 3>/kos/jobs/open; printf '#!/bin/sh\\necho ran\\n' >&3; until [ -e /tmp/stop ]; do sleep 0.1; done",
+    );
+    wait_for("the job", || other.run(&["test", "-e", "/kos/jobs/by-name/open"]).0 == Some(0));
+    leader.kos(&["down"]);
+    other.expect(&["sh", "-c", "touch /kos/mem/led /tmp/stop"]);
+    assert!(drops.wait().expect("a shell").success());
+    assert_eq!(
+        other.expect(&["cat", "/kos/jobs/by-name/open/wait", "/kos/jobs/by-name/open/stdout"]),
+        "0\nran\n"
+    );
+}
+
+#[test]
 fn an_upgrade_waits_for_no_machine_that_is_cut_off() {
     let (machines, switch) = cluster(3);
     let [first, second, third] = &machines[..] else { panic!("three") };
