@@ -16,8 +16,9 @@ use crate::cluster::{Cluster, Gluster};
 use crate::is_wanted;
 use crate::work::SCALE;
 
-/// Each number is the best of so many: the first ones fill the caches.
-const ROUNDS: usize = 7;
+/// Each number is the best of so many in a row, of which the first ones fill the caches, in so many turns.
+const ROUNDS: usize = 5;
+const TURNS: usize = 4;
 const FILES: usize = 500;
 const MIB: usize = 1 << 20;
 const PACKAGES: &str = "asyncio email http unittest xml sqlite3 json collections concurrent";
@@ -54,8 +55,14 @@ const ROWS: [Row; 7] = [
 ];
 
 fn shell(dir: &Path, line: &str) {
-    let status = Command::new("sh").args(["-ec", line]).current_dir(dir).stdout(Stdio::null()).status();
-    assert!(status.expect("sh").success(), "{line}");
+    // GlusterFS is in a namespace of its own, outside of which no program finds out where it is.
+    let inside = dir.to_str().and_then(|dir| dir.strip_prefix("/proc/")?.split_once("/root"));
+    let mut command = Command::new(if inside.is_some() { "nsenter" } else { "sh" });
+    match inside {
+        Some((pid, dir)) => command.args(["--mount", "--target", pid, &format!("--wdns={dir}"), "sh"]),
+        None => command.current_dir(dir),
+    };
+    assert!(command.args(["-ec", line]).stdout(Stdio::null()).status().expect("sh").success(), "{line}");
 }
 
 fn fill(dir: &Path) {
@@ -97,7 +104,9 @@ pub(crate) fn table() {
     );
     println!("|---|---|---|---|---|---|---|");
     for (name, aim, work) in ROWS {
-        let [disk, only, shared] = [local.path(), &alone.dir(), &reader].map(|dir| best(work, dir));
+        let turn = |_| [local.path(), &alone.dir(), &reader].map(|dir| best(work, dir));
+        let least = |one: [f64; 3], other: [f64; 3]| std::array::from_fn(|nth| one[nth].min(other[nth]));
+        let [disk, only, shared] = (0..TURNS).map(turn).fold([f64::INFINITY; 3], least);
         let other = others.as_ref().map_or_else(|| "-".to_owned(), |dir| format!("{:.1}", best(work, dir)));
         println!("| {name} | {disk:.1} | {only:.1} | {shared:.1} | {:.1} | {aim} | {other} |", shared / only);
     }
@@ -105,8 +114,10 @@ pub(crate) fn table() {
 
 /// Names in the directory that all read.
 const NAMES: u64 = 20;
-/// Between two looks of a mount at all of them, and between two changes.
+/// Between two changes, and between two looks of a mount at all of them.
 const PAUSE: Duration = Duration::from_millis(100);
+/// More mounts than these look less often: all have the same few cores.
+const EAGER: u32 = 8;
 
 /// Replace names in a directory while these mounts look at them. Answers what each change took, and the mean of a look.
 fn changed_beside(dir: &Path, readers: &[Second]) -> (Vec<Duration>, Duration) {
@@ -117,7 +128,7 @@ fn changed_beside(dir: &Path, readers: &[Second]) -> (Vec<Duration>, Duration) {
             (0..NAMES).for_each(|nth| _ = fs::metadata(dir.join(nth.to_string())).expect("stat"));
             nanos.fetch_add(begun.elapsed().as_nanos() as u64, Ordering::Relaxed);
             looks.fetch_add(NAMES, Ordering::Relaxed);
-            thread::sleep(PAUSE);
+            thread::sleep(PAUSE * (readers.len() as u32).div_ceil(EAGER));
         }
     };
     let change = |nth: u64| {
@@ -145,7 +156,7 @@ pub(crate) fn many_mounts() {
     in_memory(&daemon);
     (0..NAMES).for_each(|nth| fs::write(daemon.mem().join(nth.to_string()), b"").expect("create"));
     println!(
-        "\n### Mounts that look at {NAMES} names of a directory, and one that replaces them, each ten times a second\n"
+        "\n### Mounts that look at {NAMES} names of a directory, and one that replaces one ten times a second\n"
     );
     println!("| mounts that look | a rename, median ms | 99 of 100 | a stat, mean us |\n|---|---|---|---|");
     let mut readers = Vec::new();

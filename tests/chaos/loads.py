@@ -199,7 +199,8 @@ def large(here: Here) -> None:
     rest = random.Random(name).randbytes(MIB - 8)
     pieces = [number.to_bytes(8, "big") + rest for number in range(64)]
     if not writes:
-        with op("check", name) as got, (at / name).open("rb", 0) as file:
+        # Buffered: a read that an error cuts short is then followed by one that tells of it.
+        with op("check", name) as got, (at / name).open("rb") as file:
             is_same = all(file.read(MIB) == piece for piece in pieces)
             got.append("same" if is_same else "other-bytes")
         return

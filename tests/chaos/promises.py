@@ -87,8 +87,18 @@ class Check:
                 fault.hits(op.machine) and fault.start - 1 < op.end and op.start < fault.end + 5
                 for fault in self.faults
             )
-            if op.answer.startswith("!") and not is_hit and op.answer not in RACES.get(op.kind, ()):
+            is_due = op.answer in RACES.get(op.kind, ()) or self.is_of_killed_mount(op)
+            if op.answer.startswith("!") and not is_hit and not is_due:
                 yield f"an error: {op}"
+
+    def made(self, tag: str) -> float:
+        return int(tag.split(":")[1]) / 1e9 - self.began
+
+    def is_of_killed_mount(self, op: Op) -> bool:
+        """A file that was open there stays dead, when the machine has a mount again."""
+        kills = (fault for fault in self.faults if fault.name == "kill-mount" and fault.hits(op.machine))
+        is_dead = (op.kind, op.answer) == ("held", "!ENOTCONN")
+        return is_dead and any(self.made(op.value) < kill.end and kill.start < op.end for kill in kills)
 
     def appends(self) -> Iterator[str]:
         lines = Counter((self.files / "log").read_text(errors="replace").splitlines())
@@ -120,7 +130,7 @@ class Check:
         """Its machine had a fault before the bytes were flushed."""
         if "c:" not in tag or not str(got).startswith(("part", "empty")):
             return False
-        made, machine = int(tag.split(":")[1]) / 1e9 - self.began, int(tag.split(".")[0])
+        made, machine = self.made(tag), int(tag.split(".")[0])
         return any(fault.hits(machine) and fault.start - 8 < made < fault.end for fault in self.faults)
 
     def met_power_cut(self, op: Op) -> bool:

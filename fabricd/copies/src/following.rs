@@ -55,7 +55,9 @@ impl Inner {
             write(&self.dir, SURE, &boot)?;
         }
         let term = raft.record().map_or(0, |record| record.term(raft.term()));
-        lock(&self.state).copy = Copy::new(history, term, is_sure);
+        let mut state = lock(&self.state);
+        state.copy = Copy::new(history, term, is_sure);
+        state.rebooted.extend((!is_sure).then_some(self.own));
         Ok(())
     }
 

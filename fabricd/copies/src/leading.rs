@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_core::cluster::{
-    Ask, Effect, Entry, Event, GONE, Leader, Line, MISSED, Record, Request, Task, place,
+    Ask, Effect, Entry, Event, GONE, Has, Leader, Line, MISSED, Record, Request, Task, place,
 };
 use kos_raft::{News, now};
 use kos_types::{Error, Kind, NodeId, Result, lock};
@@ -86,6 +86,9 @@ impl Inner {
 
     fn lead_in(&self, state: &mut State, event: Event) {
         let Some(leader) = &mut state.leader else { return };
+        if let Event::Has(node, _, Has { is_sure: false, .. }) = event {
+            state.rebooted.insert(node);
+        }
         let effects = leader.step(now(), &state.copy, event);
         let term = leader.term();
         for effect in effects {
@@ -241,6 +244,7 @@ impl Inner {
         // Who waits is told so by that.
         state.waits.clear();
         if state.leader.take().is_some() {
+            state.rebooted.clear();
             self.tell(Role::Follows);
         }
     }

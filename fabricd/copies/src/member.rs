@@ -74,6 +74,8 @@ pub(crate) struct State {
     /// Those who wait for an answer.
     pub(crate) waits: BTreeMap<u64, SyncSender<()>>,
     pub(crate) last_wait: u64,
+    /// Machines whose copies were not sure, since this one led last.
+    pub(crate) rebooted: BTreeSet<NodeId>,
 }
 
 pub(crate) struct Inner {
@@ -140,6 +142,7 @@ impl Member {
                 leads_since: 0,
                 waits: BTreeMap::new(),
                 last_wait: 0,
+                rebooted: BTreeSet::new(),
             }),
             lines: Lines::new(inner.clone()),
             looks: AtomicBool::new(false),
@@ -209,6 +212,12 @@ impl Member {
     #[must_use]
     pub fn lead(&self, term: u64) -> Lead {
         Lead(Arc::clone(&self.0), term)
+    }
+
+    /// Whether a machine is known to have been started anew, or to have lost power, since this one led last.
+    #[must_use]
+    pub fn has_rebooted(&self, node: NodeId) -> bool {
+        lock(&self.0.state).rebooted.contains(&node)
     }
 
     /// What a leader needs beside the tables: those with copies keep it. Who has it already is not told again.

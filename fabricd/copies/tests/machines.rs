@@ -265,3 +265,24 @@ fn a_machine_that_joins_later_gets_a_copy_and_votes() {
     assert_eq!(machines[0].member().propose(&joins, LIMIT), Ok(None));
     in_sync(&mut machines, 3);
 }
+
+#[test]
+fn the_leader_knows_who_has_rebooted() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    in_sync(&mut machines, 3);
+    let first = change(&mut machines, None, 1);
+    let [rebooted, restarted] = [(first + 1) % 3, (first + 2) % 3];
+    for nth in [restarted, rebooted] {
+        machines[nth].end();
+        if nth == rebooted {
+            std::fs::write(machines[nth].dir.path().join("sure-since"), "an earlier boot").expect("writes");
+        }
+        machines[nth].start(&switch);
+        change(&mut machines, None, 2 + nth as u64);
+        in_sync(&mut machines, 3);
+    }
+    let [rebooted, restarted] = [rebooted, restarted].map(|nth| machines[nth].node);
+    wait("somebody to know", || machines.iter().any(|machine| machine.member().has_rebooted(rebooted)));
+    assert!(machines.iter().all(|machine| !machine.member().has_rebooted(restarted)));
+}

@@ -76,6 +76,7 @@ struct State {
     timer_at: u64,
     /// Changes that wait for keeps.
     changes: usize,
+    is_replaced: bool,
     stopping: bool,
 }
 
@@ -146,6 +147,7 @@ impl LeaseServer {
             duties: VecDeque::new(),
             timer_at: 0,
             changes: 0,
+            is_replaced: false,
             stopping: false,
         };
         let shared = Arc::new(Shared {
@@ -207,6 +209,9 @@ impl LeaseServer {
         loop {
             {
                 let mut state = lock(&self.shared.state);
+                if state.is_replaced {
+                    return Err(Error::new(Kind::TimedOut, "leases: another machine leads"));
+                }
                 // Whoever does not come back keeps what it has for the leader after a retired one.
                 if since.is_none() && (retire || !state.table.is_learning()) {
                     self.shared.step(&mut state, Event::RecallAll { retire });
@@ -221,6 +226,11 @@ impl LeaseServer {
             }
             thread::sleep(LOOK);
         }
+    }
+
+    /// Another leader has the sessions: [`Self::recall_all`] waits for none of them any more.
+    pub fn give_up(&self) {
+        lock(&self.shared.state).is_replaced = true;
     }
 
     /// Recall all keeps of these inodes, and wait until they are back or their sessions over.

@@ -414,6 +414,20 @@ fn a_recall_of_all_waits_for_sessions_that_have_not_come_back() {
     assert!(fabric.fences.load(Ordering::SeqCst) > 0);
 }
 
+/// Its machine could not follow the next leader meanwhile.
+#[test]
+fn a_leader_that_was_replaced_waits_for_nobody() {
+    let fabric = Arc::new(Fabric::default());
+    fabric.is_unsure.store(true, Ordering::SeqCst);
+    let server = LeaseServer::start(1, SHORT, [(SessionId(7), Epoch(1))], fabric).expect("a thread");
+    thread::scope(|scope| {
+        let all = scope.spawn(|| server.recall_all(false, PATIENCE));
+        server.give_up();
+        let refused = all.join().expect("no panic").expect_err("nobody has answered");
+        assert!(refused.to_string().contains("another machine leads"), "{refused}");
+    });
+}
+
 /// Its mounts may have been told by nobody that it is still there.
 #[test]
 fn a_leader_that_is_cut_off_fences_nobody() {

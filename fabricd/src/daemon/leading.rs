@@ -13,11 +13,11 @@ use fabricd::{Begins, Node, Options, Runner, RunnerOptions, Sessions, ShardStore
 use kos_copies::Member as Copy;
 use kos_rpc::{Authority, Cluster, Entrance, Member, Server, Shelf, site};
 use kos_types::state_files::LEADS;
-use kos_types::{Error, Kind, NodeId, Result, gone};
+use kos_types::{Error, Kind, NodeId, Result, SessionId, gone, whole_file};
 
 use super::alone;
 use super::control_files::View;
-use super::predecessor::Predecessor;
+use super::predecessor::{self, Predecessor};
 use super::process::raise_files;
 use super::published::{RUN, Run, publish};
 use super::socket::SocketHost;
@@ -51,6 +51,8 @@ pub(super) struct Leading {
     copies: BTreeSet<NodeId>,
     /// As it began with them.
     cluster: Cluster,
+    /// The last leader, and its mounts that may still come.
+    before: Option<(NodeId, Vec<SessionId>)>,
 }
 
 fn failed(e: &io::Error) -> Error {
@@ -114,7 +116,11 @@ impl Leading {
             accepts_loss: false,
             cluster: cluster.clone(),
         };
-        let (silent, gone) = predecessor.silent(store, &dir, begins).map_err(|e| failed(&e))?.unzip();
+        let before = predecessor::beside(&dir, begins);
+        let silent = match before {
+            Some((node, _)) => predecessor.is_silent(store, node).map_err(|e| failed(&e))?.then_some(node),
+            None => None,
+        };
         let node = Arc::new(Node::lead(&options, copy, Begins { silent, ..begins })?);
         node.events().add("lead", &format!("{} leads from now on", NodeId(own.id).name()));
         let workers = Arc::new(node.workers(&dir, Vec::new(), false)?);
@@ -152,7 +158,7 @@ impl Leading {
         view.sessions.resumes(dir.join(site::TAKES_OVER).exists());
         let server = super::listen(&socket, remote, raise_files()?, door);
         view.sessions.listening();
-        view.sessions.are_silent(gone.unwrap_or_default());
+        let before = end_mounts(before, &view.sessions, |node| silent.is_some() || copy.has_rebooted(node));
         let sessions = Arc::clone(&view.sessions);
         // What runs wrote through a mount, of this machine too.
         let flush = Box::new(move |_, _| sessions.flush_all());
@@ -176,6 +182,7 @@ impl Leading {
             stamps: Vec::new(),
             copies: BTreeSet::new(),
             cluster,
+            before,
         };
         leading.tell(copy)?;
         fs::write(leading.dir.join(LEADS), b"").map_err(|e| failed(&e))?;
@@ -198,6 +205,7 @@ impl Leading {
     /// Look after those who use it. Answers whether it is to begin anew.
     pub(super) fn look(&mut self, copy: &Copy) -> bool {
         self.await_mount();
+        self.before = end_mounts(self.before.take(), &self.view.sessions, |node| copy.has_rebooted(node));
         let now = stamps(&self.dir);
         let copies = copy.record().map(|record| record.copies.clone()).unwrap_or_default();
         if self.looked.elapsed() >= PERIOD || now != self.stamps || copies != self.copies {
@@ -235,7 +243,9 @@ impl Leading {
         let beside = self.view.sessions.beside().into_iter().map(|session| format!(" {}", session.0));
         let own = self.view.leads.map_or(0, |own| own.0);
         let beside = format!("{} {own}{}\n", self.term, beside.collect::<String>());
-        fs::write(self.dir.join(site::BESIDE), beside).map_err(|e| failed(&e))?;
+        if !fs::read_to_string(self.dir.join(site::BESIDE)).is_ok_and(|known| known == beside) {
+            whole_file::write(&self.dir, site::BESIDE, beside).map_err(|e| failed(&e))?;
+        }
         publish(&self.dir.join("status.json"), &self.view.status())?;
         copy.keep(&site::pack_for_others(&self.dir).map_err(|e| failed(&e))?);
         let said = self.view.node.others().into_iter().map(|other| (other.id, (other.host, other.rack)));
@@ -249,6 +259,11 @@ impl Leading {
             Ok(bytes) => copy.keep_now(&bytes, PART_LIMIT),
             Err(e) => kos_types::log!("fabricd: {}", failed(&e)),
         }
+    }
+
+    /// Another machine was elected: no mount answers this one any more.
+    pub(super) fn give_up(&self) {
+        self.view.sessions.give_up();
     }
 
     /// Make way: whoever waits for an answer asks the next leader.
@@ -266,6 +281,20 @@ impl Leading {
         drop(alone(node)?);
         left.map_err(|e| failed(&e)).and(stopped)
     }
+}
+
+/// Wait no longer for the mounts of the last leader, if its machine is gone. Answers what is still waited for.
+fn end_mounts(
+    before: Option<(NodeId, Vec<SessionId>)>,
+    sessions: &Sessions,
+    is_gone: impl Fn(NodeId) -> bool,
+) -> Option<(NodeId, Vec<SessionId>)> {
+    let (node, mounts) = before?;
+    if !is_gone(node) {
+        return Some((node, mounts));
+    }
+    sessions.are_silent(mounts);
+    None
 }
 
 /// When something changed that belongs to the metadata, and is kept beside it.

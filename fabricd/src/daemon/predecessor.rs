@@ -1,5 +1,5 @@
-//! The machine that led before this one. Where it says nothing at all its mounts are gone with it, and nobody need wait for them;
-//! where only its node has ended its kernel still answers.
+//! The machine that led before this one. Where it says nothing at all, or has rebooted, its mounts are gone, and nobody need wait for
+//! them; where only its node has ended its kernel still answers.
 
 use std::fs;
 use std::io;
@@ -41,24 +41,14 @@ impl Predecessor {
         Ok(())
     }
 
-    /// This machine begins to lead, with the metadata in `dir`. Answers the last leader and the sessions that were beside it, if
-    /// it is silent.
-    pub(super) fn silent(
-        &mut self,
-        store: &ShardStore,
-        dir: &Path,
-        begins: Begins,
-    ) -> io::Result<Option<(NodeId, Vec<SessionId>)>> {
-        let called = self.called.take();
-        let Some((node, sessions)) = beside(dir, begins).filter(|(node, _)| *node != self.own) else {
-            return Ok(None);
-        };
-        let call = match (called, store.address(node)) {
+    /// This machine begins to lead after `node`. Answers whether that is silent.
+    pub(super) fn is_silent(&mut self, store: &ShardStore, node: NodeId) -> io::Result<bool> {
+        let call = match (self.called.take(), store.address(node).filter(|_| node != self.own)) {
             (Some((called, call)), _) if called == node => call,
             (_, Some(addr)) => call(addr)?,
-            (_, None) => return Ok(None),
+            (_, None) => return Ok(false),
         };
-        Ok(call.join().is_ok_and(|is_silent| is_silent).then_some((node, sessions)))
+        Ok(call.join().is_ok_and(|is_silent| is_silent))
     }
 }
 
@@ -72,8 +62,8 @@ fn call(addr: SocketAddr) -> io::Result<JoinHandle<bool>> {
     thread::Builder::new().name("silent".into()).spawn(move || is_silent() && is_silent())
 }
 
-/// The machine that led last, and the sessions that ended with its lease.
-fn beside(dir: &Path, begins: Begins) -> Option<(NodeId, Vec<SessionId>)> {
+/// The machine that led last, and the sessions that ended with its lease, by the metadata in `dir`.
+pub(super) fn beside(dir: &Path, begins: Begins) -> Option<(NodeId, Vec<SessionId>)> {
     let text = fs::read_to_string(dir.join(site::BESIDE)).ok()?;
     let numbers = text.split_whitespace().map(|word| word.parse::<u64>().ok()).collect::<Option<Vec<_>>>()?;
     let [term, node, sessions @ ..] = &numbers[..] else { return None };

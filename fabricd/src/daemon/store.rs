@@ -205,9 +205,11 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
             leads.name_copies(copy, &mut known);
             leads.look(copy)
         });
-        if let Some(leads) =
-            leads.take_if(|leads| is_old || begins.is_none_or(|begins| begins.term != leads.term))
-        {
+        let is_over = |leads: &Leading| begins.is_none_or(|begins| begins.term != leads.term);
+        if let Some(leads) = leads.take_if(|leads| is_old || is_over(leads)) {
+            if is_over(&leads) {
+                leads.give_up();
+            }
             leads.end()?;
         }
         if let Some(begins) = begins.filter(|_| leads.is_none()) {

@@ -339,6 +339,11 @@ impl Sessions {
         self.leases.recall_all(true, PATIENCE)
     }
 
+    /// Another machine leads: nobody waits here for what mounts give back.
+    pub fn give_up(&self) {
+        self.leases.give_up();
+    }
+
     /// Wait for mounts that are about to be gone: the next leader would wait for each.
     pub fn await_leaving(&self, limit: Duration) {
         let until = Instant::now() + limit;

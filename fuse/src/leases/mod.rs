@@ -2,6 +2,7 @@
 
 mod free_pages;
 mod gate;
+mod just_made;
 mod name_cache;
 mod pages;
 mod sweeps;
@@ -17,6 +18,7 @@ use kos_types::{Ino, lock};
 pub(crate) use self::free_pages::drop_free;
 pub(crate) use self::gate::Alone;
 use self::gate::Gate;
+use self::just_made::JustMade;
 pub(crate) use self::name_cache::{NameCache, OwnedName, Version};
 use self::pages::Then;
 pub(crate) use self::pages::{Pages, Range, Tell, bytes, range};
@@ -39,6 +41,7 @@ pub(crate) struct LeaseState {
     pub(crate) gate: Gate,
     pub(crate) pages: Arc<Pages>,
     pub(crate) names: NameCache,
+    pub(crate) just_made: JustMade,
     pub(crate) sweeps: Arc<Sweeps>,
     /// Inodes that are open for writing. A mapping changes pages without a request, and a write holds them
     /// while it waits for its lease. So pages of these inodes are filled only under an exclusive lease.
@@ -93,6 +96,7 @@ impl LeaseState {
     }
 
     pub(crate) fn released(&self, ino: Ino, flags: i32) {
+        self.just_made.forget(ino);
         let mut writable = lock(&self.writable);
         if may_change(flags)
             && let Some(of) = writable.get_mut(&ino)

@@ -336,3 +336,17 @@ fn names_that_nobody_has_asked_for_are_missing_without_the_daemon_until_somebody
     second.umount(false);
     daemon.stop();
 }
+
+/// The mount answers the kernel's own question after a create from memory; that must not be the program's.
+#[test]
+fn the_first_look_at_a_new_file_shows_what_others_have_made_of_it() {
+    let (mut daemon, second) = mounted(true);
+    for (name, reads) in [("written", false), ("both", true)] {
+        let file = File::options().read(reads).write(true).create_new(true).open(second.mem().join(name));
+        let file = file.expect("create");
+        fs::write(daemon.mem().join(name), "by another one").expect("write");
+        assert_eq!(file.metadata().expect("fstat").len(), 14);
+    }
+    second.umount(false);
+    daemon.stop();
+}

@@ -144,6 +144,9 @@ impl<F: Fabric + 'static> Requests<F> {
         if let Some(found) = self.fs.job_found(node).transpose() {
             return reply(attributes(&self.fs, found));
         }
+        if let Some(attr) = self.fs.leases.just_made.take(node, thread) {
+            return reply(attributes(&self.fs, Ok(attr)));
+        }
         if self.fs.keeps(node) && self.fs.alone().is_none() {
             return self.fs.ask(vec![Want::names(node, Mode::Shared)], move |fs, leased| {
                 asked(fs, thread, leased.and_then(|()| fs.kept_or_asked(node)), reply);

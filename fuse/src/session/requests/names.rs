@@ -158,12 +158,16 @@ impl<F: Fabric + 'static> Requests<F> {
     ) {
         let (held_up, once) = (self.watch(from), self.opens(from));
         let (name, bits) = (name.to_vec(), (mode & 0o7777, umask, 0));
-        // Nobody else finds the file before this lease is given back, so it needs none of its own yet.
+        // Nothing of the file is kept yet, so it needs no lease of its own.
         self.fs.under_names((vec![dir], from.caller.pid), Vec::new(), move |fs, leased| {
             let (_held_up, _doing) = (held_up, once.doing());
             let make =
                 |()| fs.make((dir, &name), (FileKind::File, b""), bits, from.caller, Some(access(flags)));
-            reply(created(fs, dir, flags, leased.and_then(make)));
+            let created = created(fs, dir, flags, leased.and_then(make));
+            if let Some(made) = created.as_ref().ok().filter(|made| made.found.ttl.is_zero()) {
+                fs.leases.just_made.add(from.caller.pid, &made.found.attr);
+            }
+            reply(created);
         });
     }
 
