@@ -33,7 +33,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// For the first node to answer.
+/// For the leader to answer.
 const FIRST_LIMIT: Duration = Duration::from_secs(20);
 /// The same where it answers, and lets this machine in no more.
 const REFUSED_LIMIT: Duration = Duration::from_secs(2);
@@ -50,7 +50,7 @@ pub(crate) struct Standing {
 /// How this machine belongs to a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(crate) struct Joined {
-    /// `HOST:PORT,…`, which lead to the first node.
+    /// `HOST:PORT,…`, which lead to the leader.
     host: String,
     mount: PathBuf,
     /// Its number, and where it keeps shards; without, it only mounts.
@@ -275,7 +275,7 @@ impl Joined {
         if let Some((node, addr)) = self.node.zip(self.addr) {
             let began = Instant::now();
             while let Err(error) = announce(&self.host, &state.path, NodeId(node), addr) {
-                // Where the first node has moved, it tells this one so.
+                // Where the leader has moved, it tells this one so.
                 let limit = if error.kind() == Kind::NotPermitted { REFUSED_LIMIT } else { FIRST_LIMIT };
                 if began.elapsed() > limit {
                     let (host, advice) = (&self.host, Self::unfound(state));
@@ -313,7 +313,7 @@ impl Joined {
         Ok(Exit::Done)
     }
 
-    /// Where the first node is not found somebody may know better.
+    /// Where the leader is not found somebody may know better.
     fn advice(&self, state: &State) -> String {
         let first = Identity::of(&state.path).and_then(|identity| Address::machine(&self.host, identity));
         if first.is_ok_and(|first| first.answers()) { String::new() } else { Self::unfound(state) }
@@ -366,7 +366,7 @@ impl Joined {
         Ok(Standing { health, mounted, remarks })
     }
 
-    /// Where the first node is, as far as this machine was told.
+    /// Where the leader is, as far as this machine was told.
     fn first(&self, state: &State) -> String {
         followed(&state.path).map_or_else(|| self.host.clone(), |first| first.to_string())
     }

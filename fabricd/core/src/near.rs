@@ -96,7 +96,7 @@ struct Node {
     bytes: u64,
 }
 
-/// What the first node knows of all copies. It is in memory alone: the nodes tell a new one what they have.
+/// What the leader knows of all copies. It is in memory alone: the nodes tell a new one what they have.
 #[derive(Debug, Default)]
 pub struct Near {
     files: BTreeMap<Ino, Known>,

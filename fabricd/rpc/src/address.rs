@@ -43,7 +43,7 @@ impl fmt::Display for Address {
 }
 
 impl Address {
-    /// The first node of a cluster, to which one of `HOST:PORT,…` leads, asked by a member of it.
+    /// The leader of a cluster, to which one of `HOST:PORT,…` leads, asked by a member of it.
     ///
     /// # Errors
     /// `Invalid` where `identity` is none.
@@ -59,7 +59,7 @@ impl Address {
         Ok(cluster_of(&socket)?.map_or_else(|| Self::Beside(socket, Arc::default()), Self::Machine))
     }
 
-    /// Whether somebody there proves to be the first node, whatever else he says.
+    /// Whether somebody there proves to be the leader, whatever else he says.
     #[must_use]
     pub fn answers(&self) -> bool {
         self.connect().is_ok()

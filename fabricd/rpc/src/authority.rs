@@ -57,7 +57,7 @@ impl Authority {
         state.join(DIR).join(ROOT_KEY).exists()
     }
 
-    /// That of the cluster whose first node has this state directory, made where there is none.
+    /// That of the cluster whose leader has this state directory, made where there is none.
     ///
     /// # Errors
     /// When it can be neither read nor made.
@@ -179,7 +179,7 @@ fn is_for(certificate: &str, key: &KeyPair) -> bool {
     known.and_then(|known| key_in(&known)).is_some_and(|known| known == key.subject_public_key_info())
 }
 
-/// What only the first node of a cluster has, for this purpose.
+/// What only the leader of a cluster has, for this purpose.
 pub(crate) fn secret(state: &Path, purpose: &str) -> io::Result<[u8; 32]> {
     std::fs::read(state.join(DIR).join(ROOT_KEY)).map(|key| blake3::derive_key(purpose, &key))
 }

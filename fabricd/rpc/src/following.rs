@@ -1,4 +1,4 @@
-//! Where the first node is now: it tells the nodes, and each notes it in its state directory for the programs of its machine.
+//! Where the leader is now: it tells the nodes, and each notes it in its state directory for the programs of its machine.
 //! One that only mounts notes whom it may ask.
 
 use std::io;
@@ -13,7 +13,7 @@ use crate::roster;
 /// The note's file.
 const FILE: &str = "first-at";
 
-/// Note where the first node is.
+/// Note where the leader is.
 ///
 /// # Errors
 /// When it cannot be written.

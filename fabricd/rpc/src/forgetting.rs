@@ -1,4 +1,4 @@
-//! A machine belongs to the cluster no more: the first node lets it in no more, and has a new signing key where that one had
+//! A machine belongs to the cluster no more: the leader lets it in no more, and has a new signing key where that one had
 //! the old one.
 
 use std::fs;
@@ -25,7 +25,7 @@ use crate::tls_stream::TlsStream;
 /// For a node to hear that the list is another one: it asks when it is back, too.
 const TOLD_LIMIT: Duration = Duration::from_secs(2);
 
-/// Ask the first node at an address for something, as a member.
+/// Ask the leader at an address for something, as a member.
 pub(crate) fn ask(state: &Path, first: SocketAddr, ask: &Ask) -> Result<Told> {
     let caller = Caller::new(&Identity::of(state)?, PROTOCOL, ANYBODY)?;
     let tls = caller.call(first, CONNECT_LIMIT, FRAME_DEADLINE).map_err(|e| Error::io("connect", &e))?;
@@ -40,7 +40,7 @@ pub fn forget(host: &str, state: &Path, leaver: Leaver) -> Result<()> {
     ask_leader(host, state, &Ask::Forget(leaver)).map(drop)
 }
 
-/// Ask the first node who may come in.
+/// Ask the leader who may come in.
 ///
 /// # Errors
 /// `Invalid` where it is an earlier program; `Io`.

@@ -1,4 +1,4 @@
-//! Machines of a cluster as people write them, `HOST[:PORT],…`: whichever of them answers leads to the first node.
+//! Machines of a cluster as people write them, `HOST[:PORT],…`: whichever of them answers leads to the leader.
 
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::{fmt, io};

@@ -73,7 +73,7 @@ pub(crate) enum Told {
 
 type Outcome = std::result::Result<Told, (Kind, String)>;
 
-/// For one of several hosts to lead to the first node; names may take long.
+/// For one of several hosts to lead to the leader; names may take long.
 const SEARCH_LIMIT: Duration = Duration::from_secs(30);
 
 /// For another machine to lead.
@@ -155,7 +155,7 @@ fn admit(tls: &TlsStream, state: &Path, ask: Ask) -> Result<Told> {
             if before.is_some_and(|before| before.addr == addr) {
                 return Ok(Told::Known);
             }
-            // It may be on the machine of the first node.
+            // It may be on the machine of the leader.
             let member = Member { id, addr, state: before.and_then(|before| before.state.clone()) };
             cluster.members.retain(|member| member.id != id);
             cluster.members.push(member);
@@ -225,7 +225,7 @@ impl ServerCertVerifier for Named {
     }
 }
 
-/// Get what this machine proves itself with from the first node of a cluster, at one of `HOST:PORT,…`, and keep it in a state
+/// Get what this machine proves itself with from the leader of a cluster, at one of `HOST:PORT,…`, and keep it in a state
 /// directory. Answers its number where it is to be a node, and its own address as that machine sees it.
 ///
 /// # Errors
@@ -253,7 +253,7 @@ pub fn join(hosts: &str, token: &Token, state: &Path, is_node: bool) -> Result<(
 }
 
 /// Have the machine whose first node had the state directory `old` join those that go on without it, as a new node whose state
-/// is `new`. The first node is at one of `known` now, or where the other nodes say. Answers where, and as [`join`].
+/// is `new`. The leader is at one of `known` now, or where the other nodes say. Answers where, and as [`join`].
 ///
 /// # Errors
 /// As [`join`]; `TimedOut` where nobody says who leads.
@@ -261,7 +261,7 @@ pub fn join_again(old: &Path, new: &Path, known: &[SocketAddr]) -> Result<(Socke
     let identity = Identity::of(old)?;
     let secret = own_secret(old).map_err(|e| Error::io("join", &e))?;
     let token = Token { root: identity.root_fingerprint(), secret };
-    let mut failed = Error::new(Kind::TimedOut, "no machine says where the first node is now");
+    let mut failed = Error::new(Kind::TimedOut, "no machine says where the leader is now");
     let mut others = Cluster::of(old)?.members;
     others.retain(|member| member.state.is_none() && known.is_empty());
     let ask = |member: Member| {
@@ -311,7 +311,7 @@ pub(crate) fn ask_leader(host: &str, state: &Path, ask: &Ask) -> Result<Told> {
     }
 }
 
-/// The first node, as soon as it is found at one of `HOST:PORT,…`.
+/// The leader, as soon as it is found at one of `HOST:PORT,…`.
 fn greet(hosts: &str, config: &Arc<ClientConfig>) -> Result<TlsStream> {
     let (meets, met) = mpsc::channel();
     let mut left: Vec<_> = hosts.split(',').collect();

@@ -42,7 +42,7 @@ const STRANGE: Duration = Duration::from_secs(1);
 /// The same where a node is that does not lead: it may have been elected, and be about to.
 const ELSEWHERE: Duration = Duration::from_millis(50);
 
-/// The first node of a cluster.
+/// The leader of a cluster.
 pub struct Machine {
     /// `HOST:PORT,…`: whoever is there leads to it.
     name: String,
@@ -133,7 +133,7 @@ impl Machine {
         if !nodes.is_empty()
             && let Err(e) = note(self.identity.state(), &nodes)
         {
-            kos_types::log!("kos-rpc: who knows where the first node is: {e}");
+            kos_types::log!("kos-rpc: who knows where the leader is: {e}");
         }
         *others = nodes;
     }
@@ -201,7 +201,7 @@ impl Machine {
                 }
             }
             if left == 0 || Instant::now() >= until {
-                let unknown = || io::Error::new(ErrorKind::TimedOut, "no first node is found");
+                let unknown = || io::Error::new(ErrorKind::TimedOut, "no leader is found");
                 return Err(failed.unwrap_or_else(unknown));
             }
             if search.last.is_none_or(|last| last.elapsed() > PAUSE) {

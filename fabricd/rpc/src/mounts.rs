@@ -297,7 +297,7 @@ fn serve_mount<H: Host>(
         let may_know =
             if changes { may_answer(&shared.host, stream) } else { may_show(&shared.host, stream) };
         if !may_know {
-            return Err(io::Error::new(ErrorKind::TimedOut, "too few machines hear this first node"));
+            return Err(io::Error::new(ErrorKind::TimedOut, "too few machines hear this leader"));
         }
         let outcome: Outcome = answer.map_err(|e| (e.kind(), e.to_string()));
         let message = encode(&outcome).map_err(io::Error::other)?;

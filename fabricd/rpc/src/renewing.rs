@@ -19,7 +19,7 @@ use crate::joining::{Ask, Key, Told};
 use crate::tls::{CERTIFICATE, DIR, KEY, ROOT, Who, certificates, is_a, key_in};
 use crate::tls_stream::TlsStream;
 
-/// See whether the first node at an address, which has shown this, signs by another key than when this machine was there last.
+/// See whether the leader at an address, which has shown this, signs by another key than when this machine was there last.
 pub(crate) fn look(state: &Path, first: SocketAddr, shown: &[CertificateDer<'_>]) {
     /// One at a time.
     static RENEWS: AtomicBool = AtomicBool::new(false);

@@ -1,4 +1,4 @@
-//! Which machines may come in: a certificate says who somebody is, and the list here whether he still belongs. The first node
+//! Which machines may come in: a certificate says who somebody is, and the list here whether he still belongs. The leader
 //! has it beside the authority, by public keys; copies of the metadata have it too, and other nodes ask for it.
 //!
 //! Machines that got a certificate before there was a list are put on it when they come. Once one is forgotten that could sign
@@ -32,7 +32,7 @@ use list::{Known, List};
 const FILE: &str = "keys";
 /// Those that come at once are written at once.
 const SOON: Duration = Duration::from_millis(100);
-/// Between two tries to ask for it; the first node may just be starting.
+/// Between two tries to ask for it; the leader may just be starting.
 const PAUSE: Duration = Duration::from_millis(250);
 const TRIES: usize = 120;
 
@@ -42,7 +42,7 @@ pub(crate) struct Roster {
     inner: Mutex<Inner>,
     /// The authority is beside it: who is unknown is put on it.
     learns: bool,
-    /// This process has the first node, and writes it.
+    /// This process has the leader, and writes it.
     leads: AtomicBool,
     /// Held by whoever writes the file, and taken before the list.
     file: Mutex<()>,
@@ -87,7 +87,7 @@ fn find(state: &Path) -> Option<Arc<Roster>> {
     all.iter().filter_map(Weak::upgrade).find(|roster| roster.state == state)
 }
 
-/// This machine was told where the first node is: have who keeps shards here ask that who may come in.
+/// This machine was told where the leader is: have who keeps shards here ask that who may come in.
 pub(crate) fn ask_again(state: &Path) {
     if let Some(roster) = find(state) {
         roster.ask_soon();
@@ -279,7 +279,7 @@ impl Roster {
         }
     }
 
-    /// Ask the first node for it, which may just be starting.
+    /// Ask the leader for it, which may just be starting.
     fn ask_soon(self: &Arc<Self>) {
         if self.leads.load(Ordering::SeqCst) {
             return;
@@ -299,7 +299,7 @@ impl Roster {
     fn ask(&self) {
         loop {
             let before = *lock(&self.asked);
-            let mut told = Err(Error::new(Kind::TimedOut, "nobody said where the first node is"));
+            let mut told = Err(Error::new(Kind::TimedOut, "nobody said where the leader is"));
             for _ in 0..TRIES {
                 thread::sleep(PAUSE);
                 let Some(first) = followed(&self.state) else { continue };

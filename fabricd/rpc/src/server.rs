@@ -70,7 +70,7 @@ pub(crate) struct Shared<H: Host> {
 
 /// How other machines are let in.
 pub struct Remote {
-    /// The state directory of the first node of a cluster.
+    /// The state directory of the leader of a cluster.
     pub state: PathBuf,
     /// What mounts that code stripes themselves bring here, and read.
     pub shelf: Arc<dyn Shelf>,
@@ -254,7 +254,7 @@ fn accept<H: Host>(shared: &Arc<Shared<H>>, listener: &Listener) {
             return;
         }
         if matches!(incoming, Incoming::Remote(..)) && !shared.host.leads() {
-            // Whoever finds nobody here looks for the first node elsewhere.
+            // Whoever finds nobody here looks for the leader elsewhere.
             continue;
         }
         enter(shared, incoming);

@@ -160,7 +160,7 @@ impl Identity {
         self.served_by(protocols, false)
     }
 
-    /// The same of the first node, also for machines without a certificate, which want to join. They are shown who signs.
+    /// The same of the leader, also for machines without a certificate, which want to join. They are shown who signs.
     pub(crate) fn server_for_all(&self, protocols: &[&[u8]]) -> Result<Arc<ServerConfig>> {
         Roster::of(&self.state)?.lead()?;
         self.served_by(protocols, true)
@@ -199,7 +199,7 @@ impl Identity {
         let failed = |e: rustls::Error| invalid("TLS", e);
         let mut roots = Arc::clone(&self.roots);
         if !Authority::is_of(&self.state) {
-            // Who belongs to the cluster no more may have an earlier key of it. Only the first node knows whom it calls.
+            // Who belongs to the cluster no more may have an earlier key of it. Only the leader knows whom it calls.
             let mut newest = RootCertStore::empty();
             newest.add(self.root.clone()).map_err(failed)?;
             roots = Arc::new(newest);

@@ -99,7 +99,7 @@ fn file_of(state: &Path, secret: [u8; PART]) -> PathBuf {
 }
 
 impl Token {
-    /// A new one, by which so many machines may join the cluster whose first node has this state directory; for guests, with
+    /// A new one, by which so many machines may join the cluster whose leader has this state directory; for guests, with
     /// their rights. Those that are too old go.
     ///
     /// # Errors

@@ -505,7 +505,7 @@ impl ShardHost for Inner {
     }
 
     fn follow(&self, first: SocketAddr) -> Result<()> {
-        follow(&self.state, first).map_err(|e| Error::io("note of where the first node is", &e))
+        follow(&self.state, first).map_err(|e| Error::io("note of where the leader is", &e))
     }
 
     fn near(&self, files: Option<Vec<NearFile>>) -> Result<NearStatus> {

@@ -1,4 +1,4 @@
-//! Copies of sealed files in the memory of other nodes, as the first node has them made: what each is to have, what it has, and
+//! Copies of sealed files in the memory of other nodes, as the leader has them made: what each is to have, what it has, and
 //! which seals are being taken off.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -234,7 +234,7 @@ impl Near {
         Ok(())
     }
 
-    /// A node has a copy of which nobody knows here: an earlier first node had it made.
+    /// A node has a copy of which nobody knows here: an earlier leader had it made.
     fn adopt<T: Tables>(&self, tables: &T, seal: Seal, node: NodeId) -> Result<()> {
         // A file that is gone has none that counts.
         let found = match Self::find(tables, seal.ino) {

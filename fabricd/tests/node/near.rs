@@ -1,4 +1,4 @@
-//! Copies of sealed files on nodes that keep shards: real ones, with certificates, and a first node that has the file.
+//! Copies of sealed files on nodes that keep shards: real ones, with certificates, and a leader that has the file.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpListener};
@@ -29,7 +29,7 @@ const TIER: u64 = 64 << 20;
 /// Bytes of a file: several stripes, and an end that is no whole piece.
 const LEN: usize = (9 << 20) + 12_345;
 
-/// A first node that has files.
+/// A leader that has files.
 struct First {
     dir: TempDir,
     authority: Authority,
@@ -106,7 +106,7 @@ struct Store {
 }
 
 impl Store {
-    /// One that knows where the first node is, or does not.
+    /// One that knows where the leader is, or does not.
     fn new(first: &First, id: u16, knows: bool) -> Self {
         let (id, state) = (NodeId(id), first.dir.path().join(id.to_string()));
         first.authority.admit(id, &state).expect("signs");
@@ -241,7 +241,7 @@ fn copies_are_dropped_when_nobody_wants_or_reads_them_and_outlive_a_crash() {
     node.await_copy(&other);
     let read = File::open(node.path(&one)).expect("a copy");
     let status = node.near(Some(&[])).expect("told");
-    assert_eq!(status.files.len(), 2, "another first node may want them");
+    assert_eq!(status.files.len(), 2, "another leader may want them");
     let status = node.near(None).expect("a status");
     assert_eq!(status.files, [(one.seal, one.size)], "somebody reads it");
     // As after kill -9: the memory stays.

@@ -66,7 +66,7 @@ impl Joined {
     pub(crate) fn down(&self, state: &State) -> Outcome<bool> {
         // Its jobs stand in the mount, and begin again elsewhere.
         end_agent(state)?;
-        // Not whether it answers: with the first node away that question would itself use the mount.
+        // Not whether it answers: with the leader away that question would itself use the mount.
         let was_mounted = self.is_mounted()?;
         if was_mounted {
             self.detach(state)?;
@@ -79,7 +79,7 @@ impl Joined {
         Ok(was_mounted || stopped)
     }
 
-    /// `kos upgrade`. A mount that the first node lets in no more is made anew.
+    /// `kos upgrade`. A mount that the leader lets in no more is made anew.
     pub(crate) fn upgrade(&self, state: &State) -> Outcome {
         let is_upgraded = nodes::upgrade(self.node(state))? > 0;
         if self.is_mounted()? && self.usable()?.is_none() {

@@ -52,8 +52,8 @@ impl Joined {
         answer.map_err(|error| Failure::at("look at", &self.mount, &error))
     }
 
-    /// [`Self::mounted`], while the first node answers: one that never will again is taken away. Nobody serves it, or it is of
-    /// another build than the first node.
+    /// [`Self::mounted`], while the leader answers: one that never will again is taken away. Nobody serves it, or it is of
+    /// another build than the leader.
     pub(super) fn usable(&self) -> Outcome<Option<bool>> {
         let answer = self.answer()?;
         if !matches!(answer, Some(Answer::Error(_))) {

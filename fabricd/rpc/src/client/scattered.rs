@@ -1,5 +1,5 @@
 //! The short way of bytes between a mount on another machine and the nodes that keep them: it codes what it writes, and
-//! reads shards where they are. What this way does not do goes through the first node, which writes past nodes that are
+//! reads shards where they are. What this way does not do goes through the leader, which writes past nodes that are
 //! silent and decodes what is away.
 
 use std::collections::HashMap;
@@ -23,13 +23,13 @@ use crate::message::{Answer, Request, Scattered};
 use crate::shards::client::ShardClient;
 use crate::shards::server::SUMS_BYTES;
 
-/// Shorter stripes go through the first node: to ask for nodes takes longer than their bytes.
+/// Shorter stripes go through the leader: to ask for nodes takes longer than their bytes.
 const WRITE_MIN: usize = 256 << 10;
 /// The same of the first read of a stripe.
 const READ_MIN: usize = 64 << 10;
-/// What a node may take for a shard, as where the first node sends it.
+/// What a node may take for a shard, as where the leader sends it.
 const WRITE_LIMIT: Duration = Duration::from_secs(4);
-/// The same to read a part of one, before the first node is asked for it.
+/// The same to read a part of one, before the leader is asked for it.
 const READ_LIMIT: Duration = Duration::from_secs(1);
 /// A way that failed is left alone for so long, then twice as long each time.
 const REST_MIN: Duration = Duration::from_secs(1);

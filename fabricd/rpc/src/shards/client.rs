@@ -281,7 +281,7 @@ impl ShardClient {
         self.ask(&ShardRequest::DrainGpu { minor, drains }, &[], patience)?.done()
     }
 
-    /// Tell it that this is the first node, which listens at `port` for other machines.
+    /// Tell it that this is the leader, which listens at `port` for other machines.
     ///
     /// # Errors
     /// `TimedOut`; as the node says.
@@ -291,7 +291,7 @@ impl ShardClient {
         self.ask(&ShardRequest::Follow((own.ip(), port).into()), &[], patience)?.done()
     }
 
-    /// Where it was told that the first node is.
+    /// Where it was told that the leader is.
     pub(crate) fn first(&self, patience: Duration) -> Option<SocketAddr> {
         match self.ask(&ShardRequest::First, &[], patience).ok()?.answer(&mut []) {
             Ok(ShardAnswer::Text(addr)) => addr.parse().ok(),
@@ -302,7 +302,7 @@ impl ShardClient {
     /// Ask for something of its copy of the first node's tables; `data` is what follows.
     ///
     /// # Errors
-    /// `TimedOut`; `NotPermitted` where another machine has gone on as the first node; as the node says.
+    /// `TimedOut`; `NotPermitted` where another machine has gone on as the leader; as the node says.
     pub fn tables(
         &self,
         life: u64,

@@ -37,9 +37,9 @@ pub(crate) enum ShardRequest {
     Describe(MachinePart),
     /// Of its copy of the first node's tables. Another machine that goes on as the first node has another number.
     Tables { life: u64, request: TablesRequest },
-    /// The first node is there now.
+    /// The leader is there now.
     Follow(SocketAddr),
-    /// Where is the first node?
+    /// Where is the leader?
     First,
     /// The changes of its copy of the first node's tables that are behind this one by its own count follow the answer.
     Changes(u64),

@@ -50,7 +50,7 @@ pub trait Shelf: Send + Sync + 'static {
     /// `NotFound` when it is not there; `Io`.
     fn read(&self, shard: ShardName, at: u64, out: &mut [u8]) -> Result<()>;
 
-    /// Where the first node is, as far as this one was told.
+    /// Where the leader is, as far as this one was told.
     fn first(&self) -> Option<SocketAddr> {
         None
     }
@@ -116,7 +116,7 @@ pub trait ShardHost: Shelf {
     /// `Unsupported` where there is no copy of the metadata.
     fn meet(&self, there: &Here) -> Result<Here>;
 
-    /// Note where the first node is now.
+    /// Note where the leader is now.
     ///
     /// # Errors
     /// `Io`.
@@ -292,7 +292,7 @@ fn serve_greeted<H: ShardHost>(shared: &Shared<H>, stream: &TlsStream) -> io::Re
         return Err(io::Error::new(ErrorKind::PermissionDenied, "it has no certificate of this cluster"));
     }
     if stream.protocol() == MOUNT_PROTOCOL {
-        // Whoever asks finds it closed, and goes through the first node.
+        // Whoever asks finds it closed, and goes through the leader.
         let is_full = lock(&shared.connections).len() > SHARD_CONNECTIONS_MAX - SHARD_CONNECTIONS_KEPT;
         return if is_full { Ok(()) } else { serve_mount(stream, &*shared.host) };
     }

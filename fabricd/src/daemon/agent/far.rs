@@ -51,7 +51,7 @@ pub(super) fn stay(state: &Path, work: impl FnOnce() -> Result<()>) -> Result<()
     Ok(())
 }
 
-/// As the program that is installed now: the first node may be of that build.
+/// As the program that is installed now: the leader may be of that build.
 fn begin_anew() -> Error {
     let exec = |program: &Path| Command::new(program).arg0("fabricd").args(env::args_os().skip(1)).exec();
     if let Some(program) = installed() {

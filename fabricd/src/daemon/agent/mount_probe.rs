@@ -10,7 +10,7 @@ use kos_types::{Error, Kind, Result};
 
 /// Between two questions.
 const PERIOD: Duration = Duration::from_secs(5);
-/// One that says nothing for so long, although the first node is there, hangs.
+/// One that says nothing for so long, although the leader is there, hangs.
 const SILENT: Duration = Duration::from_secs(15);
 /// An error may be of a moment when nobody led.
 const ERRORS: u32 = 2;
@@ -62,7 +62,7 @@ impl MountProbe {
         self.answered.is_some()
     }
 
-    /// The first node is away, and the mount waits for it: that says nothing of the mount.
+    /// The leader is away, and the mount waits for it: that says nothing of the mount.
     pub(super) fn excuse(&mut self) {
         self.errors = 0;
         self.asked.iter_mut().for_each(|(_, since)| *since = Instant::now());

@@ -102,7 +102,7 @@ impl<'a> Sources<'a> {
     fn leave(&mut self) {
         self.node = None;
         if let Some(fabric) = self.fabric.take() {
-            // Without, the first node sees the connections end.
+            // Without, the leader sees the connections end.
             drop(fabric.leave());
         }
     }

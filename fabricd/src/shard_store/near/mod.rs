@@ -1,4 +1,4 @@
-//! Copies of sealed files that a node has near their readers, in its memory tier. The first node says which; here they are
+//! Copies of sealed files that a node has near their readers, in its memory tier. The leader says which; here they are
 //! made, given to other nodes in pieces, and given up where shards need their memory. [`kos_rpc::near`] says where they are.
 
 mod chain;

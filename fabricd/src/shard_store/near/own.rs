@@ -46,7 +46,7 @@ impl<'a> Own<'a> {
     }
 
     fn read_stripe(&self, id: StripeId, at: usize, out: &mut [u8]) -> bool {
-        // What is damaged comes from elsewhere, too; the first node's scrub finds it.
+        // What is damaged comes from elsewhere, too; the leader's scrub finds it.
         let here = shards::of_stripe(&self.store.db, id).unwrap_or_default();
         here.iter().any(|shard| self.store.shards.read_alone(id, shard.1, at, out).unwrap_or(false))
     }

@@ -23,13 +23,13 @@ const PART: u64 = STRIPE_BYTES_MAX as u64;
 const THREADS: usize = 2;
 /// How often a part follows extents that move away under it.
 const TRIES_MAX: u32 = 16;
-/// For a first node that is away.
+/// For a leader that is away.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Ask the first node where bytes are, as somebody who mounts nothing.
+/// Ask the leader where bytes are, as somebody who mounts nothing.
 pub(super) fn connect(state: &Path) -> Result<Client> {
     let first = followed(state)
-        .ok_or_else(|| Error::new(Kind::NotFound, "nobody has told where the first node is"))?;
+        .ok_or_else(|| Error::new(Kind::NotFound, "nobody has told where the leader is"))?;
     let server = Address::machine(&first.to_string(), Identity::of(state)?)?;
     let options = Options { server, dir: String::new(), source: String::new(), patience: PATIENCE };
     Client::connect(options, PATIENCE)

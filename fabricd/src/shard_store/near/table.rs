@@ -54,7 +54,7 @@ pub(super) struct Table {
     /// What there is to be, the most important first; none until it is told.
     list: Option<Vec<NearFile>>,
     pub(super) copies: BTreeMap<Seal, Copy>,
-    /// Copies that two questions left out, one after the other: a new first node has to hear of them before it can name them.
+    /// Copies that two questions left out, one after the other: a new leader has to hear of them before it can name them.
     surplus: BTreeSet<Seal>,
     /// It is another list than when the copier looked.
     pub(super) has_news: bool,
@@ -83,7 +83,7 @@ impl Table {
         self.listed().any(|file| file.seal == seal)
     }
 
-    /// The first node asks, and may say what there is to be.
+    /// The leader asks, and may say what there is to be.
     pub(super) fn asked(&mut self, files: Option<Vec<NearFile>>, usage: (u64, u64)) {
         let before: BTreeSet<Seal> = self.unlisted().into_iter().collect();
         if let Some(files) = files {
@@ -261,7 +261,7 @@ mod tests {
         assert_eq!(table.surplus(), []);
         table.asked(Some(vec![a]), USAGE);
         assert_eq!(table.surplus(), [b.seal]);
-        // As another first node.
+        // As another leader.
         table.asked(Some(Vec::new()), USAGE);
         assert_eq!(table.surplus(), [b.seal]);
         table.asked(None, USAGE);

@@ -158,7 +158,7 @@ impl<F: Fabric + 'static> Requests<F> {
         let want = || vec![whole(node, Mode::Shared)];
         self.fs.under(want, move |fs, leased| {
             match leased.and_then(|()| fs.attr(node)) {
-                // It may have begun before the first node was away.
+                // It may have begun before the leader was away.
                 Err(e) => sized(fs, attributes(fs, fs.attr_unasked(node).ok_or(e)), reply),
                 found => asked(fs, thread, found, reply),
             }
