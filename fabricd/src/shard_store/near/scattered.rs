@@ -28,8 +28,8 @@ const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Ask the leader where bytes are, as somebody who mounts nothing.
 pub(super) fn connect(state: &Path) -> Result<Client> {
-    let first = followed(state)
-        .ok_or_else(|| Error::new(Kind::NotFound, "nobody has told where the leader is"))?;
+    let first =
+        followed(state).ok_or_else(|| Error::new(Kind::NotFound, "nobody has told where the leader is"))?;
     let server = Address::machine(&first.to_string(), Identity::of(state)?)?;
     let options = Options { server, dir: String::new(), source: String::new(), patience: PATIENCE };
     Client::connect(options, PATIENCE)
