@@ -49,7 +49,7 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn attr_time(&self, attr: &Attr, thread: u32, is_sure: bool) -> Option<Duration> {
         // Without a lease nobody says when others have buffered something.
         let may = !self.is_relaxed(attr.ino);
-        let gets = |times: &mut Times, now| may && times.time_attr(now, attr);
+        let gets = |times: &mut Times, _| may && times.time_attr(attr);
         self.has_times(attr.ino).then(|| self.time((attr, is_sure), thread, gets))
     }
 

@@ -5,6 +5,7 @@ mod gate;
 mod just_made;
 mod name_cache;
 mod pages;
+mod progress;
 mod sweeps;
 mod times;
 

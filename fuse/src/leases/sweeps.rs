@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use kos_types::{Ino, lock};
 
 use super::pages::Then;
+use super::progress::Progress;
 use super::times::{Loose, TIME, Times};
 use crate::kernel_cache::Caches;
 
@@ -23,6 +24,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// A walk through a directory, and the names there that are wrong. The kernel has one for each thread at most.
 struct Walk {
     dir: Ino,
+    thread: Option<u32>,
     wrong: Vec<Loose>,
     then: Then,
 }
@@ -69,12 +71,12 @@ impl Sweeps {
         }
     }
 
-    /// Run something once the kernel answers none of these names any more.
-    pub(crate) fn without(&self, dir: Ino, wrong: Vec<Loose>, then: Then) {
+    /// Answer a thread once the kernel answers none of these names any more.
+    pub(crate) fn without(&self, (dir, thread): (Ino, u32), wrong: Vec<Loose>, then: Then) {
         let mut state = self.state();
         // Otherwise the mount ends, and nobody answers: EIO.
         if state.kernel.is_some() {
-            state.walks.push(Walk { dir, wrong, then });
+            state.walks.push(Walk { dir, thread: Some(thread), wrong, then });
             self.changed.notify_all();
         }
     }
@@ -86,7 +88,7 @@ impl Sweeps {
             let mut names = state.times.loose(Instant::now(), dir);
             names.retain(|loose| !loose.is_under_way);
             if !names.is_empty() && state.walks.iter().all(|walk| walk.dir != dir) {
-                state.walks.push(Walk { dir, wrong: names, then: Box::new(|| ()) });
+                state.walks.push(Walk { dir, thread: None, wrong: names, then: Box::new(|| ()) });
                 self.changed.notify_all();
             }
         }
@@ -94,8 +96,12 @@ impl Sweeps {
 
     /// Begin sweeps, and let walks go on.
     pub(crate) fn run(self: &Arc<Self>) {
-        let mut tidied = Instant::now();
+        let (mut tidied, mut progress) = (Instant::now(), Progress::default());
         loop {
+            if tidied.elapsed() >= TIME {
+                self.tidy(&mut progress);
+                tidied = Instant::now();
+            }
             let mut guard = self.state();
             let (state, now) = (&mut *guard, Instant::now());
             let Some(kernel) = state.kernel.clone() else {
@@ -103,10 +109,6 @@ impl Sweeps {
                 drop(guard);
                 return drop(unanswered);
             };
-            if now > tidied + TIME {
-                state.times.tidy(now);
-                tidied = now;
-            }
             for walk in &mut state.walks {
                 walk.wrong.retain(|name| state.times.lasts(now, walk.dir, name));
                 if !walk.wrong.is_empty() && state.swept.len() < SWEEPS_MAX && state.swept.insert(walk.dir) {
@@ -128,6 +130,23 @@ impl Sweeps {
                 free.into_iter().for_each(|walk| (walk.then)());
             }
         }
+    }
+
+    /// Find out which answers were used, and forget what is over.
+    fn tidy(&self, progress: &mut Progress) {
+        let unheard = {
+            let state = self.state();
+            // These sleep because they have no answer yet.
+            let waiting: HashSet<u32> = state.walks.iter().filter_map(|walk| walk.thread).collect();
+            let mut unheard = state.times.unheard(Instant::now());
+            unheard.retain(|one| !waiting.contains(&one.thread));
+            unheard
+        };
+        let have_run = progress.have_run(unheard);
+        self.with(|times, now| {
+            have_run.into_iter().for_each(|one| times.has_run(now, one));
+            times.tidy(now);
+        });
     }
 
     /// Answers whether there was a thread. Names that are not swept lapse.

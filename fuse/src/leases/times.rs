@@ -2,7 +2,7 @@
 //! It has no clock and tells nobody. The reasons are in docs/design/leases.md.
 //!
 //! The kernel uses an answer only when the thread that asked runs again, and counts its time from then. That it has is known
-//! when this thread asks something else.
+//! when this thread asks something else, or by a look at the thread.
 
 #[cfg(test)]
 mod tests;
@@ -20,8 +20,9 @@ use super::OwnedName;
 pub(crate) const TIME: Duration = Duration::from_secs(1);
 /// The kernel counts in ticks.
 const MARGIN: Duration = Duration::from_millis(100);
-/// A thread that asks nothing more has used its answer after so long: three times what a session lasts.
-const STANDS: Duration = Duration::from_secs(10);
+/// A thread that asks nothing more is looked at after so long. Its answer has gone out by then: a mount that stands still for
+/// less loses its session.
+const UNHEARD: Duration = Duration::from_secs(5);
 /// Nothing in a directory gets a time for so long after this mount has changed it: who changes it has the lock that a sweep needs.
 const QUIET: Duration = Duration::from_secs(5);
 /// Threads, inodes and names, each. Beyond it nothing more gets a time.
@@ -46,9 +47,17 @@ struct Answer {
 }
 
 impl Answer {
-    fn used_by(&self) -> Instant {
-        self.used.get().copied().unwrap_or_else(|| self.given + STANDS)
+    fn used_by(&self) -> Option<Instant> {
+        self.used.get().copied()
     }
+}
+
+/// A thread of which it is not known whether it has used its last answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Unheard {
+    pub(super) thread: u32,
+    /// Of that answer.
+    pub(super) count: u64,
 }
 
 /// An inode as it was last told.
@@ -65,8 +74,8 @@ struct Inode {
 
 impl Inode {
     /// Whether the kernel surely has this version.
-    fn is_proved(&self, now: Instant) -> bool {
-        self.proof.as_ref().is_some_and(|proof| proof.used_by() <= now)
+    fn is_proved(&self) -> bool {
+        self.proof.as_ref().is_some_and(|proof| proof.used_by().is_some())
     }
 }
 
@@ -86,13 +95,14 @@ struct Name {
 
 impl Name {
     fn has_lapsed(&self, now: Instant) -> bool {
-        self.unused.iter().map(Answer::used_by).fold(self.used, Instant::max) + TIME + MARGIN < now
+        let is_over = |used: Instant| used + TIME + MARGIN < now;
+        is_over(self.used) && self.unused.iter().all(|answer| answer.used_by().is_some_and(is_over))
     }
 
     /// Whether an answer about it may still be on its way.
-    fn is_under_way(&mut self, now: Instant) -> bool {
-        let used = self.unused.extract_if(.., |answer| answer.used_by() <= now);
-        self.used = used.map(|answer| answer.used_by()).fold(self.used, Instant::max);
+    fn is_under_way(&mut self) -> bool {
+        let used = self.unused.extract_if(.., |answer| answer.used_by().is_some());
+        self.used = used.filter_map(|answer| answer.used_by()).fold(self.used, Instant::max);
         !self.unused.is_empty()
     }
 }
@@ -137,6 +147,20 @@ impl Times {
         Some(*count)
     }
 
+    /// Those that are to be looked at.
+    pub(super) fn unheard(&self, now: Instant) -> Vec<Unheard> {
+        let is_due = |answer: &Answer| answer.used_by().is_none() && answer.given + UNHEARD <= now;
+        let due = self.threads.iter().filter(|(_, (answer, _))| is_due(answer));
+        due.map(|(&thread, &(_, count))| Unheard { thread, count }).collect()
+    }
+
+    /// One of those has used that answer.
+    pub(super) fn has_run(&mut self, now: Instant, Unheard { thread, count }: Unheard) {
+        if self.threads.get(&thread).is_some_and(|&(_, last)| last == count) {
+            self.heard(now, thread);
+        }
+    }
+
     /// A thread is answered with attributes. `counts`: the kernel is told nothing of the inode before that.
     pub(crate) fn answers(&mut self, now: Instant, thread: u32, attr: &Attr, counts: bool) {
         let before = self.heard(now, thread);
@@ -155,7 +179,7 @@ impl Times {
         if inode.version != new.version {
             *inode = Inode { has_time: inode.has_time, ..new };
         }
-        if counts && !inode.is_proved(now) && before.is_some_and(|before| before >= inode.since) {
+        if counts && !inode.is_proved() && before.is_some_and(|before| before >= inode.since) {
             inode.proof = Some(answer);
         }
     }
@@ -173,10 +197,10 @@ impl Times {
     }
 
     /// Whether the attributes that were just [answered](Self::answers) get a time. Their keep is held.
-    pub(crate) fn time_attr(&mut self, now: Instant, attr: &Attr) -> bool {
+    pub(crate) fn time_attr(&mut self, attr: &Attr) -> bool {
         let is_open = !self.has_loose(attr.ino) && !self.is_ending;
         let Some(inode) = self.inodes.get_mut(&attr.ino).filter(|_| is_open) else { return false };
-        let gets = inode.is_proved(now) && inode.version == version(attr);
+        let gets = inode.is_proved() && inode.version == version(attr);
         inode.has_time |= gets;
         gets
     }
@@ -186,13 +210,13 @@ impl Times {
         let Some((answer, _)) = self.threads.get(&thread).cloned() else { return false };
         let is_loose = self.is_loose(&key);
         // With another size than it has the kernel waits for pages before it uses the answer.
-        let is_proved = self.inodes.get(&ino).is_some_and(|inode| inode.is_proved(now));
+        let is_proved = self.inodes.get(&ino).is_some_and(Inode::is_proved);
         let is_full = self.names.len() >= ENTRIES_MAX || self.is_ending;
         if is_loose || !is_proved || self.is_busy(now, key.0) || is_full {
             return false;
         }
         let name = self.record(now, key, ino);
-        let gets = name.ino == ino && (!name.is_under_way(now) || name.unused.len() < UNUSED_MAX);
+        let gets = name.ino == ino && (!name.is_under_way() || name.unused.len() < UNUSED_MAX);
         name.unused.extend(gets.then_some(answer));
         gets
     }
@@ -282,7 +306,7 @@ impl Times {
                 self.remove(&key);
                 continue;
             };
-            let is_under_way = known.is_under_way(now);
+            let is_under_way = known.is_under_way();
             let ino = Some(known.ino).filter(|_| !known.is_mixed && (is_under_way || !are_many));
             loose.push(Loose { name: key.1, ino, is_under_way, made: known.made, serial: known.serial });
         }
@@ -323,7 +347,7 @@ impl Times {
 
     /// Forget what is over.
     pub(crate) fn tidy(&mut self, now: Instant) {
-        self.threads.retain(|_, (answer, _)| now < answer.given + STANDS);
+        self.threads.retain(|_, (answer, _)| answer.used_by().is_none() || now < answer.given + UNHEARD);
         self.changed.retain(|_, at| now < *at + QUIET);
         let lapsed = self.names.iter().filter(|(_, name)| name.has_lapsed(now));
         for key in lapsed.map(|(key, _)| key.clone()).collect::<Vec<_>>() {

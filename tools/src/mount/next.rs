@@ -24,7 +24,7 @@ use crate::control::Shown;
 pub(crate) const GOES_ON: &str = "KOS_MOUNT_GOES_ON";
 /// The first word of a program that only says, by its exit code, whether it could go on with what is of the next word's format.
 pub(crate) const TAKES: &str = "--takes";
-/// For a moment at which nothing is half done: names that the kernel answers lapse within 12 s, and a leader comes within 5.
+/// For a moment at which nothing is half done: names that the kernel answers lapse within 8 s, and a leader comes within 5.
 const PATIENCE: Duration = Duration::from_secs(30);
 const TAKES_LIMIT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(5);

@@ -21,6 +21,7 @@ enum Bug {
     TimeWithoutProof,
     ExpiresWhatIsUnderWay,
     CountedFromTheAnswer,
+    TakenToHaveRun,
     RenameForgotten,
     RenamesWhatIsOld,
     NeverLapses,
@@ -125,7 +126,7 @@ impl World {
                 0..=1 => world.elsewhere(),
                 2..=14 => world.kept.extend(world.truth().names.into_iter().chain([DIR])),
                 15..=29 => world.sweep(),
-                30 if bug != Some(Bug::NeverLapses) => world.times.tidy(world.now()),
+                30 if bug != Some(Bug::NeverLapses) => world.tidy(),
                 nth => world.go_on(nth % THREADS).map_err(|what| format!("seed {seed}: {what}"))?,
             }
         }
@@ -182,7 +183,17 @@ impl World {
         self.times.swept(DIR, loose);
     }
 
-    /// A thread is answered, and may not run for up to three seconds.
+    fn tidy(&mut self) {
+        for one in self.times.unheard(self.now()) {
+            let next = &self.threads[one.thread as usize - 1].next;
+            if !matches!(next, Next::Attr(..) | Next::Entry(..)) || self.bug == Some(Bug::TakenToHaveRun) {
+                self.times.has_run(self.now(), one);
+            }
+        }
+        self.times.tidy(self.now());
+    }
+
+    /// A thread is answered, and may not run for up to three seconds; seldom for fifteen, which no call has to answer for.
     fn answer(&mut self, nth: usize, attr: &Attr) {
         self.times.answers(self.now(), nth as u32 + 1, attr, true);
         if self.bug == Some(Bug::CountedFromTheAnswer) {
@@ -190,6 +201,10 @@ impl World {
         }
         if self.rng.below(8) == 0 {
             self.threads[nth].stands_until = self.step + self.rng.below(300) as u32;
+        } else if self.rng.below(200) == 0 {
+            let steps = self.rng.below(1500) as u32;
+            self.threads[nth].stands_until = self.step + steps;
+            self.threads.iter_mut().for_each(|thread| thread.began.1 += steps);
         }
     }
 
@@ -197,7 +212,7 @@ impl World {
         let (now, truth) = (self.now(), self.truth());
         let attr = attr(DIR, truth.mode);
         self.answer(nth, &attr);
-        let mut has_time = self.kept.contains(&DIR) && self.times.time_attr(now, &attr);
+        let mut has_time = self.kept.contains(&DIR) && self.times.time_attr(&attr);
         let is_shut = self.times.has_loose(DIR);
         if self.kept.contains(&DIR)
             && self.bug == Some([Bug::TimeWithoutProof, Bug::TimeThoughShut][usize::from(is_shut)])
@@ -258,7 +273,7 @@ impl World {
 
     fn go_on(&mut self, nth: usize) -> Result<(), String> {
         let (Thread { next, name, began, stands_until, .. }, now) = (self.threads[nth].clone(), self.now());
-        if STEP * (self.step - began.1) > DEADLINE {
+        if STEP * self.step.saturating_sub(began.1) > DEADLINE {
             return Err(format!("a call does not end at step {}", self.step));
         }
         let next = match next {
@@ -349,6 +364,7 @@ fn planted_mistakes_are_found() {
         (Bug::TimeWithoutProof, "old mode"),
         (Bug::ExpiresWhatIsUnderWay, "old name"),
         (Bug::CountedFromTheAnswer, "old"),
+        (Bug::TakenToHaveRun, "old"),
         (Bug::RenameForgotten, "old name"),
         (Bug::RenamesWhatIsOld, "old name"),
         (Bug::NeverLapses, "does not end"),
@@ -372,7 +388,9 @@ fn what_is_over_takes_no_memory() {
     }
     assert!(times.inodes.len() <= ENTRIES_MAX && times.threads.len() <= ENTRIES_MAX);
     assert_eq!(times.unkept(now, TREE), []);
-    times.tidy(now + STANDS + 2 * TIME);
+    let later = now + UNHEARD;
+    times.unheard(later).into_iter().for_each(|one| times.has_run(later, one));
+    times.tidy(later + 2 * TIME);
     assert!(times.threads.is_empty() && times.names.is_empty() && times.names_of.is_empty());
     assert!(!times.has_loose(DIR));
 }

@@ -126,7 +126,9 @@ pub(super) fn asked<F: Fabric>(
     found.ttl = fs.attr_time(&found.attr, thread, found.sure).unwrap_or(found.ttl);
     match plain(fs.wrong_names(&found.attr)) {
         Ok(wrong) if wrong.is_empty() => sized(fs, Ok(found), reply),
-        Ok(wrong) => fs.leases.sweeps.without(found.attr.ino, wrong, Box::new(move || reply(Ok(found)))),
+        Ok(wrong) => {
+            fs.leases.sweeps.without((found.attr.ino, thread), wrong, Box::new(move || reply(Ok(found))))
+        }
         Err(e) => reply(Err(e)),
     }
 }
