@@ -22,7 +22,11 @@ use crate::status::Away;
 const PUT_LIMIT: Duration = Duration::from_secs(4);
 /// The same for a sync, while the node answers others.
 const SYNC_LIMIT: Duration = Duration::from_secs(30);
-/// The same for what is small.
+/// The same from when the others have done enough: its disk may hang, and all changes wait behind a commit.
+const STRAGGLER_LIMIT: Duration = Duration::from_secs(3);
+/// After that it is not waited for, where the others are enough, for so long.
+const STALLED: Duration = Duration::from_secs(10);
+/// For what is small.
 const SHORT_LIMIT: Duration = Duration::from_secs(2);
 /// And for the first one, which a start waits for.
 const FIRST_LIMIT: Duration = Duration::from_millis(500);
@@ -49,6 +53,8 @@ pub(crate) struct OtherNode {
     is_new: AtomicBool,
     /// It may have shards that it was to free.
     has_more: AtomicBool,
+    /// When a sync last went on without it.
+    stalled: Mutex<Option<Instant>>,
     /// What it has is to be written anew.
     is_lost: AtomicBool,
     /// That is known of every stripe: nobody waits for it any more.
@@ -118,6 +124,7 @@ impl OtherNode {
             answers: AtomicBool::new(false),
             is_new: AtomicBool::new(false),
             has_more: AtomicBool::new(false),
+            stalled: Mutex::default(),
             is_lost: AtomicBool::new(false),
             is_written_off: AtomicBool::new(false),
             is_drained: AtomicBool::new(false),
@@ -260,6 +267,10 @@ impl OtherNode {
             }
         }
         Ok(())
+    }
+
+    fn is_stalled(&self) -> bool {
+        lock(&self.stalled).is_some_and(|since| since.elapsed() < STALLED)
     }
 
     /// How long a read may take before it is made elsewhere.
@@ -483,7 +494,8 @@ impl Nodes {
         }
         for (node, shards) in shards {
             let Ok(node) = self.answering(node) else { continue };
-            if let Err(e) = node.client.free(&shards, SHORT_LIMIT) {
+            let limit = if node.is_stalled() { LOOK } else { SHORT_LIMIT };
+            if let Err(e) = node.client.free(&shards, limit) {
                 kos_types::log!("fabricd: {e}; it frees {} shards when it is back", shards.len());
                 node.has_more.store(true, Ordering::Relaxed);
             }
@@ -491,32 +503,53 @@ impl Nodes {
     }
 
     /// Have shards survive a power cut where they are. `meanwhile` runs while the nodes do so. Answers what it does, and
-    /// the shards that may not, with the reason for one.
+    /// the shards that may not, with the reason for one. Those that one `can_lack` are not waited for long.
     pub(crate) fn sync<T>(
         &self,
         shards: BTreeMap<NodeId, Vec<ShardName>>,
         meanwhile: impl FnOnce() -> T,
+        can_lack: impl Fn(&T, &BTreeSet<ShardName>) -> bool,
     ) -> (T, BTreeSet<ShardName>, Option<Error>) {
-        let ask = |(node, shards): (NodeId, Vec<ShardName>)| {
-            let node = self.answering(node);
-            let asked = node.and_then(|node| Ok((node, node.client.sync(shards.clone(), SYNC_LIMIT)?)));
-            (shards, asked)
-        };
-        let asked: Vec<_> = shards.into_iter().map(ask).collect();
-        let done = meanwhile();
-        let (mut missing, mut error) = (BTreeSet::new(), None);
-        for (shards, asked) in asked {
-            match asked
-                .and_then(|(node, asked)| node.expect(&asked, SYNC_LIMIT).and_then(|()| asked.shards()))
+        let (mut waiting, mut missing, mut error) = (Vec::new(), BTreeSet::new(), None);
+        for (node, shards) in shards {
+            match self
+                .answering(node)
+                .and_then(|node| Ok((node, node.client.sync(shards.clone(), SYNC_LIMIT)?)))
             {
-                Ok(gone) if gone.is_empty() => {}
-                Ok(gone) => {
-                    missing.extend(gone);
-                    error = Some(Error::new(Kind::Io, "sync: a node has lost shards"));
-                }
+                Ok((node, asked)) => waiting.push((node, asked, shards)),
                 Err(e) => {
                     missing.extend(shards);
                     error = Some(e);
+                }
+            }
+        }
+        let done = meanwhile();
+        let (begun, mut needless) = (Instant::now(), None);
+        while let Some((_, first, _)) = waiting.first() {
+            let lacking =
+                || waiting.iter().flat_map(|(.., shards)| shards).chain(&missing).copied().collect();
+            if !first.wait(LOOK) {
+                needless = can_lack(&done, &lacking()).then(|| needless.unwrap_or_else(Instant::now));
+            }
+            let is_late = needless.is_some_and(|since| since.elapsed() >= STRAGGLER_LIMIT);
+            let is_over = |(node, asked, _): &mut (&OtherNode, Asked<'_>, _)| {
+                let is_spared = is_late || needless.is_some() && node.is_stalled();
+                asked.wait(Duration::ZERO) || is_spared || !node.answers() || begun.elapsed() >= SYNC_LIMIT
+            };
+            for (node, asked, shards) in waiting.extract_if(.., is_over) {
+                match node.expect(&asked, Duration::ZERO).and_then(|()| asked.shards()) {
+                    Ok(gone) if gone.is_empty() => {}
+                    Ok(gone) => {
+                        missing.extend(gone);
+                        error = Some(Error::new(Kind::Io, "sync: a node has lost shards"));
+                    }
+                    Err(e) => {
+                        if is_late {
+                            *lock(&node.stalled) = Some(Instant::now());
+                        }
+                        missing.extend(shards);
+                        error = Some(e);
+                    }
                 }
             }
         }

@@ -275,7 +275,10 @@ impl Stripes {
     fn stabilise(&self, durable: &mut DurableStripes) -> Result<()> {
         let lasting = durable.stripes.iter().filter(|taken| taken.policy.class == Class::Disk);
         let lasting: Vec<_> = lasting.flat_map(|taken| taken.spots.iter().flatten()).copied().collect();
-        let Unstable { places, shards, error: Some(error) } = sync_spots(self.tiers(), &lasting)? else {
+        let can_lack =
+            |shards: &BTreeSet<ShardName>| durable.stripes.iter().all(|taken| taken.can_lack(shards));
+        let Unstable { places, shards, error: Some(error) } = sync_spots(self.tiers(), &lasting, can_lack)?
+        else {
             return Ok(());
         };
         let is_out = |spot: &ShardLocation| match spot.elsewhere() {
@@ -301,7 +304,7 @@ impl Stripes {
 
     /// Have shards survive a power cut where they are, all of them.
     pub(crate) fn sync_all(&self, spots: &[ShardLocation]) -> Result<()> {
-        sync_spots(self.tiers(), spots)?.error.map_or(Ok(()), Err)
+        sync_spots(self.tiers(), spots, |_| false)?.error.map_or(Ok(()), Err)
     }
 
     /// No commit will name this stripe.
@@ -357,6 +360,14 @@ impl Stripes {
     }
 }
 
+impl Taken {
+    /// Whether it can be read without these shards of other nodes.
+    fn can_lack(&self, shards: &BTreeSet<ShardName>) -> bool {
+        let elsewhere = self.spots.iter().flatten().filter_map(ShardLocation::elsewhere);
+        elsewhere.filter(|(_, name)| shards.contains(name)).count() <= self.policy.geometry.m()
+    }
+}
+
 /// What may not survive a power cut.
 #[derive(Default)]
 struct Unstable {
@@ -369,7 +380,11 @@ struct Unstable {
 }
 
 /// Have shards survive a power cut, here and on other nodes at once. An error is one of this node's disks.
-fn sync_spots(tiers: &Tiers, spots: &[ShardLocation]) -> Result<Unstable> {
+fn sync_spots(
+    tiers: &Tiers,
+    spots: &[ShardLocation],
+    can_lack: impl Fn(&BTreeSet<ShardName>) -> bool,
+) -> Result<Unstable> {
     let (mut places, mut elsewhere) = (BTreeSet::new(), BTreeMap::<NodeId, Vec<ShardName>>::new());
     for spot in spots {
         match spot.elsewhere() {
@@ -378,7 +393,11 @@ fn sync_spots(tiers: &Tiers, spots: &[ShardLocation]) -> Result<Unstable> {
             None => {}
         }
     }
-    let (own, shards, error) = tiers.nodes.sync(elsewhere, || tiers.sync(&places));
+    let (own, shards, error) = tiers.nodes.sync(
+        elsewhere,
+        || tiers.sync(&places),
+        |own, shards| own.iter().all(|(_, synced)| synced.is_ok()) && can_lack(shards),
+    );
     let mut unstable = Unstable { places: BTreeSet::new(), shards, error };
     for (place, synced) in own {
         match synced {

@@ -13,7 +13,7 @@ const WRITE: u64 = 1 << 32;
 const FLOCK: u64 = 1 << 33;
 
 /// Whose locks of which file; those of flock(2) are apart.
-type Holder = (Ino, u64, bool);
+pub(crate) type Holder = (Ino, u64, bool);
 
 /// All of a mount.
 #[derive(Debug)]
@@ -60,7 +60,8 @@ impl LockRecords {
         changed: &FileLock,
         answer: &Result<LockAnswer>,
     ) {
-        if !matches!(answer, Ok(LockAnswer::Granted)) {
+        // What is given back is not taken again, whatever became of that.
+        if changed.kind.is_some() && !matches!(answer, Ok(LockAnswer::Granted)) {
             return;
         }
         // Held to the end, so that two changes of one owner are written in the order that they are asked for in.
@@ -74,6 +75,11 @@ impl LockRecords {
         }
         let before = if slots.is_empty() { held.remove(&holder) } else { held.insert(holder, slots) };
         before.into_iter().flatten().for_each(|slot| self.slots.put_back(slot));
+    }
+
+    /// An owner has lost his locks of a file: the next process is not to take them again, as nobody would give them back.
+    pub(crate) fn lose(&self, holder: Holder) {
+        lock(&self.held).remove(&holder).into_iter().flatten().for_each(|slot| self.slots.put_back(slot));
     }
 }
 

@@ -67,6 +67,7 @@ impl Locks {
     /// These locks are lost. What their holders read and write now others may change meanwhile.
     pub(crate) fn lose(&self, lost: &[(Ino, FileLock)]) {
         let lost: HashSet<_> = lost.iter().map(|(ino, lock)| (*ino, lock.owner, lock.flock)).collect();
+        lost.iter().for_each(|&holder| self.records.lose(holder));
         let mut broken = lock(&self.broken);
         let gone = |own: &Owner| lost.contains(&(own.0, own.1, own.3));
         broken.extend(lock(&self.owners).extract_if(gone).map(|own| own.2));

@@ -46,7 +46,7 @@ const PAUSE_LONG: Duration = Duration::from_millis(200);
 const GREETED: Duration = Duration::from_secs(1);
 /// On another machine a daemon that does not answer for so long is looked for anew: it may be elsewhere.
 const ANSWERED: Duration = Duration::from_secs(2);
-/// Before a job begins, for the mount to answer.
+/// Before and after a job, for the mount to answer.
 const MOUNT_LIMIT: Duration = Duration::from_secs(1);
 
 /// A worker for the jobs of a node.
@@ -316,6 +316,10 @@ impl Agent {
                     self.away.get_or_insert_with(Instant::now);
                 }
                 Ok(News::Launcher(Event::Ended(ended))) => {
+                    // One whose end is not told begins again.
+                    if let Place::Far(far) = &mut self.place {
+                        far.mount.after_job(MOUNT_LIMIT)?;
+                    }
                     self.services.ended(ended.attempt);
                     self.say(Said::Ended(ended.clone()));
                     let held = self.attempts.entry(ended.attempt).or_default();
@@ -470,7 +474,8 @@ impl Agent {
             Told::Start(mut task) => {
                 // One that is not begun is given to another worker.
                 if let Place::Far(far) = &mut self.place {
-                    far.mount.ask(MOUNT_LIMIT)?;
+                    far.mount
+                        .before_job(self.attempts.values().any(|held| held.ended.is_none()), MOUNT_LIMIT)?;
                 }
                 self.attempts.insert(task.attempt, Held::default());
                 if let Some(service) = &mut task.service {

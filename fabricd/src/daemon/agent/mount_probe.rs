@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use kos_fuse::probe::{Answer, Question};
 use kos_types::{Error, Kind, Result};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 /// Between two questions.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -15,6 +16,13 @@ const SILENT: Duration = Duration::from_secs(15);
 /// An error may be of a moment when nobody led.
 const ERRORS: u32 = 2;
 const POLL: Duration = Duration::from_millis(1);
+/// An answer is good enough for so long to begin a job: another one comes at its end.
+const FRESH: Duration = Duration::from_millis(100);
+/// A number that no later mount has, from Linux 6.8 on.
+const MNT_ID_UNIQUE: StatxFlags = StatxFlags::from_bits_retain(0x4000);
+
+/// What tells a mount from the next one at its place: its device and number.
+type Identity = (u32, u64);
 
 pub(super) struct MountProbe {
     dir: PathBuf,
@@ -22,11 +30,13 @@ pub(super) struct MountProbe {
     /// When it last answered.
     answered: Option<Instant>,
     errors: u32,
+    /// The mount that running jobs began with.
+    used: Option<Identity>,
 }
 
 impl MountProbe {
     pub(super) const fn new(dir: PathBuf) -> Self {
-        Self { dir, asked: None, answered: None, errors: 0 }
+        Self { dir, asked: None, answered: None, errors: 0, used: None }
     }
 
     /// See whether it answers, as is known since a few seconds.
@@ -55,6 +65,44 @@ impl MountProbe {
                 thread::sleep(POLL);
             }
         }
+    }
+
+    /// A job is about to begin, perhaps `beside` others.
+    ///
+    /// # Errors
+    /// As [`Self::look`].
+    pub(super) fn before_job(&mut self, beside: bool, limit: Duration) -> Result<()> {
+        if !beside {
+            self.used = self.identity();
+        }
+        if self.answered.is_some_and(|answered| answered.elapsed() < FRESH) {
+            Ok(())
+        } else {
+            self.ask(limit)
+        }
+    }
+
+    /// A job has ended. It may not have noticed that its writes failed.
+    ///
+    /// # Errors
+    /// Where the mount that it began with is dead, or has made way for another.
+    pub(super) fn after_job(&mut self, limit: Duration) -> Result<()> {
+        if self.asked.is_some() {
+            // That answer may be from before. One that is dead keeps nobody waiting.
+            self.ask(Duration::ZERO)?;
+        }
+        if self.asked.is_none() {
+            self.ask(limit)?;
+        }
+        let other =
+            || Error::new(Kind::Io, format!("{} was mounted anew under its jobs", self.dir.display()));
+        (self.identity() == self.used).then_some(()).ok_or_else(other)
+    }
+
+    /// The mount is not asked.
+    fn identity(&self) -> Option<Identity> {
+        let found = statx(CWD, &self.dir, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID | MNT_ID_UNIQUE);
+        found.ok().map(|found| (found.stx_dev_minor, found.stx_mnt_id))
     }
 
     /// Whether it ever did.

@@ -273,3 +273,46 @@ fn a_job_that_ends_just_after_its_mount_was_given_up_begins_again() {
         machine.kos(&["down"]);
     }
 }
+
+#[test]
+fn a_job_whose_mount_was_killed_and_made_anew_begins_again() {
+    let (machines, _switch) = cluster(2);
+    let [first, second] = &machines[..] else { panic!("two") };
+    // Its writes fail, and it takes no notice.
+    let script = "touch /kos/mem/began; while [ $KOS_ATTEMPT = 1 ] && ls /kos/mem >/dev/null 2>&1; do sleep 0.1; done; \
+                  echo $KOS_ATTEMPT >/kos/mem/result; true";
+    first.drop_job("writes", "--on=node=node-2", script);
+    wait_for("its file", || first.run(&["test", "-e", "/kos/mem/began"]).0 == Some(0));
+    second
+        .find(&["--serve", "/kos"])
+        .into_iter()
+        .for_each(|pid| kill_process(pid, Signal::KILL).expect("kills"));
+    second.kos(&["up"]);
+    assert_eq!(first.expect(&["cat", "/kos/jobs/by-name/writes/wait"]), "0\n");
+    assert!(first.expect(&["cat", "/kos/mem/result"]).trim().parse::<u32>().expect("its attempt") > 1);
+    for machine in [second, first] {
+        machine.kos(&["down"]);
+    }
+}
+
+#[test]
+fn a_lock_that_was_lost_is_not_taken_again_by_the_next_program() {
+    let (machines, _switch) = cluster(2);
+    let [first, second] = &machines[..] else { panic!("two") };
+    second.install_other();
+    let is_free = || first.run(&["flock", "-n", "/kos/mem/lock", "true"]).0 == Some(0);
+    let mut holds = second.begin("exec 3>/kos/mem/lock; flock 3; touch /tmp/locked; exec sleep 1000");
+    wait_for("the lock", || second.run(&["test", "-e", "/tmp/locked"]).0 == Some(0));
+    let mount = second.find(&["--serve", "/kos"]);
+    mount.iter().for_each(|&pid| kill_process(pid, Signal::STOP).expect("stops"));
+    let given_up = std::panic::catch_unwind(|| wait_for("the end of its session", is_free));
+    mount.iter().for_each(|&pid| kill_process(pid, Signal::CONT).expect("goes on"));
+    given_up.expect("it is given up");
+    wait_for("its next session", || second.run(&["mkdir", "-p", "/kos/mem/back"]).0 == Some(0));
+    holds.kill().and_then(|()| holds.wait()).expect("a shell");
+    assert!(second.other_kos(&["upgrade"]).contains("upgraded /kos\n"));
+    assert!(is_free());
+    for machine in [second, first] {
+        machine.kos(&["down"]);
+    }
+}
