@@ -7,7 +7,7 @@ pub(crate) mod older;
 mod spill;
 mod split;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ use kos_rpc::{
     ShardStatus, Shelf, TablesRequest, TablesState, follow, followed, rack, serve_shards,
 };
 use kos_store::fault;
-use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal};
+use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, lock};
 
 use crate::events::Events;
 use crate::gpus;
@@ -62,6 +62,9 @@ struct Inner {
     old: HashMap<usize, u64>,
     /// Whoever changes a shard reads; whoever moves what nobody asked about writes.
     changing: RwLock<()>,
+    /// Held from a look at the index to its change. A request that took too long is asked again, and a place that is given back
+    /// twice takes the bytes of other shards with it.
+    indexing: Mutex<()>,
     /// Which stripes have shards in memory that may leave it.
     lru: Lru,
     /// Another one says that shards may have been lost.
@@ -133,6 +136,7 @@ impl ShardStore {
             moving: Mutex::default(),
             old,
             changing: RwLock::default(),
+            indexing: Mutex::default(),
             lru,
             generation: AtomicU64::new(generation),
             standby: Standby::new(first),
@@ -364,13 +368,16 @@ impl Shelf for Inner {
         }
         let _nothing_moves = self.changing();
         let beside: Vec<ShardLocation> = self.beside(name)?.into_iter().map(|shard| shard.2).collect();
-        let old = self.shards.spot(name.0, name.1)?;
         let new = self.shards.tiers.append(Target::from(kept), first_place(name), &beside, &[bytes])?;
         let stays = new.tier == TierId::Memory && kept.1 == Pin::Ram;
         let record = if stays { new.encode_pinned() } else { new.encode() };
-        let written = self.db.write_by(By::Caller, [(shards::key(name.0, name.1), record)]);
-        // After a refused change the index may name either: both stay until the next start.
-        written?;
+        let old = {
+            let _alone = lock(&self.indexing);
+            let old = self.shards.spot(name.0, name.1)?;
+            // After a refused change the index may name either: both stay until the next start.
+            self.db.write_by(By::Caller, [(shards::key(name.0, name.1), record)])?;
+            old
+        };
         self.shards.forget(name.0, name.1);
         if let Some(old) = old {
             self.shards.tiers.free(&old)?;
@@ -396,7 +403,7 @@ impl Shelf for Inner {
 
 impl ShardHost for Inner {
     fn sync(&self, shards: &[ShardName]) -> Result<Vec<ShardName>> {
-        let (mut places, mut missing) = (std::collections::BTreeSet::new(), Vec::new());
+        let (mut places, mut missing) = (BTreeSet::new(), Vec::new());
         let mut found = Vec::new();
         for &name in shards {
             match self.syncable(name)? {
@@ -420,10 +427,12 @@ impl ShardHost for Inner {
     fn free(&self, shards: &[ShardName]) -> Result<()> {
         let _nothing_moves = self.changing();
         let mut spots = Vec::with_capacity(shards.len());
-        for name in shards {
+        let alone = lock(&self.indexing);
+        for name in BTreeSet::from_iter(shards) {
             spots.extend(self.shards.spot(name.0, name.1)?);
         }
         self.db.write(shards.iter().map(|name| (shards::key(name.0, name.1), None)))?;
+        drop(alone);
         for name in shards {
             self.shards.forget(name.0, name.1);
             if self.beside(*name)?.is_empty() {
@@ -569,6 +578,26 @@ mod tests {
         let store = ShardStore::open(&options).expect("opens");
         assert_eq!(list(&store, None), names([0, 2]));
         assert_eq!(list(&store, Some((StripeId(2), 0))), [(StripeId(3), 0)]);
+        store.close().expect("closes");
+    }
+
+    #[test]
+    fn shards_that_several_free_at_once_take_no_others_with_them() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let store = ShardStore::open(&options(&dir)).expect("opens");
+        put(&store, 0..1000);
+        let names: Vec<ShardName> = (10..1000).map(|id| (StripeId(id), 0)).collect();
+        let all_are_there = std::sync::Barrier::new(4);
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| {
+                    all_are_there.wait();
+                    store.inner.free(&names).expect("frees");
+                });
+            }
+        });
+        assert_eq!(store.inner.list(None, 100).expect("lists").len(), 10);
+        (0..10).for_each(|id| store.inner.read((StripeId(id), 0), 0, &mut [0; 16]).expect("reads"));
         store.close().expect("closes");
     }
 

@@ -76,8 +76,8 @@ pub(crate) struct DurableStripes {
     stripes: Vec<Taken>,
     /// Those that are in memory and may leave it.
     in_ram: Vec<StripeId>,
-    /// Those that lack shards or could not be spread evenly.
-    defective: Vec<StripeId>,
+    /// Those that lack shards or could not be spread evenly, with the shards that only seem to be there.
+    defective: Vec<(StripeId, u32)>,
 }
 
 impl DurableStripes {
@@ -263,7 +263,7 @@ impl Stripes {
             }
             let spots: Vec<_> = found.spots.into_iter().map(Some).collect();
             if redundancy::judge(policy.geometry, &spots, 0, live).is_some() {
-                durable.defective.push(id);
+                durable.defective.push((id, 0));
             }
             durable.stripes.push(Taken { id, policy, spots });
         }
@@ -291,7 +291,12 @@ impl Stripes {
             out.extend(spots.iter_mut().filter_map(|spot| spot.take_if(|spot| is_out(spot))));
             match out.len() - before {
                 0 => {}
-                lacking if lacking <= policy.geometry.m() => durable.defective.push(*id),
+                lacking if lacking <= policy.geometry.m() => {
+                    // The tables give it to node 1, which nobody asks where that is another one.
+                    let seems = self.tiers().nodes.other(NodeId::FIRST).is_some();
+                    let left_out = (0..).zip(spots.iter()).filter(|(_, spot)| seems && spot.is_none());
+                    durable.defective.push((*id, left_out.map(|(index, _)| 1_u32 << index).sum()));
+                }
                 _ => {
                     self.free(&out);
                     return Err(error);
@@ -330,8 +335,8 @@ impl Stripes {
         for &id in &durable.in_ram {
             self.lru.insert(id);
         }
-        for &id in &durable.defective {
-            if let Err(e) = self.rejudge(id, |damaged| damaged) {
+        for &(id, left_out) in &durable.defective {
+            if let Err(e) = self.rejudge(id, |damaged| damaged | left_out) {
                 kos_types::log!(
                     "fabricd: stripe {:#x} is not whole or not evenly spread, and not counted: {e}",
                     id.0

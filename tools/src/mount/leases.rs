@@ -1,5 +1,6 @@
 //! The mount's leases: what holds them, and the connection to who grants them.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -15,6 +16,8 @@ struct Socket {
     link: LeaseLink,
     /// The session that was opened last: words of an earlier one's connection are not for it.
     current: Mutex<Option<SessionId>>,
+    /// The client's first one is to be left as well: it may have locks that the mount takes to be lost.
+    is_lost: AtomicBool,
 }
 
 impl Link for Socket {
@@ -25,7 +28,8 @@ impl Link for Socket {
     }
 
     fn open(&self) -> Result<Opened> {
-        if lock(&self.current).take().is_some() {
+        let had_one = lock(&self.current).take().is_some();
+        if self.is_lost.swap(false, Ordering::SeqCst) || had_one {
             if let Err(e) = self.client.leave() {
                 kos_types::log!("mount.kosfs: the lost session ends by itself: {e}");
             }
@@ -107,12 +111,13 @@ pub(crate) fn hold(
     let away = u64::try_from(away.as_micros()).unwrap_or(u64::MAX);
     let limits = Limits { away, ..Limits::DEFAULT };
     let link = LeaseLink::new(Arc::clone(client));
+    let is_lost = AtomicBool::new(matches!(start, Start::AfterLoss));
     let (current, leases) = match start {
         Start::Anew => (None, lease::Client::new(limits)),
         Start::AfterLoss => (None, lease::Client::after_loss(limits)),
         Start::With(holdings) => (Some(holdings.session), lease::Client::going_on(limits, holdings)),
     };
-    let socket = Arc::new(Socket { client: Arc::clone(client), link, current: Mutex::new(current) });
+    let socket = Arc::new(Socket { client: Arc::clone(client), link, current: Mutex::new(current), is_lost });
     let holder = Arc::new(LeaseClient::start(leases, cache, Arc::clone(&socket) as _)?);
     let end = End { holder: Arc::downgrade(&holder), socket: Arc::clone(&socket) };
     socket.link.start(Arc::new(end))?;
