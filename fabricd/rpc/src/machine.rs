@@ -3,6 +3,7 @@
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -129,13 +130,24 @@ impl Machine {
         if *others == nodes {
             return;
         }
-        // For the next mount; without, that looks where this one did.
-        if !nodes.is_empty()
-            && let Err(e) = note(self.identity.state(), &nodes)
-        {
-            kos_types::log!("kos-rpc: who knows where the leader is: {e}");
+        others.clone_from(&nodes);
+        if !nodes.is_empty() {
+            self.leave_word(move |state| note(state, &nodes));
         }
-        *others = nodes;
+    }
+
+    /// Write something for the next mount, which can do without. This one does not wait long for a disk that hangs.
+    fn leave_word(&self, write: impl FnOnce(&Path) -> io::Result<()> + Send + 'static) {
+        let (state, (done, written)) = (self.identity.state().to_owned(), mpsc::channel::<()>());
+        let failed = |e: &io::Error| kos_types::log!("kos-rpc: a note of where the leader is: {e}");
+        let writes = thread::Builder::new().name("note".into()).spawn(move || {
+            let _done = done;
+            write(&state).inspect_err(failed)
+        });
+        if writes.inspect_err(failed).is_ok() {
+            // It ends with the thread, or goes on alone.
+            _ = written.recv_timeout(SOON);
+        }
     }
 
     /// It takes a connection within `limit`, and has greeted after `patience`.
@@ -230,8 +242,7 @@ impl Machine {
                     *lock(&self.found) = Some(addr);
                     *lock(&self.silent) = None;
                     if told.contains(&addr) {
-                        // For the next mount; without, that looks for it, too.
-                        _ = follow(state, addr);
+                        self.leave_word(move |state| follow(state, addr));
                     }
                     return Ok(stream);
                 }

@@ -51,7 +51,11 @@ fn main() -> ExitCode {
             None if takes_over => Origin::TakenOver,
             None => Origin::New,
         };
-        return match serve::run(&args, origin) {
+        // Programs are not to wait for a disk of this machine that hangs.
+        kos_types::log_in_thread();
+        let served = serve::run(&args, origin);
+        kos_types::log_written();
+        return match served {
             Ok(()) => ExitCode::SUCCESS,
             Err(why) => {
                 // Heard by the starter before the mount answers, and by the log after.
