@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_rebuild_is_taken_to_go_on_as_it_has() {
-        let left = [(0, 900), (300, 900), (100_000, 1), (300, 0)];
+        let left = [(0, 900), (300, 900), (1000, 1), (300, 0)];
         let left = left.map(|(done, left)| seconds_left(Duration::from_secs(20), done, left));
         assert_eq!(left, [None, Some(60), Some(1), Some(0)]);
     }
