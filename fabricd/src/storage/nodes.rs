@@ -23,7 +23,7 @@ const PUT_LIMIT: Duration = Duration::from_secs(4);
 /// The same for a sync, while the node answers others.
 const SYNC_LIMIT: Duration = Duration::from_secs(30);
 /// The same from when the others have done enough: its disk may hang, and all changes wait behind a commit.
-const STRAGGLER_LIMIT: Duration = Duration::from_secs(3);
+const STRAGGLER_LIMIT: Duration = Duration::from_secs(2);
 /// After that it is not waited for, where the others are enough, for so long.
 const STALLED: Duration = Duration::from_secs(10);
 /// For what is small.

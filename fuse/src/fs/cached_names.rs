@@ -99,6 +99,9 @@ impl<F: Fabric> Fs<F> {
             Some(Some((ino, _))) => return Ok(Found::Inode(whole(ino, Mode::Shared))),
             None => {}
         }
+        if !is_leased && kept.asked(dir) {
+            kept.seen(&self.attr(dir)?);
+        }
         let version = if is_leased { self.begin_keeping(dir)? } else { None };
         let found = match self.lookup((dir, name)) {
             Err(e) if e.kind() == Kind::NotFound => None,

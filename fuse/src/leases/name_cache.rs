@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use kos_types::limits::NAME_BYTES_MAX;
-use kos_types::{Attr, Dirent, FileKind, Ino, lock};
+use kos_types::{Attr, Dirent, FileKind, Ino, Time, lock};
 
 /// Names and directories that are cached: some megabytes. Beyond it all are forgotten.
 const NAMES_MAX: usize = 65_536;
@@ -18,6 +18,8 @@ const BOUNCE: Duration = Duration::from_secs(1);
 /// Then none is asked for so long, and twice as long each next time.
 const PAUSE_FIRST: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// A pause ends when the directory stayed the same during so many questions, which a lease would have saved.
+const QUIET: u32 = 256;
 /// Directories of which that is remembered.
 const BOUNCES_MAX: usize = 4096;
 
@@ -48,6 +50,9 @@ struct Bounce {
     /// The end of its pause, or that recall.
     until: Instant,
     pause: Duration,
+    /// Since the last look at its time of change.
+    questions: u32,
+    ctime: Option<Time>,
 }
 
 #[derive(Default)]
@@ -172,7 +177,23 @@ impl NameCache {
             state.bounces.clear();
         }
         let pause = before.map_or(Duration::ZERO, |before| (2 * before.pause).clamp(PAUSE_FIRST, PAUSE_MAX));
-        state.bounces.insert(dir, Bounce { until: now + pause, pause });
+        state.bounces.insert(dir, Bounce { until: now + pause, pause, questions: 0, ctime: None });
+    }
+
+    /// A name was asked for without a lease. Answers whether it is time to see if its directory has changed.
+    pub(crate) fn asked(&self, dir: Ino) -> bool {
+        self.state().bounces.get_mut(&dir).is_some_and(|bounce| {
+            bounce.questions = (bounce.questions + 1) % QUIET;
+            bounce.questions == 1
+        })
+    }
+
+    /// End the pause of a directory that is as it was the last time.
+    pub(crate) fn seen(&self, dir: &Attr) {
+        let bounces = &mut self.state().bounces;
+        if bounces.get_mut(&dir.ino).and_then(|bounce| bounce.ctime.replace(dir.ctime)) == Some(dir.ctime) {
+            bounces.remove(&dir.ino);
+        }
     }
 
     /// Whether a directory is asked about without a lease for now, so that who changes it does not wait for this mount.
@@ -183,7 +204,7 @@ impl NameCache {
 
 #[cfg(test)]
 mod tests {
-    use kos_types::{Cred, Time};
+    use kos_types::Cred;
 
     use super::*;
 
@@ -231,5 +252,18 @@ mod tests {
         cache.recalled(now + tenth, DIR);
         cache.recalled(now + 2 * BOUNCE, DIR);
         assert!(!cache.bounces(now + 2 * BOUNCE, DIR));
+    }
+
+    #[test]
+    fn a_pause_ends_when_its_directory_has_become_quiet() {
+        let (cache, now) = (NameCache::default(), Instant::now());
+        (0..2).for_each(|_| cache.recalled(now, DIR));
+        let changed_at =
+            |secs| Attr::new(DIR, FileKind::Dir, 0o755, Cred { uid: 0, gid: 0 }, Time { secs, nanos: 0 });
+        for (secs, bounces) in [(1, true), (2, true), (3, true), (3, false)] {
+            assert_eq!((0..QUIET).filter(|_| cache.asked(DIR)).count(), 1);
+            cache.seen(&changed_at(secs));
+            assert_eq!(cache.bounces(now, DIR), bounces);
+        }
     }
 }
