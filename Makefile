@@ -68,6 +68,8 @@ endif
 
 MACHINES := $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)"
 CHAOS := $(MACHINES) tests/chaos/run.py
+# One of each kind.
+FAULTS := kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-disk,full,flicker,down,drain,upgrade
 
 .PHONY: help deps test-deps toolchain rocksdb build install package first-build run cluster demo stop test test-own test-others test-fuzz soak bench gpu gpu-test gpu-bench clean
 
@@ -145,20 +147,20 @@ test: test-deps rocksdb
 	@$(STEP) faults cargo build --release --locked --workspace --features fabricd/faults --bin fabricd-faults
 	@$(STEP) programs cargo test --release --locked --workspace --no-run
 	@$(MAKE) --no-print-directory -j test-own test-others test-fuzz || { $(STEP) end; exit 1; }
+	@$(STEP) chaos $(CHAOS) --pause 2 --faults $(FAULTS)
 	@$(STEP) end
 
 # Most of the time these wait, and so two go on at once.
 test-own:
 	@$(STEP) tests $(TEST) -- --skip machines::
+	@$(STEP) fuser env KOS_SESSION=fuser $(TEST) --lib tests::
+	@$(STEP) uring env KOS_SESSION=uring $(TEST) --lib tests::
+	@$(STEP) uring-socket env KOS_SESSION=uring $(TEST) --test socket
 
 test-others:
 	@$(STEP) suites-programs tests/suites/tools.sh
 	@$(STEP) machines $(TEST) --test cli -- --test-threads 2 machines::
-	@$(STEP) chaos $(CHAOS) --pause 2 --faults cut-1,kill-daemon,lossy,upgrade
 	@$(STEP) demo $(MACHINES) examples/serve/machines.sh
-	@$(STEP) fuser env KOS_SESSION=fuser $(TEST) --lib tests::
-	@$(STEP) uring env KOS_SESSION=uring $(TEST) --lib tests::
-	@$(STEP) uring-socket env KOS_SESSION=uring $(TEST) --test socket
 	@$(STEP) suites tests/suites/run.sh
 	@$(STEP) suites-cluster tests/suites/run.sh --nodes 6 --lose pjdfstest fio fsx-two-mounts sqlite-two-mounts
 	@$(STEP) suites-fuser env KOS_SESSION=fuser tests/suites/run.sh pjdfstest fsx

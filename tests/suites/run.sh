@@ -394,7 +394,7 @@ overlay() {
 nfs() {
     local far=${PWD/#$mount/$other} round
     cat >"$tmp/ganesha.conf" <<END
-NFS_CORE_PARAM { Protocols = 4; Bind_addr = 127.0.0.1; Enable_NLM = false; Enable_RQUOTA = false; }
+NFS_CORE_PARAM { Protocols = 4; Enable_NLM = false; Enable_RQUOTA = false; }
 NFSV4 { Graceless = true; Only_Numeric_Owners = true; RecoveryRoot = "$tmp/ganesha"; }
 MDCACHE { Dir_Chunk = 0; }
 EXPORT { Export_Id = 1; Path = "$far"; Pseudo = /kos; Access_Type = RW; Squash = None; Attr_Expiration_Time = 0; FSAL { Name = VFS; } }
@@ -404,7 +404,7 @@ END
     ganesha.nfsd -F -f "$tmp/ganesha.conf" -L STDERR -p "$tmp/ganesha.pid" &
     trap 'kill -9 $! && wait' EXIT
     mkdir -p dir/below
-    until nfs-ls "$(url dir)" | grep -q below; do kill -0 $! && sleep 0.2; done
+    until nfs-ls "$(url dir)" | grep -q below; do kill -0 $!; sleep 0.2; done
     for round in $(seq "$1"); do
         echo "round $round"
         head -c $((round * 70001)) /dev/urandom >draft
@@ -412,11 +412,12 @@ END
         nfs-cat "$(url dir/below/file)" | cmp - dir/below/file
         echo more >>dir/below/file
         nfs-cat "$(url dir/below/file)" | cmp - dir/below/file
-        nfs-cp dir/below/file "$(url "dir/copy-$round")"
-        cmp dir/below/file "dir/copy-$round"
+        head -c 3000 /dev/urandom >small # Debian's client writes no more than a page, to any server
+        nfs-cp small "$(url "dir/copy-$round")"
+        cmp small "dir/copy-$round"
         mv "dir/copy-$round" dir/below/moved
         [ "$(nfs-ls "$(url dir)" | awk '{ print $NF }')" = below ]
-        nfs-cat "$(url dir/below/moved)" | cmp - dir/below/file
+        nfs-cat "$(url dir/below/moved)" | cmp - small
     done
 }
 

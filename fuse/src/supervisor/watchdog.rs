@@ -51,6 +51,11 @@ fn now() -> u64 {
     time.tv_sec.unsigned_abs() * 1_000_000 + time.tv_nsec.unsigned_abs() / 1000
 }
 
+/// When to step in after a session's end. That of a node that is alone never comes, and is the largest number.
+const fn due(until: u64) -> u64 {
+    until.saturating_add(OWN_MICROS)
+}
+
 /// Of one mount.
 #[derive(Debug)]
 pub(super) struct Watchdog {
@@ -72,7 +77,7 @@ impl Watchdog {
         match self.arena.valid_until() {
             0 => IDLE,
             until if until == self.answered => IDLE,
-            until => Duration::from_micros((until + OWN_MICROS).saturating_sub(now())).min(IDLE),
+            until => Duration::from_micros(due(until).saturating_sub(now())).min(IDLE),
         }
     }
 
@@ -99,7 +104,7 @@ impl Watchdog {
     pub(super) fn look(&mut self) {
         self.end_what_is_stuck();
         let until = self.arena.valid_until();
-        if until == 0 || until == self.answered || now() < until + OWN_MICROS {
+        if until == 0 || until == self.answered || now() < due(until) {
             return;
         }
         self.answered = until;
@@ -165,6 +170,22 @@ fn watch_by(socket: &OwnedFd) -> io::Result<()> {
             }
             // The mount's process has ended.
             Err(_) => return Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_session_without_an_end_is_not_over() {
+        let (arena, device) = (Arena::new().expect("arena"), fs::File::open("/dev/null").expect("open"));
+        let mut watchdog = Watchdog::new(Arc::clone(&arena), Arc::new(device.into()));
+        for (until, answered) in [(u64::MAX, 0), (1, 1)] {
+            arena.set_valid_until(until);
+            watchdog.look();
+            assert_eq!((watchdog.answered, watchdog.rest()), (answered, IDLE));
         }
     }
 }
