@@ -129,8 +129,9 @@ impl<F: Fabric> Fs<F> {
         if dir.kind != FileKind::Dir || !self.has_times(dir.ino) {
             return Ok(Vec::new());
         }
-        let mut wrong = Vec::new();
-        for loose in self.leases.sweeps.with(|times, now| times.loose(now, dir.ino)) {
+        let (all, mut wrong) = (self.leases.sweeps.with(|times, now| times.loose(now, dir.ino)), Vec::new());
+        let has_any = !all.is_empty();
+        for loose in all {
             let is_right = match loose.ino {
                 Some(ino) if self.is_known((dir.ino, &loose.name), ino) => true,
                 // It would be dropped as if it were removed, and what is mounted on it with it.
@@ -141,6 +142,9 @@ impl<F: Fabric> Fs<F> {
                 _ => false,
             };
             wrong.extend((!is_right).then_some(loose));
+        }
+        if has_any && wrong.is_empty() {
+            self.leases.sweeps.were_right(dir.ino);
         }
         Ok(wrong)
     }

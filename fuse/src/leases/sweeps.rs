@@ -18,6 +18,8 @@ use crate::kernel_cache::Caches;
 pub(crate) const SWEEPER: &str = "sweep";
 /// Directories that are swept at once.
 const SWEEPS_MAX: usize = 64;
+/// A sweep costs about as much as so many walks through a gate that is shut.
+const WALKS_A_SWEEP: u32 = 16;
 /// Between looks whether names have lapsed that somebody waits for.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -36,6 +38,8 @@ struct State {
     kernel: Option<Arc<dyn Caches>>,
     walks: Vec<Walk>,
     swept: HashSet<Ino>,
+    /// Walks that found all loose names right, since one of them led to a sweep.
+    compared: u32,
 }
 
 /// What a mount's kernel answers by itself beside other mounts.
@@ -91,6 +95,16 @@ impl Sweeps {
                 state.walks.push(Walk { dir, thread: None, wrong: names, then: Box::new(|| ()) });
                 self.changed.notify_all();
             }
+        }
+    }
+
+    /// A walk has found the loose names of a directory right. Where many do, these are swept all the same: that opens its gate.
+    pub(crate) fn were_right(&self, dir: Ino) {
+        let mut state = self.state();
+        state.compared = (state.compared + 1) % WALKS_A_SWEEP;
+        if state.compared == 0 {
+            drop(state);
+            self.soon(dir);
         }
     }
 
@@ -167,5 +181,31 @@ impl Sweeps {
             sweeps.changed.notify_all();
         };
         thread::Builder::new().name(SWEEPER.into()).spawn(sweep).is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kos_types::{Attr, Cred, FileKind, Time};
+
+    use super::*;
+
+    #[test]
+    fn a_loose_name_that_is_right_is_swept_once_many_have_walked_past_it() {
+        let (sweeps, dir, file) = (Sweeps::default(), Ino(50), Ino(51));
+        let attr =
+            Attr::new(file, FileKind::File, 0o644, Cred { uid: 0, gid: 0 }, Time { secs: 0, nanos: 0 });
+        // It does not lapse meanwhile.
+        let now = Instant::now() + Duration::from_secs(3600);
+        sweeps.with(|times, _| {
+            (0..3).for_each(|_| times.answers(now, 1, &attr, true));
+            assert!(times.time_name(now, 1, (dir, b"name".to_vec()), file));
+            times.heard(now, 1);
+            assert_eq!(times.unkept(now, file), []);
+        });
+        (1..WALKS_A_SWEEP).for_each(|_| sweeps.were_right(dir));
+        assert!(sweeps.state().walks.is_empty());
+        sweeps.were_right(dir);
+        assert_eq!(sweeps.state().walks[0].wrong[0].name, b"name");
     }
 }

@@ -119,7 +119,8 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
     fs.wanted_on_gpus = options.wanted_on_gpus.clone();
     fs.is_remote = options.remote;
     let fs = Arc::new(fs);
-    let session = if resumes { resume(&fs, kept.devices)? } else { begin::<F, S>(&fs, options)? };
+    let session =
+        if resumes { resume(&fs, kept.devices, options.threads)? } else { begin::<F, S>(&fs, options)? };
     if let Some(link) = link.filter(|_| !resumes)
         && let Err(e) = keep(link, &fs.arena, &session)
     {
@@ -219,8 +220,12 @@ fn find_connection(dir: &Path, was_gone: bool) -> Result<u32> {
 }
 
 /// Go on with the connection of an earlier process.
-fn resume<F: Fabric + 'static, S: Session<F>>(fs: &Arc<Fs<F>>, devices: Vec<OwnedFd>) -> Result<S> {
-    S::resume(Arc::clone(fs), devices).map_err(|e| Error::io("mount: go on", &e))
+fn resume<F: Fabric + 'static, S: Session<F>>(
+    fs: &Arc<Fs<F>>,
+    devices: Vec<OwnedFd>,
+    threads: usize,
+) -> Result<S> {
+    S::resume(Arc::clone(fs), devices, threads).map_err(|e| Error::io("mount: go on", &e))
 }
 
 /// Take over what that had. The leases begin first: with many open files it takes longer than a session lasts.

@@ -70,7 +70,7 @@ pub(crate) trait Session<F: Fabric>: Sized + Send + 'static {
     ///
     /// # Errors
     /// When the session cannot.
-    fn resume(_fs: Arc<Fs<F>>, _devices: Vec<OwnedFd>) -> io::Result<Self> {
+    fn resume(_fs: Arc<Fs<F>>, _devices: Vec<OwnedFd>, _threads: usize) -> io::Result<Self> {
         let what = "this session takes no connection over: stop the other one first";
         Err(io::Error::new(io::ErrorKind::Unsupported, what))
     }

@@ -79,6 +79,7 @@ pub(crate) struct Own<F, const RING: bool> {
     channels: Arc<Channels>,
     deferred: Arc<Deferred>,
     ring: Option<Ring>,
+    threads: usize,
 }
 
 /// What answers the requests of a connection.
@@ -225,10 +226,10 @@ impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
         if ring.is_none() {
             (1..threads).try_for_each(|_| channels.more())?;
         }
-        Ok(Self { dispatch, channels, deferred, ring })
+        Ok(Self { dispatch, channels, deferred, ring, threads })
     }
 
-    fn resume(fs: Arc<Fs<F>>, devices: Vec<OwnedFd>) -> io::Result<Self> {
+    fn resume(fs: Arc<Fs<F>>, devices: Vec<OwnedFd>, threads: usize) -> io::Result<Self> {
         let other =
             || io::Error::new(io::ErrorKind::InvalidData, "the earlier process was of another version");
         let agreed = fs.arena.terms().and_then(Agreed::of_words).ok_or_else(other)?;
@@ -238,7 +239,7 @@ impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
         devices.for_each(|device| channels.add(device));
         let deferred = Arc::<Deferred>::default();
         let dispatch = dispatch(fs, agreed, &channels, &deferred);
-        Ok(Self { dispatch, channels, deferred, ring: None })
+        Ok(Self { dispatch, channels, deferred, ring: None, threads })
     }
 
     fn serve_unanswered(&self) {
@@ -267,12 +268,12 @@ impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
     }
 
     fn serve(self) -> io::Result<()> {
-        let Self { dispatch, channels, deferred, ring } = self;
-        let Some(ring) = ring else { return serve_device(&dispatch, &channels) };
+        let Self { dispatch, channels, deferred, ring, threads } = self;
+        let Some(ring) = ring else { return serve_device(&dispatch, &channels, threads) };
         // By it come forgets and interrupts only.
         let end = ring.ender();
         let serve = move || {
-            let ended = serve_device(&dispatch, &channels);
+            let ended = serve_device(&dispatch, &channels, 1);
             end();
             ended
         };

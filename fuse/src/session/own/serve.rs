@@ -16,13 +16,14 @@ use super::threads::{ThreadPool, Worker};
 use super::unanswered::{RequestBuffer, Unanswered};
 use crate::session::protocol::{Agreed, HEADER_BYTES, Header, Operation, decode, opcode, split};
 
-/// Serve /dev/fuse with a thread for each descriptor at least, until the connection ends.
+/// Serve /dev/fuse with so many threads, and one for each descriptor at least, until the connection ends.
 pub(super) fn serve_device<F: Fabric + 'static>(
     dispatch: &Arc<Dispatch<F>>,
     channels: &Arc<Channels>,
+    threads: usize,
 ) -> io::Result<()> {
     let (all, dispatch, channels) = (channels.all(), Arc::clone(dispatch), Arc::clone(channels));
-    let threads = all.len();
+    let threads = threads.max(all.len());
     // Those beyond share a descriptor: the next process has to have all that there are.
     let serve = move |worker: &mut Worker| {
         serve_channel(&all[worker.number() % all.len()], &channels, &dispatch, worker)
