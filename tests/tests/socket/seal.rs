@@ -13,7 +13,7 @@ use kos_tests::seal::{bytes_cached, map, unseal};
 use kos_tests::{Daemon, Rng, caches, wait_for};
 use kos_types::fabric::{Copies as _, Files as _};
 use kos_types::{Access, Ino, Seal};
-use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
+use rustix::fs::{Advice, XattrFlags, fadvise, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
 
 use crate::second::Second;
@@ -118,17 +118,19 @@ fn pages_stay_in_each_mount_as_long_as_the_seal() {
             fs::write(writer, &data).expect("write");
             seal_closed(writer);
             let _inodes = [&here, &there].map(|path| caches::pinned(path));
-            for reader in [&here, &there] {
+            let _pages = [&here, &there].map(|reader| {
                 assert_eq!(kept(reader), 0, "what was there before is not the file");
                 wait_for("all in the page cache", || {
                     assert!(fs::read(reader).expect("read") == data, "{}", reader.display());
                     kept(reader) == BYTES
                 });
-            }
+                caches::pinned_pages(reader)
+            });
             fs::set_permissions(writer, Permissions::from_mode(0o640)).expect("chmod");
             if seed == 1 {
                 // As other tests do at any time, and a kernel that is short of memory.
                 caches::forget_unused();
+                fadvise(File::open(&there).expect("open"), 0, None, Advice::DontNeed).expect("fadvise");
             }
             for reader in [&here, &there] {
                 assert_eq!(fs::metadata(reader).expect("stat").mode() & 0o777, 0o640);
