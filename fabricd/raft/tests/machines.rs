@@ -210,9 +210,10 @@ fn one_that_is_named_leads_next() {
         let began = Instant::now();
         let mut asked = None::<Instant>;
         wait("it to lead", || {
-            // It may come to nothing; who is to end asks again.
-            if asked.is_none_or(|asked| asked.elapsed() > AGAIN) {
-                machines[first].raft().hand_over(machines[next].node);
+            // It may come to nothing, or a third one be elected: whoever leads then asks again.
+            let leading = leader(&mut machines, None);
+            if leading != next && asked.is_none_or(|asked| asked.elapsed() > AGAIN) {
+                machines[leading].raft().hand_over(machines[next].node);
                 asked = Some(Instant::now());
             }
             machines.iter_mut().for_each(Machine::look);
