@@ -299,7 +299,7 @@ fn run(inner: &Weak<Inner>, news: &Receiver<News>) {
         if ticked.elapsed() >= TICK {
             ticked = Instant::now();
             is_odd = !is_odd;
-            if inner.raft().voters() == BTreeSet::from([inner.own]) {
+            if inner.raft().votes_alone() {
                 inner.lead(Event::Heard(now()));
             }
             inner.lead(Event::Tick);

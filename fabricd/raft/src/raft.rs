@@ -197,7 +197,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Have these vote, and all of those learn of the record. Only who leads can.
+    /// Have these vote, and all of those learn of the record. Only who leads can, and it finishes what another one has begun.
     pub fn have_vote(&self, voters: &BTreeSet<NodeId>, all: &BTreeSet<NodeId>) {
         let numbers = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|node| u64::from(node.0)).collect();
         let (voters, all): (BTreeSet<u64>, BTreeSet<u64>) = (numbers(voters), numbers(all));
@@ -207,7 +207,7 @@ impl Raft {
         let gone: BTreeSet<_> = known.difference(&all).filter(|node| !vote.contains(node)).copied().collect();
         let change = if !missing.is_empty() {
             ChangeMembers::AddNodes(missing)
-        } else if vote != voters && !voters.is_empty() {
+        } else if (vote != voters || voter_sets(&core).len() > 1) && !voters.is_empty() {
             ChangeMembers::ReplaceAllVoters(voters)
         } else if !gone.is_empty() {
             ChangeMembers::RemoveNodes(gone)
@@ -225,10 +225,16 @@ impl Raft {
         });
     }
 
-    /// Who votes, as far as this machine knows.
+    /// Who votes, as far as this machine knows: until a change of that is finished those who did before, as they are needed.
     #[must_use]
     pub fn voters(&self) -> BTreeSet<NodeId> {
-        members(&self.core()).0.into_iter().map(|node| NodeId(node as u16)).collect()
+        voter_sets(&self.core()).into_iter().take(1).flatten().map(|node| NodeId(node as u16)).collect()
+    }
+
+    /// Whether nobody else votes, or is about to.
+    #[must_use]
+    pub fn votes_alone(&self) -> bool {
+        members(&self.core()).0 == BTreeSet::from([u64::from(self.own.0)])
     }
 
     /// The newest term that this machine knows of.
@@ -368,6 +374,11 @@ fn leads(metrics: &RaftMetrics<Types>) -> Option<u64> {
 fn members(core: &Core) -> (BTreeSet<u64>, BTreeSet<u64>) {
     let membership = core.metrics().borrow_watched().membership_config.clone();
     (membership.voter_ids().collect(), membership.nodes().map(|(node, _)| *node).collect())
+}
+
+/// One, or while voters are changed the old and the new one: then it takes most of each.
+fn voter_sets(core: &Core) -> Vec<BTreeSet<u64>> {
+    core.metrics().borrow_watched().membership_config.membership().get_joint_config().clone()
 }
 
 /// Begin to elect once nobody can have been heard before the start; at once where nobody else votes.

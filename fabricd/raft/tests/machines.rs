@@ -233,3 +233,37 @@ fn one_that_is_named_leads_next() {
         assert_equal(&mut machines);
     }
 }
+
+#[test]
+fn a_change_of_voters_that_was_left_half_done_is_finished() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let first = leader(&mut machines, None);
+    let all: BTreeSet<NodeId> = machines.iter().map(|machine| machine.node).collect();
+    let own = BTreeSet::from([machines[first].node]);
+    wait("one to vote", || {
+        machines[first].raft().have_vote(&own, &all);
+        machines[first].raft().votes_alone()
+    });
+    // The first of its two steps is written down, and its process ends before the others have heard of it.
+    lock(&switch.cut_off).extend(&own);
+    wait("the first step", || {
+        machines[first].raft().have_vote(&all, &all);
+        !machines[first].raft().votes_alone()
+    });
+    assert_eq!(machines[first].raft().voters(), own, "it is still needed");
+    // Entries are written in order, and this one waits in vain for the others.
+    let token = Token { ends: 1, joins: 1, mounts: false, guest: None };
+    let entry = Entry::Token { hash: "behind".to_owned(), token };
+    assert!(machines[first].raft().propose(&entry, AGAIN).is_err());
+    machines[first].raft = None;
+    lock(&switch.cut_off).clear();
+    machines[first].start(&switch);
+    wait("all to vote", || {
+        machines.iter().for_each(|machine| machine.raft().have_vote(&all, &all));
+        machines.iter().all(|machine| machine.raft().voters() == all)
+    });
+    lock(&switch.cut_off).extend(&own);
+    let next = leader(&mut machines, Some(first));
+    assert_eq!(self::token(&machines[next], "without it"), Ok(None));
+}
