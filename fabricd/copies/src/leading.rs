@@ -42,6 +42,13 @@ impl Lead {
         self.0.record()
     }
 
+    /// Whether the others could elect one of them now.
+    #[must_use]
+    pub fn may_be_lost(&self) -> bool {
+        self.record()
+            .is_some_and(|record| record.may_lose_leader() && record.copies == self.0.raft().voters())
+    }
+
     /// Change the tables: `write` does so with this very batch.
     ///
     /// # Errors

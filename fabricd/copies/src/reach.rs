@@ -36,12 +36,12 @@ impl Inner {
 
     /// Look for one that reaches more than this leader, among those that could lead: `silent` it has not heard.
     pub(crate) fn look_for_better(&self, all: &BTreeSet<NodeId>, silent: &BTreeSet<NodeId>) -> Result<()> {
-        if silent.is_empty() || self.looks.swap(true, Ordering::SeqCst) {
-            return Ok(());
-        }
         let in_sync = self.record().map(|record| record.in_sync.clone()).unwrap_or_default();
         let others: Vec<_> =
             in_sync.into_iter().filter(|node| *node != self.own && !silent.contains(node)).collect();
+        if silent.is_empty() || others.is_empty() || self.looks.swap(true, Ordering::SeqCst) {
+            return Ok(());
+        }
         let (all, silent) =
             (all.iter().copied().collect::<Vec<_>>(), silent.iter().copied().collect::<Vec<_>>());
         let inner = self.lines.inner();

@@ -129,7 +129,8 @@ impl View {
         let (others, may_fail, record) = (self.others(), self.node.others_may_fail(), self.record());
         let is_spare = |other: &Other| {
             let is_elsewhere = other.may_go || other.is_written_off;
-            redundancy.lost == 0 && (is_elsewhere || other.answers && may_fail > Some(0))
+            let others_suffice = if other.answers { may_fail > Some(0) } else { self.node.can_lack_silent() };
+            redundancy.lost == 0 && (is_elsewhere || others_suffice)
         };
         let other = |other: &Other| NodeStatus {
             id: other.id.0.into(),
@@ -167,7 +168,7 @@ impl View {
             nodes_up,
             nodes,
             nodes_may_fail: may_fail,
-            leader_may_fail: record.map(|record| may_fail > Some(0) && record.may_lose_leader()),
+            leader_may_fail: self.lead.as_ref().map(|lead| may_fail > Some(0) && lead.may_be_lost()),
             upgrade: self.finish.as_ref().and_then(Finish::status),
             disks: if self.leads.is_some() { Vec::new() } else { self.node.disks() },
             workers: self.workers.status(),

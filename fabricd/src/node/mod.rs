@@ -290,7 +290,21 @@ impl Node {
     /// How many of the other nodes may fail now before data is lost; none without others.
     #[must_use]
     pub fn others_may_fail(&self) -> Option<usize> {
+        (!self.nodes().is_alone()).then(|| self.beyond_silent().unwrap_or(0))
+    }
+
+    /// Whether the nodes that answer have enough of each stripe.
+    #[must_use]
+    pub fn can_lack_silent(&self) -> bool {
+        self.beyond_silent().is_some()
+    }
+
+    /// How many may fail beside those that are silent; none where these may be too many already.
+    fn beyond_silent(&self) -> Option<usize> {
         let (stripes, tiers) = (&self.state.stripes, self.state.stripes.tiers());
+        if tiers.nodes.has_new() || stripes.defects.counts().exposed > 0 {
+            return None;
+        }
         let (live, geometry, all) = (tiers.live(), tiers.geometry(), tiers.nodes.counted());
         let spare = |others| {
             let places = WorkingPlaces { others, only_others: live.only_others, ..WorkingPlaces::default() };
@@ -299,9 +313,7 @@ impl Node {
         let whole = spare(all);
         let old = stripes.defects.nodes_spare().map_or(whole, |spare| whole.min(spare.into()));
         // What nodes have that are silent is not lost yet, and of no use.
-        let (old, new) = (old.saturating_sub(all.saturating_sub(live.others)), spare(live.others));
-        let is_unknown = tiers.nodes.has_new() || stripes.defects.counts().exposed > 0;
-        (!tiers.nodes.is_alone()).then_some(if is_unknown { 0 } else { old.min(new) })
+        Some(old.checked_sub(all.saturating_sub(live.others))?.min(spare(live.others)))
     }
 
     /// Bytes of the memory tier that copies of sealed files have.

@@ -62,6 +62,8 @@ fn machines_join_and_one_may_be_cut_off() {
     first.kos(&["upgrade"]);
     first.expect(&["touch", &stays("work/go")]);
     assert_eq!(first.expect(&["cat", &stays("wait"), &stays("stdout")]), "0\n1\n");
+    // Another one may have led meanwhile, and had the only copy in sync: it does not reach the third.
+    wait_for("the first one to lead", || first.leads() && first.status()["leader_may_fail"] == true);
     let moves = |file: &str| format!("/kos/jobs/by-name/moves/{file}");
     let options = format!("--on=!node={}", first.expect(&["uname", "-n"]).trim());
     first.drop_job("moves", &options, "until [ -e go ]; do sleep 0.1; done; echo $KOS_ATTEMPT");
