@@ -38,7 +38,7 @@ impl Node {
     /// # Errors
     /// `TimedOut` for no member.
     pub fn drain(&self, node: NodeId, drains: bool) -> Result<()> {
-        if self.nodes().other(node).is_none() {
+        if node == NodeId::FIRST && self.nodes().other(node).is_none() {
             self.nodes().drain_own(drains);
         } else {
             self.nodes().find(node)?.drain(drains);

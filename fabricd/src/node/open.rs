@@ -207,7 +207,7 @@ impl Node {
                 Nodes::new(members, first, &Identity::of(first)?, leads.and_then(|begins| begins.silent))?
             }
         };
-        nodes.write_off(&index);
+        nodes.write_off(&shards::without_any(&db, nodes.silent())?);
         let mut tiers = Tiers::open(&disks, volatile, &live, nodes)?;
         if leads.is_some() {
             tiers.keep_no_more();

@@ -20,6 +20,7 @@ pub(crate) mod reservations;
 pub(crate) mod sealed_copies;
 pub(crate) mod shards;
 pub(crate) mod snapshots;
+mod stragglers;
 pub(crate) mod stripes;
 pub(crate) mod tiers;
 pub(crate) mod writing;

@@ -14,17 +14,13 @@ use kos_rpc::{Asked, Identity, MachinePart, Member, ShardClient, ShardName, Shar
 use kos_types::{Error, Kind, NodeId, Policy, Result, lock, patience};
 
 use super::location::{PlaceId, ShardLocation, TierId};
-use super::shards::Indexed;
+use super::stragglers::{SYNC_LIMIT, Stragglers};
 use crate::status::Away;
 
 /// What a node may take for a shard that it is to keep. Its copy of the metadata may be waited for after that, and a write takes
 /// no longer than 5 s.
 const PUT_LIMIT: Duration = Duration::from_secs(4);
-/// The same for a sync, while the node answers others.
-const SYNC_LIMIT: Duration = Duration::from_secs(30);
-/// The same from when the others have done enough: its disk may hang, and all changes wait behind a commit.
-const STRAGGLER_LIMIT: Duration = Duration::from_secs(2);
-/// After that it is not waited for, where the others are enough, for so long.
+/// One that a sync has gone on without is not waited for, where the others are enough, for so long.
 const STALLED: Duration = Duration::from_secs(10);
 /// For what is small.
 const SHORT_LIMIT: Duration = Duration::from_secs(2);
@@ -341,10 +337,14 @@ impl Nodes {
         Ok(Self { all: nodes, is_beside, have_first, is_drained: AtomicBool::new(false), rack })
     }
 
-    /// At a start these shards are known. Nobody waits for a silent node that has none of them, as one that was drained and left.
-    pub(crate) fn write_off(&self, shards: &[Indexed]) {
-        let have: BTreeSet<_> = shards.iter().filter_map(|shard| Some(shard.2.elsewhere()?.0)).collect();
-        for node in self.all.iter().filter(|node| !node.answers() && !have.contains(&node.client.node())) {
+    /// Those that do not answer.
+    pub(crate) fn silent(&self) -> BTreeSet<NodeId> {
+        self.all.iter().filter(|node| !node.answers()).map(|node| node.client.node()).collect()
+    }
+
+    /// Have nobody wait for these: they have nothing, as one that was drained and left.
+    pub(crate) fn write_off(&self, empty: &BTreeSet<NodeId>) {
+        for node in self.all.iter().filter(|node| empty.contains(&node.client.node())) {
             node.is_lost.store(true, Ordering::Relaxed);
             node.is_judged();
         }
@@ -394,9 +394,9 @@ impl Nodes {
         self.all.iter().filter(|node| node.takes_shards()).count()
     }
 
-    /// The other node that this number means; none where it is this one.
+    /// The other node that this number means; none where it is this one, or nobody.
     pub(crate) fn other(&self, node: NodeId) -> Option<NodeId> {
-        (node != NodeId::FIRST || self.have_first).then_some(node)
+        (node != NodeId::NOBODY && (node != NodeId::FIRST || self.have_first)).then_some(node)
     }
 
     /// Whether this one lies in the state of another one, which has the shards.
@@ -524,17 +524,14 @@ impl Nodes {
             }
         }
         let done = meanwhile();
-        let (begun, mut needless) = (Instant::now(), None);
+        let (begun, mut stragglers) = (Instant::now(), Stragglers::default());
         while let Some((_, first, _)) = waiting.first() {
-            let lacking =
-                || waiting.iter().flat_map(|(.., shards)| shards).chain(&missing).copied().collect();
             if !first.wait(LOOK) {
-                needless = can_lack(&done, &lacking()).then(|| needless.unwrap_or_else(Instant::now));
+                let lacking = waiting.iter().flat_map(|(.., shards)| shards).chain(&missing);
+                stragglers.look(begun.elapsed(), can_lack(&done, &lacking.copied().collect()));
             }
-            let is_late = needless.is_some_and(|since| since.elapsed() >= STRAGGLER_LIMIT);
             let is_over = |(node, asked, _): &mut (&OtherNode, Asked<'_>, _)| {
-                let is_spared = is_late || needless.is_some() && node.is_stalled();
-                asked.wait(Duration::ZERO) || is_spared || !node.answers() || begun.elapsed() >= SYNC_LIMIT
+                asked.wait(Duration::ZERO) || !node.answers() || !stragglers.is_awaited(node.is_stalled())
             };
             for (node, asked, shards) in waiting.extract_if(.., is_over) {
                 match node.expect(&asked, Duration::ZERO).and_then(|()| asked.shards()) {
@@ -544,7 +541,7 @@ impl Nodes {
                         error = Some(Error::new(Kind::Io, "sync: a node has lost shards"));
                     }
                     Err(e) => {
-                        if is_late {
+                        if stragglers.have_stalled() {
                             *lock(&node.stalled) = Some(Instant::now());
                         }
                         missing.extend(shards);

@@ -11,7 +11,7 @@ use kos_core::{Tables, keys, read, record};
 use kos_rpc::ShardName;
 use kos_store::fault;
 use kos_types::limits::BLOCK_BYTES;
-use kos_types::{Cache, Error, Kind, Result, StripeId};
+use kos_types::{Cache, Error, Kind, NodeId, Result, StripeId};
 
 use super::IndexChanges;
 use super::location::{PlaceId, ShardLocation, Target, TierId};
@@ -27,6 +27,8 @@ const CACHED: usize = 16 << 10;
 const TABLE: u8 = b's';
 /// Shards of the index forgotten with one write.
 const FORGOTTEN_AT_ONCE: usize = 8192;
+/// Records of stripes that are read at once, where the first few may do.
+const READ_AT_ONCE: usize = 256;
 
 /// Bytes moved to disk between two syncs.
 const MOVE_BYTES: u64 = 64 << 20;
@@ -104,6 +106,21 @@ pub(crate) fn any_in(db: &Db, places: &[usize]) -> Result<bool> {
         Ok(())
     })?;
     Ok(found)
+}
+
+/// Those of these nodes that no stripe has a shard on.
+pub(crate) fn without_any(db: &Db, mut nodes: BTreeSet<NodeId>) -> Result<BTreeSet<NodeId>> {
+    let (mut next, end) = (keys::STRIPES.to_vec(), keys::end_of(keys::STRIPES));
+    while !nodes.is_empty() {
+        let stripes = db.scan(&next, &end, READ_AT_ONCE)?;
+        let Some((last, _)) = stripes.last() else { break };
+        next = [last.as_slice(), &[0]].concat();
+        for (_, value) in &stripes {
+            let record::Stripe { policy, placement, .. } = record::Stripe::decode(value)?;
+            (0..).take(policy.geometry.n()).for_each(|index| _ = nodes.remove(&placement.node(index)));
+        }
+    }
+    Ok(nodes)
 }
 
 /// At most `max` after one.

@@ -76,8 +76,10 @@ pub(crate) struct DurableStripes {
     stripes: Vec<Taken>,
     /// Those that are in memory and may leave it.
     in_ram: Vec<StripeId>,
-    /// Those that lack shards or could not be spread evenly, with the shards that only seem to be there.
-    defective: Vec<(StripeId, u32)>,
+    /// Those that lack shards or could not be spread evenly.
+    defective: Vec<StripeId>,
+    /// The first node is another one, so that the index here does not say what it lacks.
+    names_missing: bool,
 }
 
 impl DurableStripes {
@@ -96,8 +98,10 @@ impl DurableStripes {
         let placement = |Taken { id, spots, .. }: &Taken| {
             let mut placement = Placement::FIRST;
             for (index, spot) in (0..).zip(spots) {
-                if let Some((node, _)) = spot.as_ref().and_then(ShardLocation::elsewhere) {
-                    placement.set(index, node);
+                match spot.as_ref().map(ShardLocation::elsewhere) {
+                    Some(Some((node, _))) => placement.set(index, node),
+                    None if self.names_missing => placement.set(index, NodeId::NOBODY),
+                    _ => {}
                 }
             }
             (placement != Placement::FIRST).then_some((*id, placement))
@@ -242,7 +246,8 @@ impl Stripes {
 
     /// Take written stripes out for a commit, as durable as their class says. When that fails: [`Self::discard`].
     pub(crate) fn make_durable(&self, stripes: &[(StripeId, Policy, u64)]) -> Result<DurableStripes> {
-        let mut durable = DurableStripes::default();
+        let names_missing = self.tiers().nodes.other(NodeId::FIRST).is_some();
+        let mut durable = DurableStripes { names_missing, ..DurableStripes::default() };
         let result = self.take(stripes, &mut durable).and_then(|()| self.stabilise(&mut durable));
         if let Err(e) = result {
             self.discard(&durable);
@@ -263,7 +268,7 @@ impl Stripes {
             }
             let spots: Vec<_> = found.spots.into_iter().map(Some).collect();
             if redundancy::judge(policy.geometry, &spots, 0, live).is_some() {
-                durable.defective.push((id, 0));
+                durable.defective.push(id);
             }
             durable.stripes.push(Taken { id, policy, spots });
         }
@@ -291,12 +296,7 @@ impl Stripes {
             out.extend(spots.iter_mut().filter_map(|spot| spot.take_if(|spot| is_out(spot))));
             match out.len() - before {
                 0 => {}
-                lacking if lacking <= policy.geometry.m() => {
-                    // The tables give it to node 1, which nobody asks where that is another one.
-                    let seems = self.tiers().nodes.other(NodeId::FIRST).is_some();
-                    let left_out = (0..).zip(spots.iter()).filter(|(_, spot)| seems && spot.is_none());
-                    durable.defective.push((*id, left_out.map(|(index, _)| 1_u32 << index).sum()));
-                }
+                lacking if lacking <= policy.geometry.m() => durable.defective.push(*id),
                 _ => {
                     self.free(&out);
                     return Err(error);
@@ -335,8 +335,8 @@ impl Stripes {
         for &id in &durable.in_ram {
             self.lru.insert(id);
         }
-        for &(id, left_out) in &durable.defective {
-            if let Err(e) = self.rejudge(id, |damaged| damaged | left_out) {
+        for &id in &durable.defective {
+            if let Err(e) = self.rejudge(id, |damaged| damaged) {
                 kos_types::log!(
                     "fabricd: stripe {:#x} is not whole or not evenly spread, and not counted: {e}",
                     id.0
@@ -419,4 +419,20 @@ fn sync_spots(
 /// Where the search for a shard's place begins, so that stripes begin at different ones.
 pub(crate) fn first_place((id, index): ShardName) -> usize {
     (id.0 as usize).wrapping_add(usize::from(index))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shard_that_was_left_out_is_given_to_nobody() {
+        let id = StripeId(7);
+        let spots = [Some(1), None, Some(3)];
+        let spots = (0..).zip(spots).map(|(index, node)| Some(ShardLocation::on(NodeId(node?), (id, index))));
+        let stripes = vec![Taken { id, policy: Policy::default(), spots: spots.collect() }];
+        let durable = DurableStripes { stripes, names_missing: true, ..DurableStripes::default() };
+        let [(_, placement)] = durable.placed()[..] else { panic!("one stripe") };
+        assert_eq!([0, 1, 2].map(|index| placement.node(index)), [NodeId(1), NodeId::NOBODY, NodeId(3)]);
+    }
 }

@@ -8,6 +8,8 @@ pub struct NodeId(pub u16);
 impl NodeId {
     /// The one that a filesystem began on.
     pub const FIRST: Self = Self(1);
+    /// In a [`Placement`]: the shard is missing.
+    pub const NOBODY: Self = Self(0);
 
     /// What its directory in /kos/nodes is called, and who runs jobs there.
     #[must_use]

@@ -105,6 +105,25 @@ fn the_machine_that_leads_may_go_and_come_back() {
 }
 
 #[test]
+fn what_the_last_leader_has_is_not_written_anew_at_once() {
+    let (machines, _switch) = cluster(3);
+    let data = Rng::new(9).bytes(LEN);
+    machines[1].write("file", &data);
+    let gone = leader(&machines);
+    let other = &machines[(gone + 1) % 3];
+    machines[gone].kill();
+    assert!(other.read("file") == data);
+    let events = other.expect(&["cat", "/kos/sys/events"]);
+    let (_, since) = events.rsplit_once("leads from now on").expect("it has begun");
+    assert!(!since.contains("lack shards") || since.contains("stays away"), "{since}");
+    let status = other.status();
+    assert!(status["nodes_up"] == 2 && status["nodes_may_fail"] == 0, "{status}");
+    // The others have enough of everything, and need each other for that.
+    let spare = [0, 1, 2].map(|nth| status["nodes"][nth]["spare"] == true);
+    assert_eq!(spare, [0, 1, 2].map(|nth| nth == gone), "{status}");
+}
+
+#[test]
 fn consoles_of_all_machines_show_the_same_and_take_one_token_whoever_leads() {
     let (machines, _switch) = cluster(3);
     let token =
