@@ -3,10 +3,13 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
+use std::{mem, thread};
 
-use kos_types::NodeId;
 use kos_types::whole_file::write;
+use kos_types::{NodeId, lock};
 
 use crate::roster;
 
@@ -39,7 +42,7 @@ const OTHERS: &str = "nodes-at";
 ///
 /// # Errors
 /// When they cannot be written.
-pub(crate) fn note(state: &Path, nodes: &[(NodeId, SocketAddr)]) -> io::Result<()> {
+fn note(state: &Path, nodes: &[(NodeId, SocketAddr)]) -> io::Result<()> {
     if noted(state) == nodes {
         return Ok(());
     }
@@ -55,9 +58,90 @@ pub(crate) fn noted(state: &Path) -> Vec<(NodeId, SocketAddr)> {
     std::fs::read_to_string(state.join(OTHERS)).unwrap_or_default().lines().filter_map(node).collect()
 }
 
+/// For a note to be written. The next mount can do without, so this one does not wait for a disk that hangs.
+const WRITE_LIMIT: Duration = Duration::from_millis(200);
+
+/// Writes both notes for a mount, in one thread: of each only the latest waits.
+pub(crate) struct Notes {
+    state: PathBuf,
+    unwritten: Mutex<Unwritten>,
+    written: Condvar,
+}
+
+#[derive(Default)]
+struct Unwritten {
+    leader: Option<SocketAddr>,
+    nodes: Option<Vec<(NodeId, SocketAddr)>>,
+    has_writer: bool,
+}
+
+impl Notes {
+    pub(crate) fn new(state: &Path) -> Arc<Self> {
+        Arc::new(Self { state: state.to_owned(), unwritten: Mutex::default(), written: Condvar::new() })
+    }
+
+    /// The leader is there.
+    pub(crate) fn leader(self: &Arc<Self>, addr: SocketAddr) {
+        self.add(|unwritten| unwritten.leader = Some(addr));
+    }
+
+    /// These know where it is.
+    pub(crate) fn nodes(self: &Arc<Self>, nodes: Vec<(NodeId, SocketAddr)>) {
+        self.add(|unwritten| unwritten.nodes = Some(nodes));
+    }
+
+    fn add(self: &Arc<Self>, add: impl FnOnce(&mut Unwritten)) {
+        let mut unwritten = lock(&self.unwritten);
+        add(&mut unwritten);
+        if !mem::replace(&mut unwritten.has_writer, true) {
+            let own = Arc::clone(self);
+            let writer = thread::Builder::new().name("notes".into()).spawn(move || own.write_all());
+            unwritten.has_writer = writer.inspect_err(failed).is_ok();
+        }
+        drop(self.written.wait_timeout_while(unwritten, WRITE_LIMIT, |unwritten| unwritten.has_writer));
+    }
+
+    fn write_all(&self) {
+        loop {
+            let mut unwritten = lock(&self.unwritten);
+            let (leader, nodes) = (unwritten.leader.take(), unwritten.nodes.take());
+            if leader.is_none() && nodes.is_none() {
+                unwritten.has_writer = false;
+                return self.written.notify_all();
+            }
+            drop(unwritten);
+            let written =
+                [leader.map(|addr| follow(&self.state, addr)), nodes.map(|all| note(&self.state, &all))];
+            written.iter().flatten().filter_map(|written| written.as_ref().err()).for_each(failed);
+        }
+    }
+}
+
+fn failed(e: &io::Error) {
+    kos_types::log!("kos-rpc: a note of where the leader is: {e}");
+}
+
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use rustix::fs::{CWD, FileType, Mode, mknodat};
+
     use super::*;
+
+    #[test]
+    fn of_notes_that_a_disk_holds_up_the_last_one_stays() {
+        let dir = tempfile::tempdir().expect("a directory");
+        // Who looks at what is noted there waits until somebody has written.
+        let hangs = dir.path().join(FILE);
+        mknodat(CWD, &hangs, FileType::Fifo, Mode::RWXU, 0).expect("a pipe");
+        let (notes, at) = (Notes::new(dir.path()), |port| SocketAddr::from(([10, 0, 0, 1], port)));
+        (1..=3).for_each(|port| notes.leader(at(port)));
+        fs::write(&hangs, "").expect("it goes on");
+        let limit = Duration::from_secs(60);
+        drop(notes.written.wait_timeout_while(lock(&notes.unwritten), limit, |left| left.has_writer));
+        assert_eq!(followed(dir.path()), Some(at(3)));
+    }
 
     #[test]
     fn nodes_are_read_as_they_were_noted() {

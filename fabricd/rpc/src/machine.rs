@@ -3,7 +3,6 @@
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -12,7 +11,7 @@ use std::time::{Duration, Instant};
 use kos_types::{NodeId, Result, lock};
 
 use crate::address::is_of_one_machine;
-use crate::following::{follow, followed, note, noted};
+use crate::following::{Notes, followed, noted};
 use crate::frame;
 use crate::hosts::addresses as addresses_of;
 use crate::limits::FRAME_DEADLINE;
@@ -57,6 +56,8 @@ pub struct Machine {
     others: Mutex<Vec<(NodeId, SocketAddr)>>,
     /// One searches at a time.
     search: Mutex<Search>,
+    /// For the next mount.
+    notes: Arc<Notes>,
 }
 
 /// What is known of earlier ones.
@@ -102,9 +103,9 @@ impl Machine {
         if others.is_empty() {
             others = noted(identity.state());
         }
-        let others = Mutex::new(others);
+        let (others, notes) = (Mutex::new(others), Notes::new(identity.state()));
         let (found, silent, search) = (Mutex::default(), Mutex::default(), Mutex::default());
-        Ok(Self { name: name.to_owned(), identity, caller, found, silent, others, search })
+        Ok(Self { name: name.to_owned(), identity, caller, found, silent, others, search, notes })
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -132,21 +133,7 @@ impl Machine {
         }
         others.clone_from(&nodes);
         if !nodes.is_empty() {
-            self.leave_word(move |state| note(state, &nodes));
-        }
-    }
-
-    /// Write something for the next mount, which can do without. This one does not wait long for a disk that hangs.
-    fn leave_word(&self, write: impl FnOnce(&Path) -> io::Result<()> + Send + 'static) {
-        let (state, (done, written)) = (self.identity.state().to_owned(), mpsc::channel::<()>());
-        let failed = |e: &io::Error| kos_types::log!("kos-rpc: a note of where the leader is: {e}");
-        let writes = thread::Builder::new().name("note".into()).spawn(move || {
-            let _done = done;
-            write(&state).inspect_err(failed)
-        });
-        if writes.inspect_err(failed).is_ok() {
-            // It ends with the thread, or goes on alone.
-            _ = written.recv_timeout(SOON);
+            self.notes.nodes(nodes);
         }
     }
 
@@ -242,7 +229,7 @@ impl Machine {
                     *lock(&self.found) = Some(addr);
                     *lock(&self.silent) = None;
                     if told.contains(&addr) {
-                        self.leave_word(move |state| follow(state, addr));
+                        self.notes.leader(addr);
                     }
                     return Ok(stream);
                 }

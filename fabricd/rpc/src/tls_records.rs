@@ -33,7 +33,10 @@ pub(crate) fn broken(e: Error) -> io::Error {
         Error::AlertReceived(AlertDescription::NoApplicationProtocol) | Error::NoApplicationProtocol
     );
     // Such a node does not lead now, and may at any time.
-    io::Error::new(if is_elsewhere { ErrorKind::NotConnected } else { ErrorKind::InvalidData }, e)
+    if is_elsewhere {
+        return io::Error::new(ErrorKind::NotConnected, "that machine does not lead");
+    }
+    io::Error::new(ErrorKind::InvalidData, e)
 }
 
 /// How long a record is behind its header.

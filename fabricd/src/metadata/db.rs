@@ -393,7 +393,9 @@ impl Db {
     /// `Io`: it may be done, or not.
     pub(crate) fn await_far(&self) -> Result<()> {
         if let Some(lead) = &self.own.lead {
-            return lead.settle(false, OTHERS_LIMIT).map_err(unanswered);
+            let left_open =
+                |e: Error| Error::new(Kind::Io, format!("{}; what was asked may still be done", e.step()));
+            return lead.settle(false, OTHERS_LIMIT).map_err(left_open);
         }
         if !self.has_far() {
             return Ok(());

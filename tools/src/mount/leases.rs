@@ -1,6 +1,6 @@
 //! The mount's leases: what holds them, and the connection to who grants them.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::mem;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -14,22 +14,28 @@ use kos_types::{Result, SessionId, lock};
 struct Socket {
     client: Arc<Client>,
     link: LeaseLink,
-    /// The session that was opened last: words of an earlier one's connection are not for it.
-    current: Mutex<Option<SessionId>>,
-    /// The client's first one is to be left as well: it may have locks that the mount takes to be lost.
-    is_lost: AtomicBool,
+    current: Mutex<Current>,
+}
+
+/// The session that was opened last: words of an earlier one's connection are not for it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Current {
+    /// None: the one that the client has is taken next.
+    None,
+    /// The one that the client has is to be left: it may have locks that the mount takes to be lost.
+    Lost,
+    Open(SessionId),
 }
 
 impl Link for Socket {
     fn send(&self, epoch: Epoch, message: ToLeader) {
-        if let Some(session) = *lock(&self.current) {
+        if let Current::Open(session) = *lock(&self.current) {
             self.link.send(session, epoch, message);
         }
     }
 
     fn open(&self) -> Result<Opened> {
-        let had_one = lock(&self.current).take().is_some();
-        if self.is_lost.swap(false, Ordering::SeqCst) || had_one {
+        if mem::replace(&mut *lock(&self.current), Current::None) != Current::None {
             if let Err(e) = self.client.leave() {
                 kos_types::log!("mount.kosfs: the lost session ends by itself: {e}");
             }
@@ -37,7 +43,7 @@ impl Link for Socket {
             self.link.reconnect();
         }
         let (claim, term) = self.client.lease_session()?;
-        *lock(&self.current) = Some(claim.session);
+        *lock(&self.current) = Current::Open(claim.session);
         Ok(Opened { session: claim.session, epoch: Epoch(claim.epoch), term })
     }
 
@@ -55,7 +61,7 @@ struct End {
 impl End {
     /// If the words are for the present session.
     fn holder(&self, session: SessionId) -> Option<Arc<LeaseClient>> {
-        self.holder.upgrade().filter(|_| *lock(&self.socket.current) == Some(session))
+        self.holder.upgrade().filter(|_| *lock(&self.socket.current) == Current::Open(session))
     }
 }
 
@@ -63,7 +69,7 @@ impl LeaseEnd for End {
     fn connected(&self, session: SessionId, term: u64) -> bool {
         let present = *lock(&self.socket.current);
         // It ended while nobody could say so. Sessions are numbered in order.
-        if present.is_some_and(|present| present < session) {
+        if matches!(present, Current::Open(present) if present < session) {
             self.holder.upgrade().iter().for_each(|holder| holder.replaced());
         }
         self.holder(session).inspect(|holder| holder.connected(term)).is_some()
@@ -111,13 +117,12 @@ pub(crate) fn hold(
     let away = u64::try_from(away.as_micros()).unwrap_or(u64::MAX);
     let limits = Limits { away, ..Limits::DEFAULT };
     let link = LeaseLink::new(Arc::clone(client));
-    let is_lost = AtomicBool::new(matches!(start, Start::AfterLoss));
     let (current, leases) = match start {
-        Start::Anew => (None, lease::Client::new(limits)),
-        Start::AfterLoss => (None, lease::Client::after_loss(limits)),
-        Start::With(holdings) => (Some(holdings.session), lease::Client::going_on(limits, holdings)),
+        Start::Anew => (Current::None, lease::Client::new(limits)),
+        Start::AfterLoss => (Current::Lost, lease::Client::after_loss(limits)),
+        Start::With(holdings) => (Current::Open(holdings.session), lease::Client::going_on(limits, holdings)),
     };
-    let socket = Arc::new(Socket { client: Arc::clone(client), link, current: Mutex::new(current), is_lost });
+    let socket = Arc::new(Socket { client: Arc::clone(client), link, current: Mutex::new(current) });
     let holder = Arc::new(LeaseClient::start(leases, cache, Arc::clone(&socket) as _)?);
     let end = End { holder: Arc::downgrade(&holder), socket: Arc::clone(&socket) };
     socket.link.start(Arc::new(end))?;
