@@ -76,6 +76,8 @@ impl One {
         let (status, state) = (&job.status, job.status.word("state"));
         let (name, (sign, class)) = (short(&status.word("name"), NAME_MAX), sign(&state));
         let (tasks, results) = (status.count("tasks"), &job.results);
+        // The node looks through all jobs for it.
+        let now = if status.count("tasks_running") > 0 { used_now(source, id) } else { Vec::new() };
         let more = if results.is_more { "more than " } else { "" };
         Ok(Self {
             frame: Frame::new(source, &cluster, "/jobs", format!("{name} {id}")),
@@ -85,7 +87,7 @@ impl One {
             may_not: may_not(status, source),
             places: places(&job),
             tasks: (tasks > 1 && job.address.is_none()).then(|| (bar(status), tasks_text(status))),
-            used: used_now(source, id).into_iter().chain(used(&job)).collect(),
+            used: now.into_iter().chain(used(&job)).collect(),
             results: results
                 .files
                 .iter()
