@@ -22,21 +22,8 @@ fn away() -> String {
     format!("session={},timeout=120", own_session())
 }
 
-/// A daemon that is stopped while this lives.
-struct Stopped(Pid);
-
-impl Stopped {
-    fn new(daemon: &Daemon) -> Self {
-        let pid = Pid::from_raw(daemon.pid().cast_signed()).expect("pid");
-        kill_process(pid, Signal::STOP).expect("stop");
-        Self(pid)
-    }
-}
-
-impl Drop for Stopped {
-    fn drop(&mut self) {
-        kill_process(self.0, Signal::CONT).expect("continue");
-    }
+fn stop(daemon: &Daemon) -> Stopped {
+    Stopped::new(Pid::from_raw(daemon.pid().cast_signed()).expect("pid"))
 }
 
 fn reader(file: &File) -> Child {
@@ -72,7 +59,7 @@ fn a_killed_reader_does_not_wait_for_the_daemon() {
     let file = File::open(second.mem().join("file")).expect("open");
     // The kernel tells of the first signal only.
     for before in [None, Some(Signal::USR1)] {
-        let stopped = Stopped::new(&daemon);
+        let stopped = stop(&daemon);
         let reader = reader(&file);
         thread::sleep(BEGIN);
         if let Some(before) = before {
@@ -98,7 +85,7 @@ fn of_many_readers_each_is_killed_at_once() {
     let files: Vec<_> = (0..30).map(|_| File::open(&file).expect("open")).collect();
     // The lease is here: what is left to wait for is the daemon's answer.
     fs::read(&file).expect("read");
-    let stopped = Stopped::new(&daemon);
+    let stopped = stop(&daemon);
     let readers: Vec<_> = files.iter().map(reader).collect();
     thread::sleep(BEGIN);
     readers.into_iter().for_each(is_killed_at_once);
@@ -114,7 +101,7 @@ fn a_signal_that_does_not_kill_ends_nothing() {
     fs::write(daemon.mem().join("file"), Rng::new(2).bytes(1 << 20)).expect("write");
     let second = Second::mount_with(&daemon, "", &away());
     let file = File::open(second.mem().join("file")).expect("open");
-    let stopped = Stopped::new(&daemon);
+    let stopped = stop(&daemon);
     let mut reader = reader(&file);
     for _ in 0..5 {
         thread::sleep(BEGIN / 5);

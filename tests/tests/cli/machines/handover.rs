@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use kos_tests::second::Stopped;
 use kos_tests::{binary, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -260,14 +261,10 @@ fn a_job_that_ends_just_after_its_mount_was_given_up_begins_again() {
     let script = "echo $KOS_ATTEMPT >/kos/mem/result; until [ -e go ]; do sleep 0.1; done";
     first.drop_job("writes", "--on=node=node-2", script);
     wait_for("its file", || first.run(&["test", "-e", "/kos/mem/result"]).0 == Some(0));
-    let mount = second.find(&["--serve", "/kos"]);
-    mount.iter().for_each(|&pid| kill_process(pid, Signal::STOP).expect("stops"));
-    let given_up = std::panic::catch_unwind(|| {
-        wait_for("the end of its session", || first.expect(&["cat", "/kos/sys/events"]).contains("fenced"));
-        first.expect(&["touch", &file("work/go")]);
-    });
-    mount.iter().for_each(|&pid| kill_process(pid, Signal::CONT).expect("goes on"));
-    given_up.expect("it is given up");
+    let stopped: Vec<_> = second.find(&["--serve", "/kos"]).into_iter().map(Stopped::new).collect();
+    wait_for("the end of its session", || first.expect(&["cat", "/kos/sys/events"]).contains("fenced"));
+    first.expect(&["touch", &file("work/go")]);
+    drop(stopped);
     assert_eq!(first.expect(&["cat", &file("wait"), "/kos/mem/result"]), "0\n2\n");
     for machine in [second, first] {
         machine.kos(&["down"]);
@@ -303,11 +300,9 @@ fn a_lock_that_was_lost_is_not_taken_again_by_the_next_program() {
     let is_free = || first.run(&["flock", "-n", "/kos/mem/lock", "true"]).0 == Some(0);
     let mut holds = second.begin("exec 3>/kos/mem/lock; flock 3; touch /tmp/locked; exec sleep 1000");
     wait_for("the lock", || second.run(&["test", "-e", "/tmp/locked"]).0 == Some(0));
-    let mount = second.find(&["--serve", "/kos"]);
-    mount.iter().for_each(|&pid| kill_process(pid, Signal::STOP).expect("stops"));
-    let given_up = std::panic::catch_unwind(|| wait_for("the end of its session", is_free));
-    mount.iter().for_each(|&pid| kill_process(pid, Signal::CONT).expect("goes on"));
-    given_up.expect("it is given up");
+    let stopped: Vec<_> = second.find(&["--serve", "/kos"]).into_iter().map(Stopped::new).collect();
+    wait_for("the end of its session", is_free);
+    drop(stopped);
     wait_for("its next session", || second.run(&["mkdir", "-p", "/kos/mem/back"]).0 == Some(0));
     holds.kill().and_then(|()| holds.wait()).expect("a shell");
     assert!(second.other_kos(&["upgrade"]).contains("upgraded /kos\n"));
