@@ -169,7 +169,7 @@ def main() -> None:
         run.work()
         time.sleep(args.pause)
         until, queue = time.monotonic() + args.minutes * 60, names[::-1]
-        while queue or time.monotonic() < until:
+        while len(run.faults) < len(names) or time.monotonic() < until:
             queue = queue or random.sample(names, len(names))
             run.fault(queue.pop())
             run.work()
