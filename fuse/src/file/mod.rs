@@ -7,6 +7,7 @@ mod flusher;
 mod open_file;
 mod opens;
 mod pack;
+mod read;
 mod read_cache;
 mod recover;
 mod state;
@@ -33,6 +34,7 @@ pub(crate) use flusher::Flusher;
 use flusher::Order;
 pub(crate) use open_file::OpenFile;
 pub(crate) use opens::{Access, Way};
+pub(crate) use read::Read;
 use read_cache::ReadCache;
 pub(crate) use state::{Users, now};
 
@@ -268,11 +270,11 @@ impl<F: Fabric> Files<F> {
 
     /// Fill `out` from `off` on; answers how far, which is less only at the end of the file.
     pub(crate) fn read(&self, ino: Ino, off: u64, out: &mut [u8]) -> Result<usize> {
-        self.file(ino).read((&*self.fabric, None), off, out, self.deadline())
+        self.file(ino).read((&*self.fabric, None), off, out, self.deadline()).map(|read| read.fill(out))
     }
 
     /// The same of bytes that the kernel does not cache: this process may.
-    pub(crate) fn read_cached(&self, ino: Ino, off: u64, out: &mut [u8]) -> Result<usize> {
+    pub(crate) fn read_cached(&self, ino: Ino, off: u64, out: &mut [u8]) -> Result<Read> {
         self.file(ino).read((&*self.fabric, Some(&self.read_cache)), off, out, self.deadline())
     }
 

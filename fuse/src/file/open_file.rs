@@ -4,12 +4,14 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use kos_types::{
-    Attr, Error, Fabric, Ino, Kind, Op, Reply, Result, SetAttr, SetSize, Source, Time, limits, lock,
+    Attr, Error, ExtentMap, Fabric, Ino, Kind, Op, Reply, Result, SetAttr, SetSize, Source, Time, limits,
+    lock,
 };
 
 use super::deadline::{Deadline, TimedLock, TimedLockGuard};
 use super::dirty::Dirty;
 use super::opens::Way;
+use super::read::Read;
 use super::read_cache::ReadCache;
 use super::state::{State, Users, now};
 use crate::arena::{Left, Owner, exactly_once};
@@ -203,20 +205,23 @@ impl OpenFile {
         off: u64,
         out: &mut [u8],
         deadline: Deadline,
-    ) -> Result<usize> {
+    ) -> Result<Read> {
         if let Some(read) = self.read_copy(fabric, off, out) {
-            return Ok(read);
+            return Ok(Read::Filled(read));
         }
         let mut done = 0;
         while done < out.len() {
             let (read, is_all) =
                 self.read_mapped((fabric, cache), off + done as u64, &mut out[done..], deadline)?;
-            done += read;
+            if is_all && done == 0 {
+                return Ok(read);
+            }
+            done += read.fill(&mut out[done..]);
             if is_all {
                 break;
             }
         }
-        Ok(done)
+        Ok(Read::Filled(done))
     }
 
     /// The same of a sealed file, from a copy that is on its way to this machine.
@@ -234,13 +239,19 @@ impl OpenFile {
         off: u64,
         out: &mut [u8],
         deadline: Deadline,
-    ) -> Result<(usize, bool)> {
+    ) -> Result<(Read, bool)> {
         let len = out.len() as u64;
         let mut gone = false;
         for nth in 0..READ_TRIES {
             let _no_flush = (nth >= READ_TRIES_BESIDE).then(|| self.lock_flush(deadline)).transpose()?;
             let flushes = self.uncut()?.flushes;
             let map = fabric.extents(self.ino(), off, len)?;
+            if let Some(kept) = cache.and_then(|cache| kept_whole(cache, &map, out.len())) {
+                let state = self.uncut()?;
+                if state.flushes == flushes && state.flushing.is_empty() && state.dirty.is_empty() {
+                    return Ok((kept, true));
+                }
+            }
             let mut end = off;
             gone = false;
             for extent in &map.extents {
@@ -279,7 +290,7 @@ impl OpenFile {
             }
             state.flushing.overlay(off, out);
             state.dirty.overlay(off, out);
-            return Ok((out.len(), complete));
+            return Ok((Read::Filled(out.len()), complete));
         }
         if gone {
             return Err(Error::new(Kind::Io, "read: bytes of the file are lost"));
@@ -479,4 +490,11 @@ impl OpenFile {
     pub(crate) fn errors(&self) -> u64 {
         self.state().errors
     }
+}
+
+/// All `len` bytes that these extents were asked for, where they are one piece of the cache.
+fn kept_whole(cache: &ReadCache, map: &ExtentMap, len: usize) -> Option<Read> {
+    let [extent] = &map.extents[..] else { return None };
+    let Source::Stripe(id, at) = extent.source else { return None };
+    (extent.len == len as u64).then(|| cache.whole((id, at), len))?
 }

@@ -7,6 +7,8 @@ use std::sync::{Arc, Mutex};
 
 use kos_types::{Result, StripeId, lock};
 
+use super::Read;
+
 /// The budget of one mount.
 const BYTES_MAX: u64 = 256 << 20;
 /// What a piece takes in the tables.
@@ -91,6 +93,13 @@ impl ReadCache {
         Self { seen: Mutex::new(Pieces::new(bytes_max)), kept: Mutex::new(Pieces::new(bytes_max)) }
     }
 
+    /// So many bytes from a place on, if one piece has them all.
+    pub(super) fn whole(&self, place: Place, len: usize) -> Option<Read> {
+        let [(start, piece)] = <[_; 1]>::try_from(lock(&self.kept).cover(place, len as u64)?).ok()?;
+        let from = (place.1 - start) as usize;
+        Some(Read::Kept(piece, from..from + len))
+    }
+
     /// Fill `out` with the bytes from a place on: from here, or else by `read`.
     pub(super) fn read(
         &self,
@@ -140,6 +149,8 @@ mod tests {
             out.copy_from_slice(&expected);
             Ok(())
         };
+        let whole = cache.whole((StripeId(stripe), at), expected.len());
+        assert!(whole.is_none_or(|whole| whole.bytes(&[]) == expected), "{len} bytes at {at} in one piece");
         cache.read((StripeId(stripe), at), &mut out, read).expect("read");
         assert!(out == expected, "{len} bytes at {at} of stripe {stripe}");
         is_hit
@@ -152,6 +163,7 @@ mod tests {
             assert!(!is_hit(&cache, 1, 0, 1000) && !is_hit(&cache, 1, 1000, 1000));
         }
         assert!(is_hit(&cache, 1, 0, 2000) && is_hit(&cache, 1, 999, 2));
+        assert_eq!([998, 999].map(|at| cache.whole((StripeId(1), at), 2).is_some()), [true, false]);
         assert!(!is_hit(&cache, 1, 1999, 2) && !is_hit(&cache, 2, 0, 1));
         for _ in 0..3 {
             assert!((10..30).all(|stripe| !is_hit(&cache, stripe, 0, 1000)), "more than the budget");

@@ -7,13 +7,13 @@ use kos_types::{Error, Fabric, Ino, Kind, Op, Result, SetAttr, Source, limits};
 use super::handles::{Handle, Opened};
 use super::place::{Place, fixed};
 use super::{Allocate, Fs, SUID_SGID, is_privileged};
-use crate::file::Way;
+use crate::file::{Read, Way};
 
 const CAPABILITY: &[u8] = b"security.capability";
 
 impl<F: Fabric> Fs<F> {
-    /// Fill `out` from `off` on; answers how far, which is less only at the end of the file.
-    pub(crate) fn read(&self, ino: Ino, handle: u64, off: u64, out: &mut [u8]) -> Result<usize> {
+    /// As many bytes as `out` takes from `off` on: fewer only at the end of the file.
+    pub(crate) fn read(&self, ino: Ino, handle: u64, off: u64, out: &mut [u8]) -> Result<Read> {
         self.locks.check(handle)?;
         if Place::of(ino).is_stored() {
             let is_past = |opened: Opened| opened.way != Way::Cached && opened.flags & libc::O_DIRECT == 0;
@@ -21,7 +21,7 @@ impl<F: Fabric> Fs<F> {
             return if caches {
                 self.files.read_cached(ino, off, out)
             } else {
-                self.files.read(ino, off, out)
+                self.files.read(ino, off, out).map(Read::Filled)
             };
         }
         let Some(Handle::Control(kept)) = self.handles.get(handle) else {
@@ -31,7 +31,7 @@ impl<F: Fabric> Fs<F> {
         let from = usize::try_from(off).unwrap_or(usize::MAX).min(contents.len());
         let len = out.len().min(contents.len() - from);
         out[..len].copy_from_slice(&contents[from..from + len]);
-        Ok(len)
+        Ok(Read::Filled(len))
     }
 
     /// The contents that a file of the mount's own has now.

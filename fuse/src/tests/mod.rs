@@ -60,7 +60,7 @@ fn pinned(fs: &Fs<Model>, ino: Ino) {
 /// What a read answers, into memory that holds something else.
 fn read(fs: &Fs<Model>, ino: Ino, off: u64, len: usize) -> Result<Vec<u8>> {
     let mut out = vec![0xa5; len];
-    let read = fs.read(ino, 0, off, &mut out)?;
+    let read = fs.read(ino, 0, off, &mut out)?.fill(&mut out);
     out.truncate(read);
     Ok(out)
 }

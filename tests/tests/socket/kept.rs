@@ -270,6 +270,14 @@ fn bytes_that_are_read_again_come_from_memory_until_they_change() {
         assert_eq!(daemon.metric("kos_bytes_read_total"), before);
 
         let file = File::options().write(true).open(writer).expect("open");
+        // Within one piece that is kept, before and after a write that is still buffered.
+        for byte in [None, Some(!data[5000])] {
+            byte.into_iter().for_each(|byte| data[5000] = byte);
+            byte.into_iter().for_each(|byte| file.write_all_at(&[byte], 5000).expect("write"));
+            let mut part = [0; 3000];
+            File::open(writer).and_then(|file| file.read_exact_at(&mut part, 4000)).expect("read");
+            assert!(part == data[4000..7000], "{byte:?}");
+        }
         let (off, cut) = (rng.below(1 << 20) as usize, data.len() - 300_000);
         data[off..off + 200_000].copy_from_slice(&rng.bytes(200_000));
         file.write_all_at(&data[off..off + 200_000], off as u64).expect("write");

@@ -14,6 +14,7 @@ use fuser::{
 };
 use kos_types::{Attr, Dirent, FileKind, Ino, Time, TimeChange, limits};
 
+use crate::file::Read;
 use crate::kernel_cache::{Backing, Caching};
 use crate::session::read_buffer;
 use crate::session::requests::{Answer, Created, Fill, Found, Listing, Lock, Open, Reply, Space, Value};
@@ -180,9 +181,9 @@ pub(super) fn position(reply: ReplyLseek) -> impl Reply<i64> {
 }
 
 impl Fill for ReplyData {
-    fn fill(self, len: usize, fill: impl FnOnce(&mut [u8]) -> Answer<usize>) {
+    fn fill(self, len: usize, fill: impl FnOnce(&mut [u8]) -> Answer<Read>) {
         read_buffer::with(len, |out| match fill(out) {
-            Ok(len) => self.data(&out[..len]),
+            Ok(read) => self.data(read.bytes(out)),
             Err(e) => self.error(Errno::from_i32(e)),
         });
     }

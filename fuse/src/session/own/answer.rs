@@ -9,6 +9,7 @@ use kos_types::{Attr, Dirent, FileKind, Time, TimeChange, limits};
 
 use super::copies::Copies;
 use super::reply::Reply;
+use crate::file::Read;
 use crate::kernel_cache::{Backing, Caching};
 use crate::session::protocol::reply::{self, Entry, Statfs, fopen};
 use crate::session::protocol::{self, Name, Small, TimeSet};
@@ -115,7 +116,7 @@ const fn open_flags(caching: &Caching) -> u32 {
 }
 
 impl Fill for Reply {
-    fn fill(self, len: usize, fill: impl FnOnce(&mut [u8]) -> Answer<usize>) {
+    fn fill(self, len: usize, fill: impl FnOnce(&mut [u8]) -> Answer<Read>) {
         Self::fill(self, len, fill);
     }
 }

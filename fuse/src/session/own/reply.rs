@@ -9,6 +9,7 @@ use rustix::io::Errno;
 use super::device::Channel;
 use super::ring::RingReply;
 use super::unanswered::Unanswered;
+use crate::file::Read;
 use crate::meter::Timed;
 use crate::session::protocol::OutHeader;
 use crate::session::read_buffer;
@@ -107,16 +108,17 @@ impl Reply {
         }
     }
 
-    /// Have up to `len` bytes filled in, and answer with as many of them as that says.
-    pub(super) fn fill(mut self, len: usize, fill: impl FnOnce(&mut [u8]) -> Answer<usize>) {
+    /// Have up to `len` bytes filled in, and answer with what that has read.
+    pub(super) fn fill(mut self, len: usize, fill: impl FnOnce(&mut [u8]) -> Answer<Read>) {
         let mut timed = self.timed.take();
-        let fill =
-            |out: &mut [u8]| fill(out).inspect(|&len| timed.iter_mut().for_each(|timed| timed.bytes = len));
+        let fill = |out: &mut [u8]| {
+            fill(out).inspect(|read| timed.iter_mut().for_each(|timed| timed.bytes = read.len()))
+        };
         match self.to.take() {
-            Some(Way::Ring(ring)) => ring.fill(len, fill),
+            Some(Way::Ring(ring)) => ring.fill(len, |out| fill(out).map(|read| read.fill(out))),
             Some(Way::Shared(shared)) => {
                 let mut bytes = vec![0; len];
-                let filled = fill(&mut bytes);
+                let filled = fill(&mut bytes).map(|read| read.fill(&mut bytes));
                 if let Some(ring) = shared.take() {
                     match filled {
                         Ok(len) => {
@@ -129,7 +131,10 @@ impl Reply {
             }
             to => {
                 self.to = to;
-                read_buffer::with(len, |out| self.answer(fill(out).map(|len| &out[..len])));
+                read_buffer::with(len, |out| match fill(out) {
+                    Ok(read) => self.bytes(read.bytes(out)),
+                    Err(e) => self.error(e),
+                });
             }
         }
         timed.into_iter().for_each(|timed| timed.end(true));

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kos_types::{Attr, Dirent, Error, Fabric, FileKind, Ino, Kind, LockAnswer};
 
+use crate::file::Read;
 use crate::fs::Fs;
 use crate::jobs::names_ttl;
 use crate::kernel_cache::{Backing, Caching};
@@ -20,8 +21,8 @@ impl<T, R: FnOnce(Answer<T>) + Send + 'static> Reply<T> for R {}
 
 /// The same for bytes, which are put where the kernel takes them from.
 pub(crate) trait Fill: Send + 'static {
-    /// Have up to `len` bytes filled in, and answer with as many of them as that says.
-    fn fill(self, len: usize, fill: impl FnOnce(&mut [u8]) -> Answer<usize>);
+    /// Have up to `len` bytes filled in, and answer with what that has read.
+    fn fill(self, len: usize, fill: impl FnOnce(&mut [u8]) -> Answer<Read>);
 }
 
 /// The same for an open, which may be of a copy that is registered with the kernel first.

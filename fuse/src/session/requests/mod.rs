@@ -21,6 +21,7 @@ pub(crate) use self::names::Created;
 use self::overdue::{Overdue, Watched};
 use crate::arena::exactly_once;
 use crate::control;
+use crate::file::Read;
 use crate::fs::{Allocate, Caller, Fs, Place};
 use crate::jobs::CONFINE;
 use crate::kernel_cache::Caching;
@@ -239,7 +240,7 @@ impl<F: Fabric + 'static> Requests<F> {
                     let text = plain(text)?;
                     let len = text.len().min(out.len());
                     out[..len].copy_from_slice(&text[..len]);
-                    Ok(len)
+                    Ok(Read::Filled(len))
                 });
             };
             return self.fs.wait(node, from.requester(), off, Box::new(deliver));
@@ -248,9 +249,9 @@ impl<F: Fabric + 'static> Requests<F> {
             reply.fill(len as usize, |out| {
                 let wanted = out.len();
                 let read = plain(leased.and_then(|()| fs.read(node, handle, off, out)))?;
-                if read < wanted {
+                if read.len() < wanted {
                     // The kernel takes that for the file's end.
-                    fs.kernel_inodes.sized(node, off + read as u64);
+                    fs.kernel_inodes.sized(node, off + read.len() as u64);
                 }
                 Ok(read)
             });
