@@ -69,7 +69,7 @@ endif
 MACHINES := $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)"
 CHAOS := $(MACHINES) tests/chaos/run.py
 # One of each kind.
-FAULTS := kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-disk,full,flicker,down,drain,upgrade
+FAULTS := kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-disk-8,full,flicker,down,drain,upgrade
 
 .PHONY: help deps test-deps toolchain rocksdb build install package first-build run cluster demo stop test test-own test-others test-fuzz soak bench gpu gpu-test gpu-bench clean
 

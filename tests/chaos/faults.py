@@ -179,6 +179,7 @@ FAULTS: dict[str, Fault] = {
     "lossy-15": lossy,
     "slow-disk-15": disk(0.4, 0.1, 30),
     "hung-disk-8": disk(8, 0, 1),
+    "hung-disk-25": disk(25, 0, 1),
     "full": full,
     "flicker": power(0),
     "halt": power(12),

@@ -207,7 +207,10 @@ impl Leading {
         self.await_mount();
         self.before = end_mounts(self.before.take(), &self.view.sessions, |node| copy.has_rebooted(node));
         let now = stamps(&self.dir);
-        let copies = copy.record().map(|record| record.copies.clone()).unwrap_or_default();
+        let record = copy.record();
+        let (copies, in_sync) =
+            record.map(|record| (record.copies.clone(), record.in_sync.clone())).unwrap_or_default();
+        self.view.node.set_behind(|node| copies.contains(&node) && !in_sync.contains(&node));
         if self.looked.elapsed() >= PERIOD || now != self.stamps || copies != self.copies {
             (self.looked, self.stamps, self.copies) = (Instant::now(), now, copies);
             // One was forgotten, or says that it has moved.

@@ -46,6 +46,11 @@ impl Node {
         Ok(())
     }
 
+    /// Say which nodes' copies of the metadata are not in sync: their disks may hang, so a write does not wait long for them.
+    pub fn set_behind(&self, is_behind: impl Fn(NodeId) -> bool) {
+        self.nodes().all().iter().for_each(|node| node.set_behind(is_behind(node.client.node())));
+    }
+
     /// Those that are drained, and whether nobody misses each any more.
     #[must_use]
     pub fn drained(&self) -> Vec<(NodeId, bool)> {

@@ -12,6 +12,7 @@ use kos_rpc::ShardName;
 use kos_types::{Class, Error, Kind, NodeId, Pin, Policy, Result, StripeId, lock};
 
 use super::location::ShardLocation;
+use super::nodes::OtherNode;
 use super::stripes::Stripes;
 use super::writing::{Pending, first_place};
 
@@ -46,6 +47,10 @@ impl Stripes {
         let nodes = &self.tiers().nodes;
         let order = nodes.order((id, 0), &[]);
         let order: Vec<_> = order.into_iter().cycle().take(policy.geometry.n()).collect();
+        // A mount would wait long for it, and then come here all the same.
+        if order.iter().flatten().any(|node| nodes.find(*node).is_ok_and(OtherNode::is_behind)) {
+            return Err(Error::new(Kind::Busy, "a node is behind: stripes go through the leader"));
+        }
         let spot =
             |(index, node): (u8, &Option<NodeId>)| node.map(|node| ShardLocation::on(node, (id, index)));
         let spots = (0..).zip(&order).map(spot).collect();

@@ -20,6 +20,8 @@ use crate::status::Away;
 /// What a node may take for a shard that it is to keep. Its copy of the metadata may be waited for after that, and a write takes
 /// no longer than 5 s.
 const PUT_LIMIT: Duration = Duration::from_secs(4);
+/// The same for one that does not keep up with the metadata: its disk may hang, and programs have waited for that already.
+const BEHIND_LIMIT: Duration = Duration::from_secs(1);
 /// One that a sync has gone on without is not waited for, where the others are enough, for so long.
 const STALLED: Duration = Duration::from_secs(10);
 /// For what is small.
@@ -51,6 +53,8 @@ pub(crate) struct OtherNode {
     has_more: AtomicBool,
     /// When a sync last went on without it.
     stalled: Mutex<Option<Instant>>,
+    /// Its copy of the metadata is not in sync.
+    is_behind: AtomicBool,
     /// What it has is to be written anew.
     is_lost: AtomicBool,
     /// That is known of every stripe: nobody waits for it any more.
@@ -121,6 +125,7 @@ impl OtherNode {
             is_new: AtomicBool::new(false),
             has_more: AtomicBool::new(false),
             stalled: Mutex::default(),
+            is_behind: AtomicBool::new(false),
             is_lost: AtomicBool::new(false),
             is_written_off: AtomicBool::new(false),
             is_drained: AtomicBool::new(false),
@@ -164,6 +169,16 @@ impl OtherNode {
     pub(crate) fn look_for_shards(&self) -> Result<bool> {
         let is_empty = self.client.list(None, 1, SHORT_LIMIT)?.is_empty();
         Ok(!self.is_empty.swap(is_empty, Ordering::Relaxed) && is_empty)
+    }
+
+    /// Whether it is to have a copy of the metadata, and that is not in sync.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.is_behind.load(Ordering::Relaxed)
+    }
+
+    /// So it is from now on.
+    pub(crate) fn set_behind(&self, is_behind: bool) {
+        self.is_behind.store(is_behind, Ordering::Relaxed);
     }
 
     /// Whether new shards go there.
@@ -255,10 +270,10 @@ impl OtherNode {
     }
 
     /// Wait until an answer begins, unless the node falls silent or takes longer than `limit`.
-    fn expect(&self, asked: &Asked<'_>, limit: Duration) -> Result<()> {
+    fn expect(&self, asked: &Asked<'_>, limit: impl Fn() -> Duration) -> Result<()> {
         let begun = Instant::now();
-        while !asked.wait(LOOK.min(limit)) {
-            if !self.answers() || begun.elapsed() >= limit {
+        while !asked.wait(LOOK.min(limit())) {
+            if !self.answers() || begun.elapsed() >= limit() {
                 return Err(Error::new(Kind::TimedOut, format!("node {}: no answer", self.client.node().0)));
             }
         }
@@ -280,12 +295,21 @@ pub(crate) struct Putting<'a> {
     node: &'a OtherNode,
     asked: Asked<'a>,
     name: ShardName,
+    sent: Instant,
 }
 
 impl Putting<'_> {
+    /// Where it goes.
+    pub(crate) const fn place(&self) -> PlaceId {
+        Nodes::place(self.node.client.node())
+    }
+
     /// Where it is, once it is there.
     pub(crate) fn done(self) -> Result<ShardLocation> {
-        self.node.expect(&self.asked, PUT_LIMIT)?;
+        // A node may owe several: their time is over at once.
+        let waited = self.sent.elapsed();
+        let limit = || if self.node.is_behind() { BEHIND_LIMIT } else { PUT_LIMIT };
+        self.node.expect(&self.asked, || limit().saturating_sub(waited))?;
         self.asked.done()?;
         Ok(ShardLocation::on(self.node.client.node(), self.name))
     }
@@ -455,7 +479,7 @@ impl Nodes {
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         node.sent.fetch_add(bytes as u64, Ordering::Relaxed);
         let asked = node.client.put(name, (policy.class, policy.pin), parts, PUT_LIMIT)?;
-        Ok(Putting { node, asked, name })
+        Ok(Putting { node, asked, name, sent: Instant::now() })
     }
 
     /// Somebody else has sent a shard to a node.
@@ -479,7 +503,7 @@ impl Nodes {
         let node = self.answering(node)?;
         let begun = Instant::now();
         let asked = node.client.read(name, at, out.len(), SLOW_MAX)?;
-        let read = node.expect(&asked, node.slow()).and_then(|()| asked.bytes(out));
+        let read = node.expect(&asked, || node.slow()).and_then(|()| asked.bytes(out));
         // One of 8 parts is the latest, which may be off by one where two write at once.
         let (usual, now) = (node.usual.load(Ordering::Relaxed), begun.elapsed().as_micros() as u64);
         node.usual.store(usual - usual / 8 + now / 8, Ordering::Relaxed);
@@ -534,7 +558,7 @@ impl Nodes {
                 asked.wait(Duration::ZERO) || !node.answers() || !stragglers.is_awaited(node.is_stalled())
             };
             for (node, asked, shards) in waiting.extract_if(.., is_over) {
-                match node.expect(&asked, Duration::ZERO).and_then(|()| asked.shards()) {
+                match node.expect(&asked, || Duration::ZERO).and_then(|()| asked.shards()) {
                     Ok(gone) if gone.is_empty() => {}
                     Ok(gone) => {
                         missing.extend(gone);

@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use kos_tests::Rng;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Machine, cluster};
+use super::{Machine, cluster, join};
 
 /// Its first node's daemon, or the node that keeps shards.
 fn daemons(machine: &Machine) -> Vec<Pid> {
@@ -106,4 +107,40 @@ fn one_node_that_hangs_holds_no_write_up_for_longer_than_is_said() {
         // 5 s, and what a busy machine takes for the write itself.
         assert!(seconds < 6.5, "{seconds} s");
     }
+}
+
+/// A machine whose disk takes nothing while this lives.
+struct Frozen<'a>(&'a Machine);
+
+impl<'a> Frozen<'a> {
+    fn new(machine: &'a Machine) -> Self {
+        machine.expect(&["fsfreeze", "--freeze", "/var/lib/kosfs"]);
+        Self(machine)
+    }
+}
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        self.0.expect(&["fsfreeze", "--unfreeze", "/var/lib/kosfs"]);
+    }
+}
+
+#[test]
+fn a_disk_that_hangs_is_not_waited_for_again_for_each_shard() {
+    let machines: Vec<_> = (0..3).map(|_| Machine::boot()).collect();
+    let disk =
+        "mkdir /var/lib/kosfs; mkfs.ext4 -q /var/lib/disk 2G; mount -o loop /var/lib/disk /var/lib/kosfs";
+    machines[2].expect(&["sh", "-ec", disk]);
+    let (machines, _switch) = join(machines);
+    let data = Rng::new(11).bytes(3 << 20);
+    let frozen = Frozen::new(&machines[2]);
+    // One that the mount would send itself, and one that goes through the leader.
+    for (name, bytes) in [("large", &data[..]), ("small", &data[..70_000])] {
+        let began = Instant::now();
+        machines[1].write(name, bytes);
+        // Each wait is 4 s, and a stripe has two shards there.
+        assert!(began.elapsed() < Duration::from_secs(14), "{name}: {:?}", began.elapsed());
+    }
+    drop(frozen);
+    assert!(machines[2].read("large") == data && machines[2].read("small") == data[..70_000]);
 }
