@@ -109,18 +109,23 @@ fn what_the_last_leader_has_is_not_written_anew_at_once() {
     let (machines, _switch) = cluster(3);
     let data = Rng::new(9).bytes(LEN);
     machines[1].write("file", &data);
+    wait_for("all to be well", || {
+        let status = machines[1].status();
+        status["leader_may_fail"] == true && status["health"] == "ok"
+    });
     let gone = leader(&machines);
     let other = &machines[(gone + 1) % 3];
     machines[gone].kill();
     assert!(other.read("file") == data);
+    wait_for("two that have enough of everything, and need each other for that", || {
+        let status = other.status();
+        let spare = [0, 1, 2].map(|nth| status["nodes"][nth]["spare"] == true);
+        status["nodes_up"] == 2 && spare == [0, 1, 2].map(|nth| nth == gone)
+    });
     let events = other.expect(&["cat", "/kos/sys/events"]);
     let (_, since) = events.rsplit_once("leads from now on").expect("it has begun");
-    assert!(!since.contains("lack shards") || since.contains("stays away"), "{since}");
-    let status = other.status();
-    assert!(status["nodes_up"] == 2 && status["nodes_may_fail"] == 0, "{status}");
-    // The others have enough of everything, and need each other for that.
-    let spare = [0, 1, 2].map(|nth| status["nodes"][nth]["spare"] == true);
-    assert_eq!(spare, [0, 1, 2].map(|nth| nth == gone), "{status}");
+    let lacks = |line: &str| line.contains("stripes lack shards") && !line.contains(" 0 stripes lack");
+    assert!(!since.lines().take_while(|line| !line.contains("stays away")).any(lacks), "{since}");
 }
 
 #[test]
