@@ -128,6 +128,8 @@ fn mappings_of_a_stopped_mount_show_nothing_old() {
 fn the_watchdog_goes_with_its_mount() {
     let mut daemon = Daemon::with_ram(0);
     for killed in [false, true] {
+        // The status may still name the process of the last round.
+        wait_for_mounts(&daemon, 1);
         let second = Second::mount(&daemon);
         let process = process(&daemon);
         let children = format!("/proc/{0}/task/{0}/children", process.as_raw_nonzero());
