@@ -121,18 +121,23 @@ pub fn mounts_known(daemon: &Daemon) -> Vec<String> {
 /// The process that serves the second mount.
 #[must_use]
 pub fn process(daemon: &Daemon) -> Pid {
-    nth_process(daemon, 1)
+    wait_for_mounts(daemon, 2);
+    process_at(daemon, Path::new(&mounts_known(daemon)[1]))
 }
 
-/// The same of the last of more mounts, counted from 0.
+/// The same of one of more mounts, by its directory: the status has them in no fixed order.
 #[must_use]
-pub fn nth_process(daemon: &Daemon, nth: usize) -> Pid {
-    wait_for_mounts(daemon, nth + 1);
-    let text = fs::read(daemon.state().join("status.json")).expect("status");
-    let status: serde_json::Value = serde_json::from_slice(&text).expect("json");
-    let known = status["mounts"][nth]["pid"].as_i64().map(|pid| i32::try_from(pid).expect("a process"));
-    // Of another machine's the daemon knows only the directory.
-    let dir = status["mounts"][nth]["dir"].as_str().expect("a directory").to_owned();
+pub fn process_at(daemon: &Daemon, dir: &Path) -> Pid {
+    let dir = dir.to_str().expect("a directory");
+    let mut known = None;
+    wait_for("the status", || {
+        let text = fs::read(daemon.state().join("status.json")).expect("status");
+        let status: serde_json::Value = serde_json::from_slice(&text).expect("json");
+        let mount = status["mounts"].as_array().expect("mounts").iter().find(|mount| mount["dir"] == dir);
+        // Of another machine's the daemon knows only the directory.
+        known = mount.and_then(|mount| i32::try_from(mount["pid"].as_i64()?).ok());
+        mount.is_some()
+    });
     let pid = known.or_else(|| {
         let names = fs::read_dir("/proc").expect("/proc").map(|entry| entry.expect("/proc").file_name());
         let mut pids = names.filter_map(|name| name.to_str()?.parse::<i32>().ok());

@@ -177,7 +177,8 @@ fn a_walk_goes_on_beside_a_sweep_that_waits_and_a_killed_mount_ends() {
         let name = |task: fs::DirEntry| fs::read_to_string(task.path().join("comm")).unwrap_or_default();
         fs::read_dir(&tasks).expect("threads").flatten().map(name).any(|name| name == "sweep\n")
     };
-    let (other, mut tries) = (nth_process(&all.0, 2), 0);
+    let (other, mut tries) = (process_at(&all.0, third.dir()), 0);
+    assert_ne!(other, all.2);
     // On a busy machine the name may have lapsed before.
     wait_for("a sweep that waits", || {
         tries += 1;
