@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_core::lease::{Client, Limits};
+use kos_core::lease::{Client, Limits, Site};
 use kos_types::lease::{Cache, Epoch, ToClient, ToLeader};
 use kos_types::{Error, Result, SessionId, lock};
 
@@ -37,7 +37,11 @@ impl Link for Queue {
         let inbox = lock(&self.inbox).clone();
         self.server.resides(OWN, EPOCH);
         // Its bound is that of what may be asked for and of what is held; nobody listens when it ends.
-        self.server.connected(OWN, Box::new(move |epoch, message| drop(inbox.send((epoch, message)))), false);
+        self.server.connected(
+            OWN,
+            Box::new(move |epoch, message| drop(inbox.send((epoch, message)))),
+            Site::Here,
+        );
         Ok(Opened { session: OWN, epoch: EPOCH, term: self.term })
     }
 }

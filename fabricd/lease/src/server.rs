@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use kos_core::lease::{Action, Event, Limits, Table};
+use kos_core::lease::{Action, Event, Limits, Site, Table};
 use kos_types::lease::{Epoch, RequestId, ToClient, ToLeader};
 use kos_types::{Error, Ino, Kind, Result, SessionId, lock};
 
@@ -271,14 +271,11 @@ impl LeaseServer {
         self.shared.step(&mut lock(&self.shared.state), Event::Hold);
     }
 
-    /// A session has a new connection. What was sent over the last one and not received is lost. Its mount may be on the leader's
-    /// machine.
-    pub fn connected(&self, session: SessionId, outbox: Outbox, is_beside: bool) {
+    /// A session has a new connection. What was sent over the last one and not received is lost.
+    pub fn connected(&self, session: SessionId, outbox: Outbox, site: Site) {
         let mut state = lock(&self.shared.state);
         state.outboxes.insert(session, outbox);
-        if is_beside {
-            self.shared.step(&mut state, Event::Beside { session });
-        }
+        self.shared.step(&mut state, Event::Connected { session, site });
     }
 
     /// Sessions on this machine that last only for as long as nobody else can lead.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_core::lease::{Client, Limits};
+use kos_core::lease::{Client, Limits, Site};
 use kos_lease::{LeaseClient, LeaseServer, Link, Log, Opened};
 use kos_types::lease::{
     Cache, Epoch, GrantId, Held, Holds, Lane, Leases, Mode, Span, TREE, ToClient, ToLeader, Want,
@@ -196,7 +196,7 @@ impl Mount {
                 // A connection that is over loses what is sent.
                 let _ = down.send((epoch, message));
             }),
-            false,
+            Site::Here,
         );
     }
 }
@@ -391,7 +391,7 @@ fn a_recall_of_all_waits_for_sessions_that_have_not_come_back() {
     server.connected(
         SessionId(7),
         Box::new(move |_, message| said.send(message).expect("the test listens")),
-        false,
+        Site::Here,
     );
     let say = |message| server.receive(SessionId(7), Epoch(1), message);
     thread::scope(|scope| {

@@ -234,7 +234,7 @@ impl Raft {
     /// Whether nobody else votes, or is about to.
     #[must_use]
     pub fn votes_alone(&self) -> bool {
-        members(&self.core()).0 == BTreeSet::from([u64::from(self.own.0)])
+        votes_alone(&self.core(), self.own)
     }
 
     /// The newest term that this machine knows of.
@@ -383,14 +383,17 @@ fn voter_sets(core: &Core) -> Vec<BTreeSet<u64>> {
 
 /// Begin to elect once nobody can have been heard before the start; at once where nobody else votes.
 async fn wake(core: Core, own: NodeId) {
-    let votes_alone = members(&core).0 == BTreeSet::from([u64::from(own.0)]);
-    if votes_alone {
+    if votes_alone(&core, own) {
         // It may just have been told that others vote: then they refuse.
         _ = core.trigger().elect(false).await;
     } else {
         tokio::time::sleep(Duration::from_micros(SILENCE)).await;
     }
     core.runtime_config().elect(true);
+}
+
+fn votes_alone(core: &Core, own: NodeId) -> bool {
+    members(core).0 == BTreeSet::from([u64::from(own.0)])
 }
 
 /// Tell whether this machine leads, and when it was heard.

@@ -27,7 +27,7 @@ pub(crate) const PROTOCOL: &[u8] = b"kosfs-mount/1";
 pub(crate) const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 /// For a search: names may take long.
 const SEARCH_LIMIT: Duration = Duration::from_secs(5);
-/// For the machine that was met last, before it is looked for elsewhere too: a mount has 3.5 s to come back to another one.
+/// For the machine that was met last, before it is looked for elsewhere too: a mount has some 3 s to come back to another one.
 const SOON: Duration = Duration::from_millis(200);
 /// For the same to say who it is, also where many mounts come at once.
 const GREETED_SOON: Duration = Duration::from_secs(1);

@@ -48,6 +48,8 @@ struct Watch<'a> {
     has_first: bool,
     /// This one, and the first node.
     were_drained: (bool, bool),
+    /// That its disk hangs is said.
+    hung: bool,
     /// It knows who leads.
     follows: bool,
     /// It is to say what it has.
@@ -68,6 +70,7 @@ impl<'a> Watch<'a> {
             name: format!("node {} at {}", node.client.node().0, node.client.addr()),
             has_first: nth == 0,
             were_drained: (false, false),
+            hung: false,
             follows: false,
             // Nobody knows what it has freed or lost since it was last asked.
             compares: true,
@@ -100,6 +103,10 @@ impl<'a> Watch<'a> {
                 self.say("stays away: what it has is written anew");
                 self.judges = true;
             }
+        }
+        let hangs = self.node.hangs();
+        if !std::mem::replace(&mut self.hung, hangs) && hangs {
+            self.say("is given no shards: its disk does not answer");
         }
     }
 

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use kos_core::lease::Site;
 use kos_lease::Change;
 use kos_rpc::{Claim, LeaseOutbox, Numbered, Scattered};
 use kos_types::fabric::Copies as _;
@@ -37,7 +38,12 @@ impl Numbered for Session {
 
     fn lease_begin(&self, outbox: LeaseOutbox) {
         let is_beside = self.sessions.node.own().is_some_and(|own| self.node() == Some(own));
-        self.sessions.leases.connected(self.origin.session, outbox, is_beside);
+        let site = match (is_beside, self.is_far) {
+            (true, _) => Site::Beside,
+            (false, true) => Site::Far,
+            (false, false) => Site::Here,
+        };
+        self.sessions.leases.connected(self.origin.session, outbox, site);
     }
 
     fn is_guest(&self) -> bool {

@@ -4,6 +4,7 @@
 mod disks;
 mod near;
 pub(crate) mod older;
+mod owed;
 mod spill;
 mod split;
 
@@ -14,6 +15,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
 
 use kos_code::shard::{self, HEADER_BYTES};
 use kos_copies::{Member as Copy, Role};
@@ -46,6 +48,7 @@ use crate::storage::writing::first_place;
 use crate::sync::thread::Worker;
 
 use self::near::Near;
+use self::owed::Owed;
 
 /// Says that the tables are those of such a node. The state machine's have capital letters.
 const MARK: &[u8] = b"n";
@@ -65,6 +68,7 @@ struct Inner {
     /// Held from a look at the index to its change. A request that took too long is asked again, and a place that is given back
     /// twice takes the bytes of other shards with it.
     indexing: Mutex<()>,
+    owed: Owed,
     /// Which stripes have shards in memory that may leave it.
     lru: Lru,
     /// Another one says that shards may have been lost.
@@ -137,6 +141,7 @@ impl ShardStore {
             old,
             changing: RwLock::default(),
             indexing: Mutex::default(),
+            owed: Owed::default(),
             lru,
             generation: AtomicU64::new(generation),
             standby: Standby::new(first),
@@ -363,6 +368,7 @@ impl Shelf for Inner {
         if (header.stripe, header.index) != name {
             return Err(Error::new(Kind::Invalid, "put: of another shard"));
         }
+        let _owing = self.owed.begin();
         if let Some(near) = self.near.as_ref().filter(|_| Target::from(kept) != Target::Disk) {
             near.make_way(self.shards.tiers.ram_usage()?, bytes.len() as u64);
         }
@@ -469,6 +475,10 @@ impl ShardHost for Inner {
             // A store has at most 32 places.
             places_failed: self.shards.tiers.failed().len() as u32,
         })
+    }
+
+    fn owed(&self) -> Duration {
+        self.owed.longest()
     }
 
     fn describe(&self, part: MachinePart) -> String {

@@ -22,6 +22,10 @@ use crate::status::Away;
 const PUT_LIMIT: Duration = Duration::from_secs(4);
 /// The same for one that does not keep up with the metadata: its disk may hang, and programs have waited for that already.
 const BEHIND_LIMIT: Duration = Duration::from_secs(1);
+/// One that has been at a shard for so long takes no more: a mount that gives up on it finds a leader that knows.
+const HANGS: Duration = Duration::from_secs(3);
+/// Until it has none that is older than this.
+const HANGS_ON: Duration = Duration::from_millis(500);
 /// One that a sync has gone on without is not waited for, where the others are enough, for so long.
 const STALLED: Duration = Duration::from_secs(10);
 /// For what is small.
@@ -55,6 +59,8 @@ pub(crate) struct OtherNode {
     stalled: Mutex<Option<Instant>>,
     /// Its copy of the metadata is not in sync.
     is_behind: AtomicBool,
+    /// It has not taken a shard in time, and may still be at it.
+    hangs: AtomicBool,
     /// What it has is to be written anew.
     is_lost: AtomicBool,
     /// That is known of every stripe: nobody waits for it any more.
@@ -107,7 +113,7 @@ fn spread(nodes: Vec<(Option<NodeId>, Rack)>, have: &[Option<NodeId>]) -> Vec<Op
 pub(crate) enum News {
     /// As before.
     None,
-    /// It answers again, or has begun anew.
+    /// It answers or takes shards again, or has begun anew.
     Back,
     /// It does not answer any more.
     Silent,
@@ -126,6 +132,7 @@ impl OtherNode {
             has_more: AtomicBool::new(false),
             stalled: Mutex::default(),
             is_behind: AtomicBool::new(false),
+            hangs: AtomicBool::new(false),
             is_lost: AtomicBool::new(false),
             is_written_off: AtomicBool::new(false),
             is_drained: AtomicBool::new(false),
@@ -183,7 +190,12 @@ impl OtherNode {
 
     /// Whether new shards go there.
     pub(crate) fn takes_shards(&self) -> bool {
-        self.answers() && !self.is_drained()
+        self.answers() && !self.is_drained() && !self.hangs()
+    }
+
+    /// Whether it answers, and its disk does not.
+    pub(crate) fn hangs(&self) -> bool {
+        self.hangs.load(Ordering::Relaxed)
     }
 
     /// How it was when it was asked last, and what may be free since.
@@ -205,7 +217,25 @@ impl OtherNode {
 
     /// Ask it how it is.
     pub(crate) fn look(&self) -> News {
-        self.look_for(SHORT_LIMIT)
+        match self.look_for(SHORT_LIMIT) {
+            News::None if self.answers() => self.look_at_disk(),
+            news => news,
+        }
+    }
+
+    fn look_at_disk(&self) -> News {
+        let hung = self.hangs();
+        let limit = if hung { HANGS_ON } else { HANGS };
+        // One of an earlier build does not say, and is tried again.
+        if self.client.owed(SHORT_LIMIT).is_ok_and(|owed| owed >= limit) {
+            self.hangs.store(true, Ordering::SeqCst);
+        } else if hung {
+            // First: who sees that it takes shards is not to believe that all is well.
+            self.is_new.store(true, Ordering::SeqCst);
+            self.hangs.store(false, Ordering::SeqCst);
+            return News::Back;
+        }
+        News::None
     }
 
     fn look_for(&self, limit: Duration) -> News {
@@ -281,7 +311,7 @@ impl OtherNode {
     }
 
     fn is_stalled(&self) -> bool {
-        lock(&self.stalled).is_some_and(|since| since.elapsed() < STALLED)
+        self.hangs() || lock(&self.stalled).is_some_and(|since| since.elapsed() < STALLED)
     }
 
     /// How long a read may take before it is made elsewhere.
@@ -299,17 +329,17 @@ pub(crate) struct Putting<'a> {
 }
 
 impl Putting<'_> {
-    /// Where it goes.
-    pub(crate) const fn place(&self) -> PlaceId {
-        Nodes::place(self.node.client.node())
-    }
-
     /// Where it is, once it is there.
     pub(crate) fn done(self) -> Result<ShardLocation> {
         // A node may owe several: their time is over at once.
         let waited = self.sent.elapsed();
-        let limit = || if self.node.is_behind() { BEHIND_LIMIT } else { PUT_LIMIT };
-        self.node.expect(&self.asked, || limit().saturating_sub(waited))?;
+        let limit = || match (self.node.hangs(), self.node.is_behind()) {
+            (true, _) => Duration::ZERO,
+            (false, true) => BEHIND_LIMIT,
+            (false, false) => PUT_LIMIT,
+        };
+        let answered = self.node.expect(&self.asked, || limit().saturating_sub(waited));
+        answered.inspect_err(|_| self.node.hangs.store(self.node.answers(), Ordering::Relaxed))?;
         self.asked.done()?;
         Ok(ShardLocation::on(self.node.client.node(), self.name))
     }

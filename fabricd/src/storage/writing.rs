@@ -149,21 +149,14 @@ impl Stripes {
     ) -> Result<Vec<ShardLocation>> {
         let tiers = self.tiers();
         let target = self.target(policy, sealed.iter().map(|shard| shard.payload.len() as u64).sum())?;
-        let (mut sent, late) =
-            if tiers.nodes.is_alone() { Default::default() } else { self.scatter(id, policy, sealed) };
+        let mut sent = if tiers.nodes.is_alone() { Vec::new() } else { self.scatter(id, policy, sealed) };
         sent.resize_with(sealed.len(), || None);
         let mut spots: Vec<ShardLocation> = Vec::with_capacity(sealed.len());
         let mut beside: Vec<ShardLocation> = sent.iter().flatten().copied().collect();
         for (index, (shard, sent)) in (0..).zip(sealed.iter().zip(sent)) {
             let parts = [&shard.header, shard.payload, &shard.table];
-            let append = |allowed: &dyn Fn(PlaceId) -> bool| {
-                self.append_to((id, index), policy, target, &beside, &parts, allowed)
-            };
-            let spot = match sent {
-                Some(spot) => Ok(spot),
-                None if late.is_empty() => append(&|_| true),
-                None => append(&|at| !late.contains(&at)).or_else(|_| append(&|_| true)),
-            };
+            let spot = sent
+                .map_or_else(|| self.append_to((id, index), policy, target, &beside, &parts, |_| true), Ok);
             match spot {
                 Ok(spot) => {
                     if sent.is_none() {
@@ -181,31 +174,24 @@ impl Stripes {
     }
 
     /// Send each shard that is another node's to it, all at once. Those that did not get there are none, as are those of
-    /// this node. Also answers the nodes that did not take one in time: they are the last to be asked again.
+    /// this node.
     fn scatter(
         &self,
         id: StripeId,
         policy: Policy,
         sealed: &[stripe::Sealed<'_>],
-    ) -> (Vec<Option<ShardLocation>>, Vec<PlaceId>) {
+    ) -> Vec<Option<ShardLocation>> {
         let nodes = &self.tiers().nodes;
         let order = nodes.order((id, 0), &[]);
         let put = |(index, (shard, node)): (u8, (&stripe::Sealed<'_>, &Option<NodeId>))| {
             nodes.put((*node)?, (id, index), policy, &[&shard.header, shard.payload, &shard.table]).ok()
         };
         let under_way: Vec<_> = (0..).zip(sealed.iter().zip(order.iter().cycle())).map(put).collect();
-        let mut late = Vec::new();
         let done = |(put, shard): (Option<Putting<'_>>, &stripe::Sealed<'_>)| {
-            let put = put?;
-            let place = put.place();
-            let spot = put
-                .done()
-                .inspect_err(|e| late.extend((e.kind() == Kind::TimedOut).then_some(place)))
-                .ok()?;
+            let spot = put?.done().ok()?;
             self.shards.wrote(spot, shard).ok().map(|()| spot)
         };
-        let sent = under_way.into_iter().zip(sealed).map(done).collect();
-        (sent, late)
+        under_way.into_iter().zip(sealed).map(done).collect()
     }
 
     /// Write one shard of a stripe whose others are at `beside`: to the node, and there to the place, that has the fewest

@@ -449,7 +449,7 @@ impl Client {
                     session.renewed = sent;
                     // Some last for less time than others.
                     let left = (sent + self.limits.ttl).saturating_sub(now);
-                    self.renew_at = self.renew_at.min(now + left / 3);
+                    self.renew_at = self.renew_at.min(now + self.limits.pause(left));
                     if self.phase == Phase::Frozen && session.renewed + self.limits.ttl > now {
                         // It held all the time what it holds.
                         self.phase = Phase::Live;

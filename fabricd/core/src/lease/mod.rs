@@ -23,7 +23,7 @@ pub use kos_types::lease::{
 
 pub use client::{Client, Input, Output};
 pub use locks::{Answer, Lock, LockKind, Locks, Owner, Waiter};
-pub use table::{Action, Event, Table};
+pub use table::{Action, Event, Site, Table};
 
 /// Every bound of the leases, with its reason. Times are microseconds.
 #[derive(Debug, Clone, Copy)]
@@ -31,6 +31,8 @@ pub struct Limits {
     /// A session counts as alive this long after its last renewal: above a long pause of a busy
     /// machine, below what people wait for.
     pub ttl: u64,
+    /// The same of a mount on another machine: when that loses power, others wait for less than 3 s.
+    pub ttl_far: u64,
     /// The leader waits this much longer: clocks that drift, and the time to empty caches.
     pub margin: u64,
     /// Between renewals: two may be lost.
@@ -61,6 +63,7 @@ impl Limits {
     /// What a cluster runs with.
     pub const DEFAULT: Self = Self {
         ttl: 3_000_000,
+        ttl_far: 2_250_000,
         margin: 500_000,
         renew: 1_000_000,
         hold: 5_000,
@@ -74,4 +77,11 @@ impl Limits {
         session_keeps: kos_types::lease::KEEPS_MAX,
         kept: 1 << 19,
     };
+
+    /// Until the next renewal of a session that has so much time `left`. One with a short term renews more often, so that it
+    /// stands as long a pause as the others.
+    fn pause(&self, left: u64) -> u64 {
+        let spare = left.saturating_sub(self.ttl.saturating_sub(self.renew));
+        spare.max(self.renew / 4).min(left / 3)
+    }
 }

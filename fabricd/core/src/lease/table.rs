@@ -12,6 +12,17 @@ use super::pieces::Pieces;
 use super::queue::Request;
 use super::{Epoch, GrantId, Lane, Limits, RequestId, TREE, ToClient, ToLeader, Want};
 
+/// Where the mount of a session is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Site {
+    /// On the machine of a leader whose place nobody takes.
+    Here,
+    /// On that of an elected one, and may be gone with it: it lasts only for as long as nobody else can lead.
+    Beside,
+    /// On another machine: it lasts for [`Limits::ttl_far`].
+    Far,
+}
+
 /// What happens to a leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
@@ -60,11 +71,12 @@ pub enum Event {
     Hold,
     /// From now on sessions of an earlier leader can come back.
     Listening,
-    /// The mount of this session is on the leader's machine, and may be gone with it: it lasts only for as long as nobody else can
-    /// lead.
-    Beside {
+    /// A session has a new connection.
+    Connected {
         /// Which.
         session: SessionId,
+        /// Where its mount is.
+        site: Site,
     },
     /// The machine of these sessions is gone, and they were beside its leader: if they have not come back, they are over.
     Silent(Vec<SessionId>),
@@ -133,6 +145,8 @@ pub(super) struct Session {
     expires: u64,
     /// Since when it is on the leader's machine.
     pub(super) beside: Option<u64>,
+    /// What a renewal gives it at most.
+    ttl: u64,
     pub(super) seat: Seat,
     /// Its pieces, and its bits among the readers.
     pub(super) leases: usize,
@@ -228,6 +242,7 @@ impl Table {
             unknown: state == State::Unclaimed,
             expires: now + self.limits.ttl + self.limits.margin,
             beside: None,
+            ttl: self.limits.ttl,
             seat: self.seats.take(id),
             leases: 0,
             hand: (TREE, Lane::Data),
@@ -266,9 +281,11 @@ impl Table {
                 let unclaimed = self.sessions.values_mut().filter(|s| s.state == State::Unclaimed);
                 unclaimed.for_each(|session| session.expires = expires);
             }
-            Event::Beside { session } => {
-                self.sessions.entry(session).and_modify(|known| _ = known.beside.get_or_insert(now));
-            }
+            Event::Connected { session, site } => match (self.sessions.get_mut(&session), site) {
+                (Some(known), Site::Beside) => _ = known.beside.get_or_insert(now),
+                (Some(known), Site::Far) => known.ttl = self.limits.ttl_far.min(self.limits.ttl),
+                (None, _) | (_, Site::Here) => {}
+            },
             Event::Silent(gone) => {
                 let gone = |(id, known): &(&SessionId, &mut Session)| {
                     known.state == State::Unclaimed && gone.contains(id)
@@ -432,9 +449,11 @@ impl Table {
     fn renew(&mut self, now: u64, session: SessionId, sent: u64) {
         let alone = self.sessions.len() == 1;
         if let Some(known) = self.sessions.get_mut(&session).filter(|known| known.expires != NEVER) {
-            known.expires = now + self.limits.ttl + self.limits.margin;
-            // It counts from when it sent this.
-            let less = known.beside.map_or(0, |_| self.limits.ttl.saturating_sub(self.lead));
+            // It may not hear of this term, and have a longer one from before.
+            known.expires = known.expires.max(now + known.ttl + self.limits.margin);
+            let term = known.beside.map_or(known.ttl, |_| known.ttl.min(self.lead));
+            // Mounts of every build count the whole of `ttl`, from when they are told that they sent this.
+            let less = self.limits.ttl - term;
             self.send(session, ToClient::Renewed { sent: sent.saturating_sub(less), alone });
         }
     }

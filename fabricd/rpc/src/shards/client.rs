@@ -251,6 +251,17 @@ impl ShardClient {
         }
     }
 
+    /// For how long it has been at the oldest shard that it is to keep.
+    ///
+    /// # Errors
+    /// `TimedOut`, `Io`; as the node says, where it is of an earlier build.
+    pub fn owed(&self, patience: Duration) -> Result<Duration> {
+        match self.ask(&ShardRequest::Owed, &[], patience)?.answer(&mut [])? {
+            ShardAnswer::Owed(millis) => Ok(Duration::from_millis(millis.into())),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// What its machine is like.
     ///
     /// # Errors

@@ -57,6 +57,8 @@ pub(crate) enum ShardRequest {
     Meet(Here),
     /// Keep a backup of the metadata. Some of its bytes follow.
     Backup(BackupPiece),
+    /// For how long has it been at the oldest shard that it is to keep?
+    Owed,
 }
 
 /// What machines with copies of the metadata tell each other when they meet.
@@ -171,6 +173,8 @@ pub(crate) enum ShardAnswer {
     Member(Vec<u8>),
     /// And so is who was asked.
     Met(Here),
+    /// Milliseconds.
+    Owed(u32),
 }
 
 /// How a node is that keeps shards.

@@ -82,6 +82,9 @@ pub trait ShardHost: Shelf {
     /// `Io`.
     fn status(&self) -> Result<ShardStatus>;
 
+    /// For how long it has been at the oldest shard that it is to keep; zero without one.
+    fn owed(&self) -> Duration;
+
     /// What the machine is like.
     fn describe(&self, part: MachinePart) -> String;
 
@@ -412,6 +415,7 @@ fn answer_node<H: ShardHost>(
             ShardAnswer::Shards(host.list(after, (max as usize).min(SHARDS_NAMED_MAX))?)
         }
         ShardRequest::Status => ShardAnswer::Status(host.status()?),
+        ShardRequest::Owed => ShardAnswer::Owed(host.owed().as_millis().try_into().unwrap_or(u32::MAX)),
         ShardRequest::Changes(after) => {
             let changes = host.changes(after)?;
             data.head(changes.len()).copy_from_slice(&changes);

@@ -48,6 +48,10 @@ impl Shelf for Map {
 }
 
 impl ShardHost for Map {
+    fn owed(&self) -> Duration {
+        Duration::ZERO
+    }
+
     fn sync(&self, shards: &[ShardName]) -> Result<Vec<ShardName>> {
         let own = lock(&self.0);
         Ok(shards.iter().filter(|shard| !own.contains_key(shard)).copied().collect())

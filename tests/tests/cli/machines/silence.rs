@@ -4,7 +4,7 @@ use std::fs;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_tests::Rng;
+use kos_tests::{Rng, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Machine, cluster, join};
@@ -125,22 +125,35 @@ impl Drop for Frozen<'_> {
     }
 }
 
-#[test]
-fn a_disk_that_hangs_is_not_waited_for_again_for_each_shard() {
-    let machines: Vec<_> = (0..3).map(|_| Machine::boot()).collect();
+/// The disk of the last of so many machines hangs while the second one writes.
+fn write_past_a_hung_disk(count: usize) {
+    let machines: Vec<_> = (0..count).map(|_| Machine::boot()).collect();
     let disk =
         "mkdir /var/lib/kosfs; mkfs.ext4 -q /var/lib/disk 2G; mount -o loop /var/lib/disk /var/lib/kosfs";
-    machines[2].expect(&["sh", "-ec", disk]);
+    machines[count - 1].expect(&["sh", "-ec", disk]);
     let (machines, _switch) = join(machines);
+    let (writer, hung) = (&machines[1], &machines[count - 1]);
     let data = Rng::new(11).bytes(3 << 20);
-    let frozen = Frozen::new(&machines[2]);
-    // One that the mount would send itself, and one that goes through the leader.
-    for (name, bytes) in [("large", &data[..]), ("small", &data[..70_000])] {
-        let began = Instant::now();
-        machines[1].write(name, bytes);
-        // Each wait is 4 s, and a stripe has two shards there.
-        assert!(began.elapsed() < Duration::from_secs(14), "{name}: {:?}", began.elapsed());
-    }
+    // Those that the mount would send itself, and those that go through the leader.
+    let files = || (0..10).map(|nth| (format!("file-{nth}"), &data[..[data.len(), 70_000][nth % 2]]));
+    let (frozen, began) = (Frozen::new(hung), Instant::now());
+    files().for_each(|(name, bytes)| writer.write(&name, bytes));
+    // A wait is 4 s: one for each file would be 40.
+    assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
+    let events = || writer.expect(&["cat", "/kos/sys/events"]);
+    wait_for("that it is told", || events().contains("is given no shards: its disk does not answer"));
     drop(frozen);
-    assert!(machines[2].read("large") == data && machines[2].read("small") == data[..70_000]);
+    let is_back = |after: &str| after.contains(" is there");
+    wait_for("that it takes shards", || events().rsplit("is given no shards").next().is_some_and(is_back));
+    assert!(files().all(|(name, bytes)| hung.read(&name) == bytes));
+}
+
+#[test]
+fn a_disk_that_hangs_is_not_waited_for_again_for_each_shard() {
+    write_past_a_hung_disk(3);
+}
+
+#[test]
+fn nor_is_that_of_a_machine_without_a_copy_of_the_metadata() {
+    write_past_a_hung_disk(4);
 }

@@ -1,7 +1,7 @@
 //! Single rules of the leases, told step by step.
 
 use kos_core::lease::{
-    Action, Client, Epoch, Event, GrantId, Holds, Input, Limits, Mode, Output, RequestId, Span, Table,
+    Action, Client, Epoch, Event, GrantId, Holds, Input, Limits, Mode, Output, RequestId, Site, Span, Table,
     ToClient, ToLeader, Want,
 };
 use kos_types::limits::STRIPE_BYTES_MAX;
@@ -558,6 +558,32 @@ fn the_session_of_the_leaders_process_is_never_late() {
     let fenced: Vec<_> = fenced.iter().filter(|action| matches!(action, Action::Fence { .. })).collect();
     assert_eq!(fenced, [&Action::Fence { session: SessionId(0), epoch: Epoch(1) }], "the other one is");
     assert_eq!(grants(&leader.ask(9, &[Want::attr(Ino(10), Mode::Exclusive)])).len(), 1);
+}
+
+#[test]
+fn a_mount_of_another_machine_is_waited_for_less_and_stands_as_long_a_pause() {
+    let (mut leader, session) = (Leader::new(2, LIMITS), SessionId(0));
+    leader.step(Event::Connected { session, site: Site::Far });
+    let mut client = holding(&[]);
+    // It may not hear the first answer: what it was given at its start stands.
+    leader.say(0, ToLeader::Renew { sent: 1 });
+    assert_eq!(leader.table.next_deadline(), Some(10_000 + LIMITS.ttl + LIMITS.margin));
+
+    leader.now = 2_000_000;
+    leader.say(1, ToLeader::Renew { sent: 1 });
+    let sent = leader.now + 10_000;
+    drop(client.step(sent, Input::Tick));
+    let [Action::Send { epoch, message, .. }] = &leader.say(0, ToLeader::Renew { sent })[..] else {
+        panic!("one answer");
+    };
+    drop(client.step(sent, Input::Message { epoch: *epoch, message: message.clone() }));
+    let (next, over) = (client.next_deadline(), leader.table.next_deadline());
+    assert_eq!(client.valid_until(), Some(sent + 2_250_000));
+    assert_eq!(over, Some(sent + 2_750_000));
+    assert_eq!(
+        over.zip(next).map(|(over, next)| over - next),
+        Some(LIMITS.ttl + LIMITS.margin - LIMITS.renew)
+    );
 }
 
 #[test]

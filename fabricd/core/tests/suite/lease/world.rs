@@ -16,6 +16,7 @@ const MS: u64 = 1000;
 /// Ten times shorter than in use, so that a seed is soon done.
 pub(super) const LIMITS: Limits = Limits {
     ttl: 300 * MS,
+    ttl_far: 225 * MS,
     margin: 50 * MS,
     renew: 100 * MS,
     hold: 2 * MS,
@@ -274,6 +275,9 @@ impl World {
                 let own = self.mounts[c].connection.filter(|own| own.number == connection);
                 let Some(own) = own else { return };
                 let session = self.mounts[c].session;
+                if c % 2 == 1 && matches!(message, ToLeader::Hello { .. }) {
+                    self.lead(own.term, lease::Event::Connected { session, site: lease::Site::Far });
+                }
                 self.lead(own.term, lease::Event::Message { session, epoch, message });
             }
             Event::Confirmed(term, actions) => self.confirmed(term, actions),
