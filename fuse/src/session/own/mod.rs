@@ -1,6 +1,7 @@
 //! Our own session: the kernel's protocol on /dev/fuse, or by io_uring.
 
 mod answer;
+mod busy_poll;
 mod caches;
 mod copies;
 mod deferred;

@@ -8,6 +8,7 @@ use std::thread;
 use kos_types::Fabric;
 use rustix::io::Errno;
 
+use super::busy_poll::BusyPoll;
 use super::deferred::{Deferred, Job};
 use super::device::{Channel, Channels, may_be_given_up};
 use super::dispatch::Dispatch;
@@ -23,10 +24,10 @@ pub(super) fn serve_device<F: Fabric + 'static>(
     threads: usize,
 ) -> io::Result<()> {
     let (all, dispatch, channels) = (channels.all(), Arc::clone(dispatch), Arc::clone(channels));
-    let threads = threads.max(all.len());
+    let (threads, busy_poll) = (threads.max(all.len()), Arc::new(BusyPoll::new()));
     // Those beyond share a descriptor: the next process has to have all that there are.
     let serve = move |worker: &mut Worker| {
-        serve_channel(&all[worker.number() % all.len()], &channels, &dispatch, worker)
+        serve_channel(&all[worker.number() % all.len()], (&channels, &busy_poll), &dispatch, worker)
     };
     ThreadPool::run("fuse", threads, serve)
 }
@@ -59,14 +60,14 @@ pub(super) fn serve_deferred<F: Fabric + 'static>(
 /// first.
 fn serve_channel<F: Fabric + 'static>(
     channel: &Arc<Channel>,
-    channels: &Channels,
+    (channels, busy_poll): (&Channels, &BusyPoll),
     dispatch: &Dispatch<F>,
     worker: &mut Worker,
 ) -> io::Result<()> {
     let buffers = &dispatch.requests.fs.files.buffers;
     let mut buffer = RequestBuffer::new(buffers, &dispatch.agreed).map_err(io::Error::other)?;
     while let Some((channel, inherited)) = channels.next_inherited() {
-        if !worker.serve(|| answer(&channel, &inherited.header, inherited.request(), dispatch)) {
+        if !worker.serve(|| _ = answer(&channel, &inherited.header, inherited.request(), dispatch)) {
             return Ok(());
         }
     }
@@ -81,10 +82,14 @@ fn serve_channel<F: Fabric + 'static>(
         };
         let request = &buffer.bytes()[..len];
         let header = Header::decode(request).map_err(io::Error::other)?;
-        let goes_on = worker.serve(|| answer(channel, &header, request, dispatch));
+        let mut is_answered = false;
+        let goes_on = worker.serve(|| is_answered = answer(channel, &header, request, dispatch));
         buffer.done(header.opcode);
         if !goes_on {
             return Ok(());
+        }
+        if is_answered {
+            busy_poll.wait(channel.device());
         }
     }
 }
@@ -106,12 +111,13 @@ fn may_be_repeated(header: &Header, request: &[u8], agreed: &Agreed) -> bool {
     }
 }
 
+/// Answers whether it is done: otherwise another thread has the reply.
 fn answer<F: Fabric + 'static>(
     channel: &Arc<Channel>,
     header: &Header,
     request: &[u8],
     dispatch: &Dispatch<F>,
-) {
+) -> bool {
     let fs = &dispatch.requests.fs;
     let pauses = fs.is_remote && !may_be_repeated(header, request, &dispatch.agreed);
     let unanswered = Arc::new(Unanswered::new(pauses.then(|| fs.pause.begin())));
@@ -133,8 +139,9 @@ fn answer<F: Fabric + 'static>(
             reply.error(libc::EIO);
         }
     }
-    // Another thread has the reply, and this one reads its next request over this one.
-    if Arc::strong_count(&unanswered) > 1
+    let is_answered = Arc::strong_count(&unanswered) == 1;
+    // This thread reads its next request over this one.
+    if !is_answered
         && fs.outlives.load(Ordering::Relaxed)
         && let Err(e) = unanswered.keep(&fs.files.buffers, request)
     {
@@ -143,4 +150,5 @@ fn answer<F: Fabric + 'static>(
             header.unique
         );
     }
+    is_answered
 }
