@@ -122,13 +122,16 @@ const EAGER: u32 = 8;
 /// Replace names in a directory while these mounts look at them. Answers what each change took, and the mean of a look.
 fn changed_beside(dir: &Path, readers: &[Second]) -> (Vec<Duration>, Duration) {
     let (is_over, looks, nanos) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
-    let read = |reader: &Second| {
+    let pause = PAUSE * (readers.len() as u32).div_ceil(EAGER);
+    let read = |nth: u32, reader: &Second| {
+        // Not in step: a change would wait for the processors, which machines do not share.
+        thread::sleep(pause * nth / readers.len() as u32);
         while !is_over.load(Ordering::Relaxed) {
             let (dir, begun) = (reader.mem(), Instant::now());
             (0..NAMES).for_each(|nth| _ = fs::metadata(dir.join(nth.to_string())).expect("stat"));
             nanos.fetch_add(begun.elapsed().as_nanos() as u64, Ordering::Relaxed);
             looks.fetch_add(NAMES, Ordering::Relaxed);
-            thread::sleep(PAUSE * (readers.len() as u32).div_ceil(EAGER));
+            thread::sleep(pause);
         }
     };
     let change = |nth: u64| {
@@ -139,7 +142,7 @@ fn changed_beside(dir: &Path, readers: &[Second]) -> (Vec<Duration>, Duration) {
         begun.elapsed()
     };
     let mut took = thread::scope(|scope| {
-        readers.iter().for_each(|reader| drop(scope.spawn(|| read(reader))));
+        (0..).zip(readers).for_each(|(nth, reader)| drop(scope.spawn(move || read(nth, reader))));
         let took = scope.spawn(|| (0..200 / *SCALE).map(change).collect::<Vec<_>>()).join();
         is_over.store(true, Ordering::Relaxed);
         took.expect("the changes")

@@ -208,11 +208,12 @@ impl Leading {
         self.before = end_mounts(self.before.take(), &self.view.sessions, |node| copy.has_rebooted(node));
         let now = stamps(&self.dir);
         let record = copy.record();
+        let none = BTreeSet::new();
         let (copies, in_sync) =
-            record.map(|record| (record.copies.clone(), record.in_sync.clone())).unwrap_or_default();
+            record.as_ref().map_or((&none, &none), |record| (&record.copies, &record.in_sync));
         self.view.node.set_behind(|node| copies.contains(&node) && !in_sync.contains(&node));
-        if self.looked.elapsed() >= PERIOD || now != self.stamps || copies != self.copies {
-            (self.looked, self.stamps, self.copies) = (Instant::now(), now, copies);
+        if self.looked.elapsed() >= PERIOD || now != self.stamps || *copies != self.copies {
+            (self.looked, self.stamps, self.copies) = (Instant::now(), now, copies.clone());
             // One was forgotten, or says that it has moved.
             let is_other = |now: Cluster| now.members != self.cluster.members;
             if Cluster::of(&self.dir).is_ok_and(is_other) {
