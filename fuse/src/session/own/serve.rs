@@ -89,7 +89,7 @@ fn serve_channel<F: Fabric + 'static>(
             return Ok(());
         }
         if is_answered {
-            busy_poll.wait(channel.device());
+            busy_poll.wait(channel.device(), header.pid);
         }
     }
 }
