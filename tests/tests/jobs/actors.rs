@@ -20,8 +20,8 @@ while read -r number; do
     if [ "${count:-0}" -lt "$answered" ]; then
         sum=$((sum + number))
         count=$answered
-        echo "$sum $count" > "$KOS_STATE".new
-        cat "$KOS_STATE".new > "$KOS_STATE"
+        # Over what is there, which is no longer: a kill after a truncation would leave nothing.
+        echo "$sum $count" 1<> "$KOS_STATE"
     fi
     echo "$sum"
 done
