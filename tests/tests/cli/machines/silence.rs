@@ -137,7 +137,12 @@ fn write_past_a_hung_disk(count: usize) {
     // Those that the mount would send itself, and those that go through the leader.
     let files = || (0..10).map(|nth| (format!("file-{nth}"), &data[..[data.len(), 70_000][nth % 2]]));
     let (frozen, began) = (Frozen::new(hung), Instant::now());
-    files().for_each(|(name, bytes)| writer.write(&name, bytes));
+    for (name, bytes) in files() {
+        let began = Instant::now();
+        writer.write(&name, bytes);
+        // Each wait is 4 s, and a stripe has two shards there.
+        assert!(began.elapsed() < Duration::from_secs(14), "{name}: {:?}", began.elapsed());
+    }
     // A wait is 4 s: one for each file would be 40.
     assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
     let events = || writer.expect(&["cat", "/kos/sys/events"]);
