@@ -1,6 +1,6 @@
 //! The launcher: a small process with one thread that forks, so that agents do not. It reads orders from
-//! standard input, a JSON object a line, and writes starts and ends to standard output. When its input ends or its lease is
-//! over, so does everything it started.
+//! standard input, a JSON object a line, and writes starts and ends to standard output. When its input ends, so does
+//! everything it started. When its lease lapses, that stands still.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use kos_types::Usage;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
+    ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, clock_gettime,
+    timerfd_create, timerfd_settime,
 };
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +28,8 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Without an end to its lease, so many seconds without an order say that the agent hangs. They are counted one by one: a
 /// machine that stood still for long has only one more.
 const SILENT_MAX: u32 = 3;
+/// The same once its lease has lapsed: the agent looks for a leader, which takes up to 8 s each time.
+const SILENT_LAPSED_MAX: u32 = 10;
 const SECOND: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 /// Exit status of what SIGKILL ended.
 const KILLED: i32 = 128 + 9;
@@ -36,7 +39,7 @@ const KILLED: i32 = 128 + 9;
 pub(crate) enum Order {
     Start(Box<Task>),
     Stop(Attempt, Stop),
-    /// Go on until then, by CLOCK_BOOTTIME; or for as long as orders come.
+    /// Go on until then, by [`now`]; or for as long as orders come.
     Lease(Option<Duration>),
 }
 
@@ -46,32 +49,58 @@ pub(crate) enum News {
     /// An attempt has this for its first process.
     Began(Attempt, u32),
     Ended(Ended),
+    /// Its lease is over, and all stands still.
+    Lapsed,
 }
 
 /// Why there are no more orders.
 #[derive(Debug, PartialEq, Eq)]
 enum Over {
     Input,
-    /// Others may be given the same attempts any moment.
-    Lease,
+    /// The agent hangs, and others are to be given the same attempts.
+    Silence,
+}
+
+/// For how long attempts may go on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Lease {
+    /// Until the timer runs out, if it is set.
+    Timed,
+    /// For as long as orders come.
+    Open,
+    /// No more: others may have been given them.
+    Lapsed,
+}
+
+impl Lease {
+    /// Seconds without an order that say that the agent hangs.
+    const fn silent_max(self) -> u32 {
+        match self {
+            Self::Timed => u32::MAX,
+            Self::Open => SILENT_MAX,
+            Self::Lapsed => SILENT_LAPSED_MAX,
+        }
+    }
 }
 
 struct Running {
     task: Box<Task>,
     leader: Leader,
+    /// Nobody has said since the lease lapsed that it is still this worker's.
+    is_in_doubt: bool,
 }
 
-/// Serve until standard input ends, or the lease.
+/// Serve until standard input ends, or the agent hangs.
 ///
 /// # Errors
 /// Of the pipes to the agent.
 pub fn run(site: Site) -> io::Result<()> {
     keep_from_jobs()?;
-    let lease = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
+    let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
     let mut launcher =
-        Launcher { means: Means::find(site)?, running: Vec::new(), lease, needs_orders: false };
+        Launcher { means: Means::find(site)?, running: Vec::new(), timer, lease: Lease::Timed };
     let served = launcher.serve();
-    let grace = if matches!(served, Ok(Over::Lease)) { Duration::ZERO } else { GRACE };
+    let grace = if matches!(served, Ok(Over::Silence)) { Duration::ZERO } else { GRACE };
     launcher.end(grace)?;
     served.map(drop)
 }
@@ -88,9 +117,8 @@ struct Launcher {
     means: Means,
     running: Vec<Running>,
     /// Readable when the time is over for which others leave the attempts alone.
-    lease: OwnedFd,
-    /// It goes on for as long as orders come.
-    needs_orders: bool,
+    timer: OwnedFd,
+    lease: Lease,
 }
 
 impl Launcher {
@@ -98,25 +126,26 @@ impl Launcher {
         let (orders, mut ends) = (io::stdin(), io::stdout().lock());
         let (mut input, mut silent) = (Vec::new(), 0);
         loop {
-            let mut fds = vec![PollFd::new(&orders, PollFlags::IN), PollFd::new(&self.lease, PollFlags::IN)];
+            let mut fds = vec![PollFd::new(&orders, PollFlags::IN), PollFd::new(&self.timer, PollFlags::IN)];
             fds.push(self.means.mounts());
             fds.extend(self.running.iter().map(|job| PollFd::new(&job.leader.ended, PollFlags::IN)));
             let full = self.running.iter().filter_map(|job| job.leader.is_full());
             fds.extend(full.map(|full| PollFd::from_borrowed_fd(full, PollFlags::IN)));
-            match poll(&mut fds, self.needs_orders.then_some(&SECOND)) {
+            match poll(&mut fds, Some(&SECOND)) {
                 Err(rustix::io::Errno::INTR) => continue,
-                Ok(0) if silent + 1 == SILENT_MAX => return Ok(Over::Lease),
+                Ok(0) if silent + 1 >= self.lease.silent_max() => return Ok(Over::Silence),
                 Ok(0) => {
                     silent += 1;
                     continue;
                 }
                 other => other?,
             };
-            let has_orders = !fds[0].revents().is_empty();
-            if !fds[1].revents().is_empty() {
-                return Ok(Over::Lease);
+            let [has_orders, has_lapsed, has_other_mounts] =
+                [0, 1, 2].map(|nth| !fds[nth].revents().is_empty());
+            if has_lapsed {
+                self.lapse(&mut ends)?;
             }
-            if !fds[2].revents().is_empty() {
+            if has_other_mounts {
                 self.means.dismiss_spares();
             }
             for job in &self.running {
@@ -150,16 +179,34 @@ impl Launcher {
         }
     }
 
+    /// What stands still does no harm beside another attempt, and nothing is lost where only the leader was away.
+    fn lapse(&mut self, ends: &mut impl Write) -> io::Result<()> {
+        for job in &mut self.running {
+            job.leader.stop(Stop::Freeze);
+            job.is_in_doubt = true;
+        }
+        self.lease = Lease::Lapsed;
+        renew(&self.timer, None)?;
+        tell(ends, &News::Lapsed)
+    }
+
     fn obey(&mut self, order: Order, ends: &mut impl Write) -> io::Result<()> {
+        let has_lapsed = self.lease == Lease::Lapsed;
         match order {
+            Order::Lease(Some(until)) if has_lapsed && until <= now() => {}
             Order::Lease(until) => {
-                self.needs_orders = until.is_none();
-                renew(&self.lease, until)?;
+                self.lease = if until.is_some() { Lease::Timed } else { Lease::Open };
+                renew(&self.timer, until)?;
+            }
+            // These may be from before others were given the attempts.
+            Order::Stop(_, Stop::Thaw | Stop::Ask) if has_lapsed => tell(ends, &News::Lapsed)?,
+            Order::Start(_) if has_lapsed => {
+                return Err(io::Error::other("an attempt is given after the lease"));
             }
             Order::Start(mut task) => match self.start(&mut task) {
                 Ok(leader) => {
                     let began = News::Began(task.attempt, leader.pid.as_raw_pid().cast_unsigned());
-                    self.running.push(Running { task, leader });
+                    self.running.push(Running { task, leader, is_in_doubt: false });
                     tell(ends, &began)?;
                 }
                 Err(e) => {
@@ -170,7 +217,8 @@ impl Launcher {
             },
             Order::Stop(attempt, how) => {
                 // It may have ended while the order was on its way.
-                if let Some(job) = self.running.iter().find(|job| job.task.attempt == attempt) {
+                if let Some(job) = self.running.iter_mut().find(|job| job.task.attempt == attempt) {
+                    job.is_in_doubt &= !matches!(how, Stop::Thaw | Stop::Ask);
                     job.leader.stop(how);
                 }
             }
@@ -187,7 +235,7 @@ impl Launcher {
 
     /// The leader ended, or is ended: so does what it left in the background.
     fn finish(&self, job: &Running) -> io::Result<Ended> {
-        let Running { task, leader } = job;
+        let Running { task, leader, .. } = job;
         leader.clear(self.running.len() + self.means.spares())?;
         let (status, mut usage) = usage::reap(leader.pid)?;
         let (mut exit, mut reason) = program::how_it_ended(status);
@@ -204,7 +252,9 @@ impl Launcher {
 
     /// The daemon's end is that of all jobs, after a moment for their own last words.
     fn end(mut self, grace: Duration) -> io::Result<()> {
-        self.running.iter().for_each(|job| job.leader.stop(Stop::Ask));
+        for job in &self.running {
+            job.leader.stop(if job.is_in_doubt { Stop::Force } else { Stop::Ask });
+        }
         let began = Instant::now();
         while began.elapsed() < grace && self.running.iter().any(|job| !is_readable(job.leader.ended.as_fd()))
         {
@@ -220,12 +270,19 @@ impl Launcher {
     }
 }
 
-fn renew(lease: &OwnedFd, until: Option<Duration>) -> io::Result<()> {
+/// The clock by which leases are counted: it goes on while the machine sleeps.
+#[must_use]
+pub fn now() -> Duration {
+    // Since the machine's start, so it is not negative.
+    clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
+}
+
+fn renew(timer: &OwnedFd, until: Option<Duration>) -> io::Result<()> {
     // Zero is no time at all.
     let until = until.unwrap_or_default();
     let it_value = Timespec { tv_sec: until.as_secs().cast_signed(), tv_nsec: until.subsec_nanos().into() };
     let it_interval = Timespec { tv_sec: 0, tv_nsec: 0 };
-    timerfd_settime(lease, TimerfdTimerFlags::ABSTIME, &Itimerspec { it_interval, it_value })?;
+    timerfd_settime(timer, TimerfdTimerFlags::ABSTIME, &Itimerspec { it_interval, it_value })?;
     Ok(())
 }
 

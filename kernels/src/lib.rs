@@ -155,6 +155,8 @@ pub struct Ended {
 pub enum Event {
     /// An attempt ended. Each that was started ends once.
     Ended(Ended),
+    /// Its lease is over. Each attempt stands still until it is thawed under another one.
+    Lapsed,
     /// The executor is gone, and every attempt with it.
     Gone,
 }

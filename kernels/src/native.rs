@@ -69,8 +69,8 @@ impl Native {
         self.attempts.clone()
     }
 
-    /// What runs may go on until then, by CLOCK_BOOTTIME: then it is killed and the launcher ends, whatever has become of this
-    /// process. Without an end it may for as long as this is called again each second.
+    /// What runs may go on until then, by [`crate::launch::now`], or without an end for as long as this is called again each
+    /// second. Then it [stands still](Event::Lapsed), whatever has become of this process, and is killed once no more calls come.
     ///
     /// # Errors
     /// `Io` when the launcher is gone.
@@ -124,6 +124,7 @@ fn read(ends: ChildStdout, attempts: &Attempts, report: &impl Fn(Event)) {
                 attempts.ended(ended.attempt);
                 report(Event::Ended(ended));
             }
+            Ok(News::Lapsed) => report(Event::Lapsed),
             Err(e) => return eprintln!("kos-kernels: reading from the launcher: {e}"),
         }
     }

@@ -215,6 +215,12 @@ impl View {
         Some(format!("no answer from node {away}: {what}"))
     }
 
+    /// The same of their disks.
+    fn hung(&self) -> Option<String> {
+        let hung = numbers(self.node.others().iter().filter(|one| one.hangs).map(|one| one.id))?;
+        Some(format!("the disk of node {hung} does not answer: it is written past; look at it there (dmesg)"))
+    }
+
     pub(crate) fn health_text(&self) -> String {
         let why = self.troubles();
         if why.is_empty() { OK.to_owned() } else { format!("degraded: {}\n", why.join("; ")) }
@@ -242,6 +248,7 @@ impl View {
             why.push(format!("{silent} state directories do not answer; see the log"));
         }
         why.extend(self.away());
+        why.extend(self.hung());
         if self.node.has_new_node() {
             why.push("a node came back: what it lacks is looked for".to_owned());
         }

@@ -1,6 +1,6 @@
 //! Agents as the daemon has them: workers behind a connection. That it ends says nothing yet of what an agent runs: it may come
 //! back to it. One beside the daemon has lost that when its lock is free, one of another machine when its lease is over: the
-//! agent's launcher has ended it by then.
+//! agent's launcher has stopped it by then.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -47,7 +47,9 @@ pub fn serve(workers: &Workers, line: &Line, leads_for: &dyn Fn() -> Duration) -
     });
     // Before others are given its attempts: it is told nothing more.
     outbox.close();
-    workers.part(id, heard);
+    // One that hung up may have done so as this process stood still: it has all its time to come back.
+    let is_silent = served.as_ref().is_err_and(|e| e.kind() == Kind::TimedOut);
+    workers.part(id, if is_silent { heard } else { Instant::now() });
     served
 }
 

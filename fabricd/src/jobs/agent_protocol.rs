@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Between two renewals.
 pub const RENEWAL: Duration = Duration::from_secs(1);
-/// So long before its lease is over an agent begins to end what it runs.
+/// So long before its lease is over an agent begins to stop what it runs.
 pub const MARGIN: Duration = Duration::from_millis(500);
 /// An agent beside the daemon that says nothing for so long has lost its connection.
 const SILENCE: Duration = Duration::from_secs(3);

@@ -52,6 +52,8 @@ struct Awaited {
     since: Instant,
     /// Its lease is over then, where nothing else tells that it has ended.
     until: Instant,
+    /// An earlier runner began it, so only its worker knows how long it stood still.
+    is_inherited: bool,
 }
 
 /// What became of an attempt.
@@ -96,7 +98,10 @@ impl Work {
                 let run = Run { attempt: task.attempt, ..run };
                 let since = options.began;
                 let until = since + wait_for(NodeId::of_name(&task.node).is_some());
-                awaited.insert((job, task.index), Awaited { run, worker: task.node, since, until });
+                awaited.insert(
+                    (job, task.index),
+                    Awaited { run, worker: task.node, since, until, is_inherited: true },
+                );
             }
         }
         let began_ms = millis(crate::committer::now());
@@ -138,6 +143,8 @@ impl Work {
                 WorkerEvent::Joined(id, running) => self.joined(id, &running),
                 WorkerEvent::Event(id, Event::Ended(ended)) => self.over.push_back(Outcome::Ended(id, ended)),
                 WorkerEvent::Event(id, Event::Gone) => self.gone(id),
+                // Its agent comes anew.
+                WorkerEvent::Event(_, Event::Lapsed) => {}
                 WorkerEvent::Parted(id, heard) => self.parted(id, heard),
             }
         }
@@ -176,13 +183,16 @@ impl Work {
         for &(attempt, stood) in running {
             let is_its = |run: &Awaited| run.worker == *name && run.run.attempt == attempt.number;
             if self.awaited.get(&id(attempt)).is_some_and(is_its)
-                && let Some(Awaited { mut run, .. }) = self.awaited.remove(&id(attempt))
+                && let Some(Awaited { mut run, is_inherited, .. }) = self.awaited.remove(&id(attempt))
             {
-                run.skip(u64::try_from(stood.as_millis()).unwrap_or(0));
+                if is_inherited {
+                    run.skip(u64::try_from(stood.as_millis()).unwrap_or(0));
+                }
+                // It may stand still for want of a lease, or for another one that has ended since.
+                let how = if run.since_ms.is_some() { Stop::Thaw } else { Stop::Freeze };
                 self.runs.insert(id(attempt), RunningAttempt { run, worker: worker_id });
                 self.workers().count(worker_id, 1);
-                // It may stand still for another one that has ended since.
-                stop(&worker, attempt, Stop::Thaw);
+                stop(&worker, attempt, how);
             } else {
                 stop(&worker, attempt, Stop::Force);
             }
@@ -225,7 +235,10 @@ impl Work {
         let Some(worker) = self.workers().remove(id) else { return };
         let (since, until) = (Instant::now(), heard + silence(worker.is_far));
         for (id, RunningAttempt { run, .. }) in self.runs.extract_if(.., |_, given| given.worker == id) {
-            self.awaited.insert(id, Awaited { run, worker: worker.about.name.clone(), since, until });
+            self.awaited.insert(
+                id,
+                Awaited { run, worker: worker.about.name.clone(), since, until, is_inherited: false },
+            );
         }
     }
 

@@ -75,6 +75,8 @@ pub struct Other {
     pub answers: bool,
     /// Since when it does not, and why.
     pub away: Option<Away>,
+    /// Whether its disk does not answer.
+    pub hangs: bool,
     /// Whether what it has is to go to others.
     pub is_drained: bool,
     /// Whether that is done.
@@ -222,6 +224,7 @@ impl Node {
             rack: node.rack().map(|rack| rack.to_string()),
             answers: node.answers(),
             away: node.away(),
+            hangs: node.answers() && node.hangs(),
             is_drained: node.is_drained(),
             may_go: node.may_go(),
             is_written_off: node.is_written_off.load(Ordering::Relaxed),

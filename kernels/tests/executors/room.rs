@@ -129,7 +129,7 @@ impl Room {
     pub(crate) fn any_end(&self) -> Ended {
         match self.events.recv_timeout(DEADLINE).expect("an end") {
             Event::Ended(ended) => ended,
-            Event::Gone => panic!("the executor is gone"),
+            other => panic!("no end: {other:?}"),
         }
     }
 

@@ -24,10 +24,10 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use fabricd::agent_lock;
 use fabricd::agent_protocol::{About, Answer, Json, MARGIN, RENEWAL, Said, Serving, Told};
+use kos_kernels::launch::now;
 use kos_kernels::{Attempt, Ended, Event, Executor as _, InUse, KERNEL, Native, Stop};
 use kos_rpc::{Address, Identity, Line, Refused};
 use kos_types::{Error, Kind, Result};
-use rustix::time::{ClockId, clock_gettime};
 use signal_hook::consts::SIGTERM;
 use signal_hook::iterator::Signals;
 
@@ -48,6 +48,8 @@ const GREETED: Duration = Duration::from_secs(1);
 const ANSWERED: Duration = Duration::from_secs(2);
 /// Before and after a job, for the mount to answer.
 const MOUNT_LIMIT: Duration = Duration::from_secs(1);
+/// So long attempts stand still for a leader. Soon after their mount answers EIO, and they had better begin again than fail.
+const LAPSED_MAX: Duration = Duration::from_secs(20);
 
 /// A worker for the jobs of a node.
 #[derive(Debug, Parser)]
@@ -94,13 +96,6 @@ fn label(text: &str) -> std::result::Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// The clock by which leases are counted: it goes on while the machine sleeps.
-fn now() -> Duration {
-    let time = clock_gettime(ClockId::Boottime);
-    // Since the machine's start, so neither is negative.
-    Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
-}
-
 /// What the agent's thread hears.
 enum News {
     Told(Answer),
@@ -141,6 +136,8 @@ struct Agent {
     renewed: Instant,
     /// The end of its lease, once it had one.
     until: Duration,
+    /// Since when what it runs stands still, and no daemon has let it in anew.
+    lapsed: Option<Instant>,
     /// What runs, and what ended and may not be on record.
     attempts: BTreeMap<Attempt, Held>,
 }
@@ -278,6 +275,7 @@ fn work(args: Args) -> Result<()> {
         away,
         renewed,
         until,
+        lapsed: None,
         attempts,
     };
     let ended = agent.work(&heard);
@@ -299,6 +297,9 @@ impl Agent {
             }
             if self.link.is_none() {
                 self.connect()?;
+            }
+            if self.lapsed.is_some_and(|since| self.attempts.is_empty() || since.elapsed() > LAPSED_MAX) {
+                return Err(Error::new(Kind::TimedOut, "its lease is over"));
             }
             self.look_at_mount()?;
             let rest = RENEWAL.saturating_sub(self.renewed.elapsed());
@@ -325,9 +326,12 @@ impl Agent {
                     let held = self.attempts.entry(ended.attempt).or_default();
                     held.ended = Some(ended);
                 }
-                Ok(News::Launcher(Event::Gone)) => {
-                    return Err(Error::new(Kind::Io, "the launcher ended, or its lease was over"));
+                Ok(News::Launcher(Event::Lapsed)) => {
+                    kos_types::log!("fabricd: agent: its lease has lapsed: what it runs stands still");
+                    self.attempts.values_mut().for_each(|held| held.told(Stop::Freeze));
+                    self.lapsed.get_or_insert_with(Instant::now);
                 }
+                Ok(News::Launcher(Event::Gone)) => return Err(Error::new(Kind::Io, "the launcher ended")),
                 Ok(News::Signal) if self.is_far() => return Ok(()),
                 Ok(News::Signal) => return Err(Error::new(Kind::Io, "asked to end by a signal")),
                 // Not to one that owes an answer: it may stand still.
@@ -460,6 +464,8 @@ impl Agent {
                 link.waits = None;
                 let asked = link.asked;
                 self.may_go_on(asked + lease)?;
+                // The search for this daemon may have taken all of the lease.
+                self.lapsed = self.lapsed.filter(|_| self.until < now() + MARGIN);
                 self.away = None;
                 if let Place::Far(far) = &self.place {
                     far::runs(&far.state);
@@ -470,7 +476,13 @@ impl Agent {
             Told::Renewed(at, lease) => {
                 self.link.iter_mut().for_each(|link| link.waits = None);
                 self.may_go_on(at + lease)?;
+                // A daemon says which attempts go on when it lets an agent in.
+                if self.lapsed.is_some() && !lease.is_zero() {
+                    self.link.iter().for_each(|link| link.line.close());
+                }
             }
+            // It is lost with the connection, which the next renewal ends.
+            Told::Start(_) if self.lapsed.is_some() => {}
             Told::Start(mut task) => {
                 // One that is not begun is given to another worker.
                 if let Place::Far(far) = &mut self.place {

@@ -1,10 +1,13 @@
 //! Jobs of machines that die, and of the others.
 
-use std::thread::available_parallelism;
+use std::fs;
+use std::thread::{self, available_parallelism};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use kos_tests::wait_for;
+use rustix::process::Pid;
 
+use super::silence::silence;
 use super::{Machine, cluster};
 
 /// What the manual says, and a busy machine's share.
@@ -103,5 +106,102 @@ fn jobs_of_a_dead_machine_begin_elsewhere_within_seconds_and_others_go_on() {
         assert!(said.lines().map(str::parse).eq((1..=said.lines().count()).map(Ok)), "{said}");
     }
     assert_eq!(second.of_job("two", "wait"), "0\n");
+    machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
+}
+
+/// Longer than an agent's lease, and than it is waited for.
+const LAPSES: u64 = 12;
+
+#[test]
+fn jobs_outlive_a_leader_that_is_away_for_longer_than_their_lease() {
+    // Nobody can take the place of the first of two.
+    let (machines, _switch) = cluster(2);
+    let (first, second) = (&machines[0], &machines[1]);
+    let names = ["node-1", "node-2"];
+    let lines = |name: &str| second.run(&["cat", &format!("/kos/mem/{name}")]).1.lines().count();
+    let go_on = |names: &[&str]| {
+        for name in names {
+            let before = lines(name);
+            wait_for("more lines", || lines(name) > before + 2);
+        }
+    };
+    names.iter().for_each(|name| first.drop_clock(name, &format!("--on=node={name} --cpus=1")));
+    go_on(&names);
+    silence(first, LAPSES);
+    go_on(&names);
+    first.expect(&["touch", "/kos/mem/node-1-ends"]);
+    assert_eq!(first.of_job("node-1", "wait"), "0\n");
+    first.kos(&["down"]);
+    thread::sleep(Duration::from_secs(LAPSES));
+    first.kos(&["up", "--tier-ram", "64M"]);
+    go_on(&names[1..]);
+    first.expect(&["touch", "/kos/mem/node-2-ends"]);
+    assert_eq!(first.of_job("node-2", "wait"), "0\n");
+    for name in names {
+        assert_eq!(first.began(name, false), None, "{}", first.of_job(name, "status"));
+        let said = first.expect(&["cat", &format!("/kos/mem/{name}")]);
+        assert!(said.lines().map(str::parse).eq((1..=said.lines().count()).map(Ok)), "{said}");
+    }
+    machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
+}
+
+/// A job that only computes.
+const SPIN: &str = "exec nice sha1sum /dev/zero";
+
+impl Machine {
+    /// The process of [`SPIN`], and the ticks that it has had of a processor.
+    fn spinner(&self) -> Option<(Pid, u64)> {
+        self.processes().into_iter().find_map(|pid| {
+            let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
+            let ticks = stat.split_once("(sha1sum) ")?.1.split(' ').skip(11).take(2);
+            Some((pid, ticks.map(|ticks| ticks.parse::<u64>().expect("ticks")).sum()))
+        })
+    }
+
+    /// Whether that one gets no processor for a while.
+    fn spinner_rests(&self) -> bool {
+        let before = self.spinner().expect("its process");
+        thread::sleep(Duration::from_secs(1));
+        self.spinner() == Some(before)
+    }
+}
+
+#[test]
+fn a_job_that_is_cut_off_stands_still_before_it_begins_elsewhere_and_a_suspended_one_stays_so() {
+    let (machines, switch) = cluster(2);
+    let (first, second) = (&machines[0], &machines[1]);
+    let cable = |how| switch.expect(&["ip", "link", "set", "port2", how]);
+    let ctl = |word: &str| first.expect(&["sh", "-c", &format!("echo {word} > /kos/nodes/node-1/ctl")]);
+    wait_for("both agents", || first.status()["workers"].as_array().is_some_and(|all| all.len() == 2));
+    ctl("drain");
+    first.drop_job("spins", "--cpus=1 --network=yes", SPIN);
+    wait_for("its begin", || second.spinner().is_some());
+    ctl("undrain");
+
+    first.kos(&["suspend", "spins"]);
+    wait_for("its pause", || second.spinner_rests());
+    // Its agent hangs up, and comes anew.
+    silence(first, 4);
+    first.drop_job("after", "--on=node=node-2 --cpus=1", "true");
+    assert_eq!(first.of_job("after", "wait"), "0\n", "its agent is back");
+    assert!(second.spinner_rests());
+    first.kos(&["resume", "spins"]);
+    wait_for("that it goes on", || !second.spinner_rests());
+
+    cable("down");
+    wait_for("it elsewhere", || first.spinner().is_some());
+    assert!(second.spinner_rests());
+    let stood = second.spinner();
+    cable("up");
+    wait_for("its end", || second.spinner().inspect(|now| assert_eq!(Some(*now), stood)).is_none());
+    assert!(!first.spinner_rests());
+
+    // Where no leader comes it ends.
+    first.kos(&["cancel", "spins"]);
+    first.drop_job("waits", "--on=node=node-2 --network=yes", SPIN);
+    wait_for("its begin", || second.spinner().is_some());
+    cable("down");
+    wait_for("its end", || second.spinner().is_none());
+    cable("up");
     machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
 }

@@ -19,7 +19,7 @@ fn daemons(machine: &Machine) -> Vec<Pid> {
 }
 
 /// Have its daemons stand still.
-fn silence(machine: &Machine, seconds: u64) {
+pub(super) fn silence(machine: &Machine, seconds: u64) {
     let daemons = daemons(machine);
     assert!(!daemons.is_empty());
     let tell = |signal| daemons.iter().for_each(|pid| kill_process(*pid, signal).expect("a signal"));
@@ -147,6 +147,8 @@ fn write_past_a_hung_disk(count: usize) {
     assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
     let events = || writer.expect(&["cat", "/kos/sys/events"]);
     wait_for("that it is told", || events().contains("is given no shards: its disk does not answer"));
+    let told = format!("the disk of node {count} does not answer");
+    wait_for("that it is shown", || writer.try_kos(&["status"]).1.contains(&told));
     drop(frozen);
     let is_back = |after: &str| after.contains(" is there");
     wait_for("that it takes shards", || events().rsplit("is given no shards").next().is_some_and(is_back));
