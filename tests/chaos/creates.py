@@ -11,7 +11,7 @@ from pathlib import Path
 
 from machines import Machines
 
-TURNS = 5
+TURNS = 15
 # So many programs make empty files for two seconds, each in a directory of its own. It says how many in a second.
 CREATE = """
 import multiprocessing, os, sys, tempfile, time
