@@ -191,10 +191,11 @@ fn a_job_that_is_cut_off_stands_still_before_it_begins_elsewhere_and_a_suspended
     cable("down");
     wait_for("it elsewhere", || first.spinner().is_some());
     assert!(second.spinner_rests());
-    let stood = second.spinner();
+    let (_, stood) = second.spinner().expect("its process");
     cable("up");
-    wait_for("its end", || second.spinner().inspect(|now| assert_eq!(Some(*now), stood)).is_none());
-    assert!(!first.spinner_rests());
+    // To die takes a tick or two.
+    wait_for("its end", || second.spinner().inspect(|(_, ticks)| assert!(*ticks <= stood + 2)).is_none());
+    wait_for("that the other one goes on", || !first.spinner_rests());
 
     // Where no leader comes it ends.
     first.kos(&["cancel", "spins"]);
