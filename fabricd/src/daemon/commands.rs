@@ -115,8 +115,15 @@ pub(crate) fn run_other(
     bytes: &[u8],
     sync: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
-    // The list of workers outlives a restart.
-    let drain = |drains| workers.drain(&id.name(), drains).and_then(|()| node.drain(id, drains));
+    let drain = |drains| {
+        // The first machine's agent is called as that is, until it runs nothing.
+        let first = node.others().into_iter().find(|other| other.id == id && id == NodeId::FIRST);
+        let host =
+            first.map(|first| first.host).filter(|host| !host.is_empty() && NodeId::of_name(host).is_none());
+        // The list of workers outlives a restart.
+        host.into_iter().chain([id.name()]).try_for_each(|name| workers.drain(&name, drains))?;
+        node.drain(id, drains)
+    };
     each_line(node, bytes, |line| match line {
         "drain" => drain(true),
         "undrain" => drain(false),

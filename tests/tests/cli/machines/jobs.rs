@@ -172,7 +172,7 @@ fn a_job_that_is_cut_off_stands_still_before_it_begins_elsewhere_and_a_suspended
     let (first, second) = (&machines[0], &machines[1]);
     let cable = |how| switch.expect(&["ip", "link", "set", "port2", how]);
     let ctl = |word: &str| first.expect(&["sh", "-c", &format!("echo {word} > /kos/nodes/node-1/ctl")]);
-    wait_for("both agents", || first.status()["workers"].as_array().is_some_and(|all| all.len() == 2));
+    wait_for("its agent to be as the others", || first.status()["workers"][0]["name"] == "node-1");
     ctl("drain");
     first.drop_job("spins", "--cpus=1 --network=yes", SPIN);
     wait_for("its begin", || second.spinner().is_some());

@@ -109,6 +109,12 @@ fn machines_of_an_earlier_program_are_alike_once_the_upgrade_is_finished_and_pro
     assert!(
         numbers.lines().map(str::parse).eq((1..=count.trim().parse().expect("a number")).map(Ok::<u32, _>))
     );
+    // Its agent has the machine's name still.
+    for (word, state) in [("drain", "draining"), ("undrain", "up")] {
+        first.expect(&["sh", "-c", &format!("echo {word} > /kos/nodes/node-1/ctl")]);
+        let is_so = |one: &serde_json::Value| one["name"] == first.name() && one["state"] == state;
+        wait_for(word, || first.status()["workers"].as_array().is_some_and(|all| all.iter().any(is_so)));
+    }
     first.expect(&["touch", &stays("work/go")]);
     assert_eq!(first.expect(&["cat", &stays("wait"), &stays("stdout")]), "0\n1\n");
     let has_agent = |name: &str| {
