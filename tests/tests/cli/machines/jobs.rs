@@ -5,7 +5,7 @@ use std::thread::{self, available_parallelism};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use kos_tests::wait_for;
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::silence::silence;
 use super::{Machine, cluster};
@@ -204,5 +204,12 @@ fn a_job_that_is_cut_off_stands_still_before_it_begins_elsewhere_and_a_suspended
     cable("down");
     wait_for("its end", || second.spinner().is_none());
     cable("up");
+
+    // And where its agent hangs.
+    wait_for("its next attempt", || second.spinner().is_some());
+    let agent = second.with_option(&["--agent"])[0];
+    kill_process(agent, Signal::STOP).expect("a signal");
+    wait_for("its end", || second.spinner().is_none());
+    kill_process(agent, Signal::CONT).expect("a signal");
     machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
 }

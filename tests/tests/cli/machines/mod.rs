@@ -165,6 +165,15 @@ impl Machine {
         pids.filter(|pid| *pid != self.keeper.id().cast_signed()).filter_map(Pid::from_raw).collect()
     }
 
+    /// Those that have one of these among their arguments.
+    fn with_option(&self, options: &[&str]) -> Vec<Pid> {
+        let is_one = |pid: &Pid| {
+            let words = fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
+            words.is_ok_and(|words| words.split('\0').any(|word| options.contains(&word)))
+        };
+        self.processes().into_iter().filter(is_one).collect()
+    }
+
     /// Have all that runs there get a signal.
     fn signal(&self, signal: Signal) {
         // Some end meanwhile.

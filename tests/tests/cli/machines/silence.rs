@@ -5,22 +5,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_tests::{Rng, wait_for};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Signal, kill_process};
 
 use super::{Machine, cluster, join};
 
-/// Its first node's daemon, or the node that keeps shards.
-fn daemons(machine: &Machine) -> Vec<Pid> {
-    let is_one = |pid: &Pid| {
-        let words = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
-        words.split(|byte| *byte == 0).any(|word| [&b"--supervised"[..], b"--store"].contains(&word))
-    };
-    machine.processes().into_iter().filter(is_one).collect()
-}
-
-/// Have its daemons stand still.
+/// Have its first node's daemon, or the node that keeps shards, stand still.
 pub(super) fn silence(machine: &Machine, seconds: u64) {
-    let daemons = daemons(machine);
+    let daemons = machine.with_option(&["--supervised", "--store"]);
     assert!(!daemons.is_empty());
     let tell = |signal| daemons.iter().for_each(|pid| kill_process(*pid, signal).expect("a signal"));
     tell(Signal::STOP);
