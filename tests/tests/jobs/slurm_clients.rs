@@ -106,9 +106,11 @@ fn is_answered(printed: &str, wanted: &str, ignored: &str) -> bool {
 }
 
 fn commands(daemon: &Daemon) -> PathBuf {
-    // Jobs do not see the machine's /tmp.
-    let dir = daemon.mem().join("bin");
-    let made = Command::new(binary("kos")).arg("slurm").arg(&dir).output().expect("kos");
+    // Jobs do not see the machine's /tmp, where the program may have been built, too.
+    let (dir, kos) = (daemon.mem().join("bin"), daemon.mem().join("kos"));
+    // Not by this process: what other tests fork would have it open for writing.
+    assert!(Command::new("cp").arg(binary("kos")).arg(&kos).status().expect("cp").success());
+    let made = Command::new(kos).arg("slurm").arg(&dir).output().expect("kos");
     assert!(made.status.success() && text(&made.stdout).starts_with("export PATH="), "{made:?}");
     dir
 }
