@@ -124,6 +124,9 @@ fn write_past_a_hung_disk(count: usize) {
     machines[count - 1].expect(&["sh", "-ec", disk]);
     let (machines, _switch) = join(machines);
     let (writer, hung) = (&machines[1], &machines[count - 1]);
+    // A node begins anew once it has heard of the record, and could not without its disk.
+    wait_for("its part in the record", || hung.root().join("var/lib/kosfs/status.json").exists());
+    wait_for("all to be there", || writer.status()["nodes_up"] == count);
     let data = Rng::new(11).bytes(3 << 20);
     // Those that the mount would send itself, and those that go through the leader.
     let files = || (0..10).map(|nth| (format!("file-{nth}"), &data[..[data.len(), 70_000][nth % 2]]));
