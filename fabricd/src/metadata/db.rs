@@ -469,6 +469,11 @@ impl Db {
         if self.is_over() { Duration::ZERO } else { self.own.copies.leads_for() }
     }
 
+    /// Returns this machine's leadership of a Raft cluster, or `None` on any other node.
+    pub(crate) fn leadership(&self) -> Option<&Lead> {
+        self.own.lead.as_ref()
+    }
+
     /// Whether any machine may be elected to lead.
     pub(crate) fn is_elected(&self) -> bool {
         self.own.lead.is_some()

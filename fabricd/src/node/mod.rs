@@ -1,6 +1,7 @@
 //! The embedded node: it puts together the committer, the stores and the background work.
 
 mod accounts;
+mod cluster;
 mod disks;
 mod fabric;
 mod figures;

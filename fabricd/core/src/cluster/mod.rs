@@ -30,7 +30,7 @@ pub use entry::Entry;
 pub use history::{At, History};
 pub use leader::{Ask, Effect, Event, Leader, Line};
 pub use lease::Lease;
-pub use record::{About, Machine, Record, Rights, State, Token};
+pub use record::{About, Machine, Record, Rights, State, Token, VERSION};
 
 const MS: u64 = 1000;
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::Entry;
 
 /// The newest version of messages and formats that this program speaks. It speaks the one before, too.
-pub(super) const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 /// Machines that a cluster may have.
 const MACHINES_MAX: usize = 64;
 const FULL: &str = "the cluster has 64 machines, the most there may be";

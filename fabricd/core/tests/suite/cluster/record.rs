@@ -182,7 +182,7 @@ fn what_a_later_version_adds_is_refused_with_what_to_type() {
         let refused = Entry::of_text(later).expect_err("this machine cannot go on without it");
         assert!(refused.kind() == Kind::Unsupported && refused.step().contains("kos upgrade"), "{refused}");
     }
-    let later = Record::of_text(&RECORD.replace("version = 1", "version = 2")).expect_err("too new");
+    let later = Record::of_text(&RECORD.replace("version = 1", "version = 3")).expect_err("too new");
     assert!(later.kind() == Kind::Unsupported && later.step().contains("kos upgrade"), "{later}");
     assert_eq!(Record::of_text("id = ").map_err(|e| e.kind()), Err(Kind::Invalid));
 }
