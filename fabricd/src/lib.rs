@@ -28,6 +28,7 @@ pub use jobs::{Runner, RunnerOptions, agent_connection, agent_lock, agent_protoc
 pub use metadata::leading::{
     Programs, begin as begin_cluster, call_others, is_recorded, listen, tell_record,
 };
+pub use metadata::recovery::survey as survey_replicas;
 pub use metadata::{Watched, unmount};
 pub use node::{AccountUsage, Begins, Node, Options, Other};
 pub use rescue::{Counts, Wanted, rescue};

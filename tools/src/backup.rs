@@ -29,6 +29,16 @@ pub(crate) fn go_back(state: &State) -> Outcome<()> {
     Err(Failure::new(if why.is_empty() { format!("{}: {}", program.display(), ended.status) } else { why }))
 }
 
+/// At a terminal, asks before the changes since the newest backup are given up.
+pub(crate) fn confirm(state: &State) -> Outcome<()> {
+    // Without a usable backup, `go_back` fails and explains why.
+    let Some(backup) = left(state) else { return Ok(()) };
+    if crate::cli::confirms(&format!("give up all changes since the backup {backup}?")) {
+        return Ok(());
+    }
+    Err(Failure::new("nothing was changed"))
+}
+
 /// The newest backup here, for people, where no tables are left that have more.
 pub(crate) fn left(state: &State) -> Option<String> {
     let has_any = |state: &State| backups::list(&state.path).is_ok_and(|all| !all.is_empty());

@@ -339,6 +339,9 @@ impl Joined {
             remarks.push("the node of this machine does not run; start it: kos up".to_owned());
         }
         remarks.extend(self.without_jobs(state)?);
+        let set_aside = crate::status::written(state).and_then(|mut own| own.remove("set_aside"));
+        remarks
+            .extend(set_aside.and_then(|lines| Vec::<String>::deserialize(lines).ok()).unwrap_or_default());
         remarks.extend(rejoin::old(state)?.iter().map(|old| {
             let word = shell_word(old.as_os_str());
             format!(

@@ -1,5 +1,7 @@
 //! `kos recover`: has a machine that joined a cluster go on as its first one, where too few others are left to agree to that.
 
+mod survey;
+
 use crate::backup;
 use crate::cli::{self, Exit, Failure, Outcome, say};
 use crate::join::Joined;
@@ -26,13 +28,29 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
     let _lock = state.lock()?;
     refuse_living(&state, joined.host())?;
     let copy = State::at(&state.path.join(COPY)).map_err(|error| Failure::at("find", &state.path, &error))?;
+    let replicas = if keeps_record(&state) { survey::run(&state) } else { Ok(Vec::new()) };
     if args.from_backup {
+        // A backup is also the way out if the record here cannot be read.
+        let replicas = replicas.inspect_err(|failure| cli::complain(&failure.line)).unwrap_or_default();
+        if let Some(other) = replicas.iter().find(|replica| replica.is_newest && !replica.is_own) {
+            let advice = "has a metadata replica; run kos recover without --from-backup";
+            return Err(Failure::new(format!("{} {advice}", other.name())));
+        }
+        replicas.iter().for_each(|replica| say(replica.describe()));
+        backup::confirm(&state)?;
         joined.stop_node(&state)?;
         backup::go_back(&state)?;
-    } else if let Some(backup) = backup::left(&state) {
-        return Err(Failure::new(backup::advice_to_recover(&backup)));
     } else {
-        look_at_copy(&state, &copy)?;
+        let replicas = replicas?;
+        if !replicas.iter().any(|replica| replica.is_newest && !replica.is_own) {
+            if let Some(backup) = backup::left(&state) {
+                return Err(Failure::new(backup::advice_to_recover(&backup)));
+            }
+            look_at_copy(&state, &copy)?;
+        }
+        if keeps_record(&state) {
+            confirm(&replicas)?;
+        }
     }
     if keeps_record(&state) {
         joined.stop_node(&state)?;
@@ -47,6 +65,28 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
     await_first(&copy)?;
     say("this machine has the first node now; the others that keep data follow by themselves");
     Ok(Exit::Done)
+}
+
+/// Says from which replica the cluster continues. At a terminal, asks before giving up replicas that do not answer.
+fn confirm(replicas: &[survey::Replica]) -> Outcome<()> {
+    replicas.iter().for_each(|replica| say(replica.describe()));
+    let newest = replicas.iter().find(|replica| replica.is_newest);
+    let newest = newest.ok_or_else(|| Failure::new("no reachable machine has a usable metadata replica"))?;
+    say(format_args!("the newest reachable replica is on {}", newest.name()));
+    let silent: Vec<_> =
+        replicas.iter().filter(|replica| !replica.answers).map(survey::Replica::name).collect();
+    if silent.is_empty() {
+        return Ok(());
+    }
+    say(format_args!(
+        "changes that exist only on {} will be missing; if such a machine returns, they are set aside for a week",
+        silent.join(", ")
+    ));
+    if cli::confirms("continue without these machines?") {
+        Ok(())
+    } else {
+        Err(Failure::new("nothing was changed"))
+    }
 }
 
 /// The state of the first node, where it is on this machine that joined another one.

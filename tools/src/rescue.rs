@@ -11,6 +11,11 @@ const NOT_WHOLE: i32 = 4;
 
 pub(crate) fn run(args: &cli::Rescue) -> Outcome {
     let to = State::at(&args.to).map_err(|error| Failure::at("find", &args.to, &error))?;
+    // No node changes a set-aside replica, and every shard is verified when it is read.
+    let is_set_aside = |dir: &std::path::PathBuf| {
+        dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with("meta.before-"))
+    };
+    let may_run = args.states.iter().any(is_set_aside);
     for given in &args.states {
         let state = State::at(given).map_err(|error| Failure::at("find", given, &error))?;
         std::fs::read_dir(&state.path).map_err(|error| Failure::at("read", &state.path, &error))?;
@@ -19,7 +24,7 @@ pub(crate) fn run(args: &cli::Rescue) -> Outcome {
                 "--to lies in a state directory, where nothing is changed: name another place",
             ));
         }
-        if Daemon::find(&state)?.or(Daemon::find_store(&state)?).is_some() {
+        if !may_run && Daemon::find(&state)?.or(Daemon::find_store(&state)?).is_some() {
             let (dir, word) = (state.path.display(), shell_word(state.path.as_os_str()));
             return Err(Failure::new(format!(
                 "a node runs on {dir}: copy from its mount, or stop it: kos down --state {word}"

@@ -111,6 +111,7 @@ fn up(args: &cli::Up) -> Outcome {
     }
     clean_leftovers(node, Some(&mount))?;
     if args.from_backup {
+        backup::confirm(node)?;
         backup::go_back(node)?;
     }
     let accepted = node.accept_loss(args.accept_loss);

@@ -122,12 +122,18 @@ pub(crate) fn write(
     Ok(new)
 }
 
-/// Have the new ones take the place of the old ones, which nobody has open.
-pub(crate) fn exchange(dir: &Path) -> Result<()> {
+/// Have the new ones take the place of the old ones, which nobody has open. With a `reason`, the old ones are set aside.
+pub(crate) fn exchange(dir: &Path, reason: Option<&str>) -> Result<()> {
     let exchange = || {
         if dir.join(TABLES).exists() {
             clear(&dir.join(OLD))?;
-            fs::rename(dir.join(TABLES), dir.join(OLD))?;
+            if let Some(reason) = reason {
+                // After a crash, this directory tells `tables` that the new replica is complete.
+                fs::create_dir(dir.join(OLD))?;
+                crate::set_aside::replica(dir, &dir.join(TABLES), reason)?;
+            } else {
+                fs::rename(dir.join(TABLES), dir.join(OLD))?;
+            }
         }
         fs::rename(dir.join(NEW), dir.join(TABLES))?;
         sync(dir)?;

@@ -7,13 +7,14 @@ use std::thread;
 use std::time::Instant;
 
 use kos_core::cluster::{At, Copy, Has, History, Replaced, Request, Task};
-use kos_raft::Raft;
+use kos_raft::{Position, Raft};
 use kos_types::state_files::SITE;
 use kos_types::{Error, Kind, NodeId, Result, lock, whole_file};
 
-use crate::member::{Inner, LET_GO, PAUSE, unexpected};
+use crate::member::{Inner, LET_GO, PAUSE};
 use crate::messages::{Answer, Envelope, Message, unpack};
-use crate::{Tables, anew};
+use crate::summary::{Report, was_abandoned};
+use crate::{SyncedNote, Tables, anew, offline};
 
 /// Says since which start of the machine the copy has all that it should: a power cut may take what was in memory.
 const SURE: &str = "sure-since";
@@ -49,8 +50,12 @@ impl Inner {
         } else if history.last().number > 0 {
             anew::forget_old(&self.dir)?;
         }
-        // An empty one never had anything.
-        let is_sure = since == boot || since == ENDED || history.last().number == 0;
+        // An empty replica is up to date, unless the record says that it was in sync: then it was lost.
+        let was_in_sync = raft.record().is_some_and(|record| record.in_sync.contains(&self.own));
+        let is_sure = if history.last().number == 0 { !was_in_sync } else { since == boot || since == ENDED };
+        if !is_sure {
+            kos_types::gone(fs::remove_file(self.dir.join(SURE))).map_err(|e| Error::io(SURE, &e))?;
+        }
         if is_sure && since != boot {
             write(&self.dir, SURE, &boot)?;
         }
@@ -65,7 +70,8 @@ impl Inner {
     pub(crate) fn close(&self) -> Result<()> {
         let _nothing_changes = lock(&self.changing);
         self.tables()?.end()?;
-        write(&self.dir, SURE, ENDED)
+        let is_sure = lock(&self.state).copy.has().is_sure;
+        if is_sure { write(&self.dir, SURE, ENDED) } else { Ok(()) }
     }
 
     pub(crate) fn hear(&self, envelope: Envelope, data: &[u8]) -> Result<(Answer, Vec<u8>)> {
@@ -96,6 +102,10 @@ impl Inner {
                 last.number = upto;
                 return Ok((Answer::Next(Request::Add { after, last, settled }, has), data));
             }
+            Message::Summary => return self.summary(),
+            Message::Files if self.tables()?.is_damaged() => {
+                return Err(Error::new(Kind::Io, "cannot resync from a damaged metadata replica"));
+            }
             Message::Files => {
                 self.tables()?.copy_to(&anew::make_room_to_give(&self.dir)?)?;
                 Answer::Files(anew::given(&self.dir)?)
@@ -108,6 +118,25 @@ impl Inner {
             Message::Reaches(nodes) => Answer::Reached(self.reaches(&nodes)),
         };
         Ok((answer, Vec::new()))
+    }
+
+    /// Describes this replica to a machine that starts or recovers.
+    fn summary(&self) -> Result<(Answer, Vec<u8>)> {
+        let record =
+            self.record().ok_or_else(|| Error::new(Kind::NotFound, "this machine has no record yet"))?;
+        let (tables, last) = (self.tables()?, lock(&self.state).copy.has().last);
+        let report = Report {
+            record: record.to_text()?,
+            position: Position::read(&self.dir)?,
+            last,
+            changed: SyncedNote::changed(tables.dir()),
+            is_damaged: tables.is_damaged(),
+        };
+        let site = match fs::read(self.dir.join(SITE)) {
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+            read => read.map_err(|e| Error::io(SITE, &e))?,
+        };
+        Ok((Answer::Summary(report), site))
     }
 
     /// The log does not reach back to what follows this change.
@@ -139,10 +168,12 @@ impl Inner {
                     self.tables()?.add(&unpack(data)?, last.number)?
                 }
                 (Task::WriteBeside, _) => request = Request::Replace(self.fetch(source)?),
-                (Task::Exchange, _) => self.exchange()?,
+                (Task::Exchange, Request::Replace(new)) => self.exchange(new)?,
                 (Task::Sync(upto), _) => self.tables()?.sync(upto.number)?,
                 (Task::Note, _) => write(&self.dir, SURE, &boot()?)?,
-                (Task::Write, _) => return Err(Error::new(Kind::Invalid, "copy: changes of no request")),
+                (Task::Write | Task::Exchange, _) => {
+                    return Err(Error::new(Kind::Invalid, "copy: changes of no request"));
+                }
             }
             done = Some(next);
         }
@@ -150,23 +181,15 @@ impl Inner {
 
     /// Write the files of another copy beside the own one; answers what that has.
     fn fetch(&self, source: NodeId) -> Result<History> {
-        let files = match self.ask(source, Message::Files, &[], LET_GO)?.0 {
-            Answer::Files(files) => files,
-            other => return Err(unexpected(&other)),
-        };
-        let fetch = |name: &str, at| {
-            let message = Message::Piece { name: name.to_owned(), at };
-            self.ask(source, message, &[], LET_GO).map(|(_, piece)| piece)
-        };
-        let new = anew::write(&self.dir, &files, fetch)?;
-        // Opened once, it is as it will be.
-        let tables = Tables::open(&new, &self.options)?;
-        tables.sync(tables.last())?;
-        tables.history()?.ok_or_else(|| Error::new(Kind::Io, "copy: it has no history"))
+        offline::download(&self.dir, &self.options, |message| self.ask(source, message, &[], LET_GO))
     }
 
     /// Have those take the place of the own ones.
-    fn exchange(&self) -> Result<()> {
+    fn exchange(&self, new: &History) -> Result<()> {
+        let last = lock(&self.state).copy.has().last;
+        // A much shorter history means that the leader lost its own replica.
+        let reason = (was_abandoned(last, new) || !new.has(last) && new.last().number < last.number / 2)
+            .then_some("a metadata replica with changes that the cluster does not have");
         let old = self.tables.write().unwrap_or_else(PoisonError::into_inner).take();
         let until = Instant::now() + LET_GO;
         let mut old = old.ok_or_else(|| Error::new(Kind::Busy, "metadata: the copy is being made anew"))?;
@@ -185,7 +208,7 @@ impl Inner {
             }
             thread::sleep(PAUSE);
         }
-        let exchanged = anew::exchange(&self.dir);
+        let exchanged = anew::exchange(&self.dir, reason);
         // Where that failed the old ones are there still, or the new ones.
         let tables = Tables::open(&anew::tables(&self.dir)?, &self.options)?;
         *self.tables.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(tables));

@@ -127,6 +127,11 @@ impl Inner {
     /// The first change of a term says what was before it.
     pub(crate) fn take_lead(&self, term: u64, terms: u64, is_lossy: bool) {
         let history = lock(&self.state).copy.history().clone();
+        // A term that began on a lost replica would look newer than every intact replica, and replace it.
+        if history.last().number == 0 && !lock(&self.state).copy.has().is_sure {
+            let why = "it is empty, and no machine with a replica answers; start those machines, or run kos recover";
+            return self.tell(Role::Failed(why.to_owned()));
+        }
         let begun = Tables::term_begins(&history, term).and_then(|batch| {
             let tables = self.tables()?;
             self.write(term, batch, |batch| {

@@ -5,12 +5,16 @@
 //! one.
 
 mod anew;
+mod damage;
 mod following;
 mod leading;
 mod lines;
 mod member;
 mod messages;
+mod offline;
 mod reach;
+pub mod set_aside;
+mod summary;
 mod synced;
 mod tables;
 
@@ -18,10 +22,13 @@ use std::time::Duration;
 
 use kos_types::{NodeId, Result};
 
-pub use kos_raft::{forget as forget_record, is_there as keeps_record, kept as kept_record};
+pub use damage::scrub;
+pub use kos_raft::{Position, forget as forget_record, is_there as keeps_record, kept as kept_record};
 pub use leading::Lead;
 pub use member::{Config, Member, Role};
 pub use messages::{HEADER_BYTES, pack, unpack};
+pub use offline::Offline;
+pub use summary::{RECOVERY_TERMS, Summary, newest};
 pub use synced::SyncedNote;
 pub use tables::Tables;
 

@@ -5,6 +5,8 @@ use kos_types::{Error, Kind, NodeId, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::summary::Report;
+
 /// Bytes that come with one message, but for a change that is longer.
 pub(crate) const DATA_BYTES: usize = 1 << 20;
 
@@ -38,6 +40,8 @@ pub(crate) enum Message {
     Keep,
     /// Which of these machines answer you?
     Reaches(Vec<NodeId>),
+    /// Describe your replica. Release 0.1.0 rejects this message.
+    Summary,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -51,6 +55,8 @@ pub(crate) enum Answer {
     Files(Vec<(String, u64)>),
     Done,
     Reached(Vec<NodeId>),
+    /// The files that a leader needs besides the metadata come with this answer.
+    Summary(Report),
 }
 
 fn failed(e: postcard::Error) -> Error {

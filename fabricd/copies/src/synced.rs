@@ -38,8 +38,19 @@ impl SyncedNote {
         let file = File::options().create(true).truncate(false).write(true).open(path);
         let file = file.map_err(|e| Error::io("metadata: note of the last sync", &e))?;
         let note = Self { file, upto: Mutex::new(upto) };
-        note.write(upto).map_err(|e| Error::io("metadata: note of the last sync", &e))?;
+        // A restart is no change, so the file keeps its modification time.
+        let written = note.file.metadata().and_then(|about| {
+            note.write(upto)?;
+            note.file.set_modified(about.modified()?)
+        });
+        written.map_err(|e| Error::io("metadata: note of the last sync", &e))?;
         Ok(note)
+    }
+
+    /// When the replica in `dir` last synced a change, in seconds since 1970.
+    pub(crate) fn changed(dir: &Path) -> Option<u64> {
+        let modified = fs::metadata(dir.join(NAME)).and_then(|about| about.modified()).ok()?;
+        Some(modified.duration_since(std::time::UNIX_EPOCH).ok()?.as_secs())
     }
 
     /// All changes up to this one are stable.

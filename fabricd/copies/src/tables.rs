@@ -4,14 +4,15 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use kos_core::cluster::{At, History};
 use kos_types::{Error, Kind, Result, lock};
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{DB, Options, WriteBatch, WriteOptions};
+use rocksdb::{DB, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions};
 
-use crate::SyncedNote;
 use crate::messages::{DATA_BYTES, pack};
+use crate::{SyncedNote, damage};
 
 /// Where the tables have their history: as it was when the last term in it began, and that term. Keys of the state machine begin
 /// with capital letters.
@@ -32,6 +33,7 @@ pub struct Tables {
     db: DB,
     note: SyncedNote,
     recent: Mutex<Recent>,
+    is_damaged: AtomicBool,
 }
 
 impl fmt::Debug for Tables {
@@ -44,10 +46,19 @@ fn io(step: &'static str) -> impl Fn(rocksdb::Error) -> Error {
     move |e| Error::new(Kind::Io, format!("{step}: {e}"))
 }
 
+fn decode_history(bytes: &[u8]) -> Result<(History, u64)> {
+    serde_json::from_slice(bytes).map_err(|e| Error::new(Kind::Invalid, format!("metadata: history: {e}")))
+}
+
 impl Tables {
     /// Go on with those in `dir`, or make them.
     pub(crate) fn open(dir: &Path, options: &Options) -> Result<Self> {
-        let db = DB::open(options, dir).map_err(io("metadata: open"))?;
+        let db = DB::open(options, dir).inspect_err(|e| {
+            if e.kind() == ErrorKind::Corruption {
+                damage::mark(dir, e.as_ref());
+            }
+        });
+        let db = db.map_err(io("metadata: open"))?;
         let last = db.latest_sequence_number();
         if let Some(synced) = SyncedNote::read(dir)?.filter(|synced| *synced > last) {
             let what = format!(
@@ -55,11 +66,62 @@ impl Tables {
                 dir.display(),
                 synced - last
             );
+            damage::mark(dir, &what);
             return Err(Error::new(Kind::Io, what));
         }
         // What was replayed went to a table of its own, and is stable.
         let note = SyncedNote::begin(dir, last)?;
-        Ok(Self { dir: dir.to_owned(), db, note, recent: Mutex::default() })
+        Ok(Self {
+            dir: dir.to_owned(),
+            db,
+            note,
+            recent: Mutex::default(),
+            is_damaged: AtomicBool::new(false),
+        })
+    }
+
+    /// Reads the last change of the replica in `dir`, which another process may have open. A replica without a history has term 0.
+    pub(crate) fn last_change_in(dir: &Path, options: &Options) -> Result<At> {
+        let mut options = options.clone();
+        options.create_if_missing(false);
+        let db = DB::open_for_read_only(&options, dir, false).map_err(io("metadata: open"))?;
+        let stored = db.get(HISTORY).map_err(io("metadata: history"))?;
+        let term = stored.map(|bytes| decode_history(&bytes)).transpose()?.map_or(0, |(_, term)| term);
+        Ok(At { term, number: db.latest_sequence_number() })
+    }
+
+    /// Marks the replica as damaged if `error` reports corruption.
+    pub fn note_error(&self, error: &rocksdb::Error) {
+        if error.kind() == ErrorKind::Corruption && !self.is_damaged.swap(true, Ordering::SeqCst) {
+            damage::mark(&self.dir, error.as_ref());
+        }
+    }
+
+    /// Whether a read has found corruption.
+    #[must_use]
+    pub fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::SeqCst)
+    }
+
+    /// Checks the blocks of at most `count` records, starting at key `from`. Returns the next key, or `None` at the end.
+    pub(crate) fn verify(&self, from: &[u8], count: usize) -> Result<Option<Vec<u8>>> {
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        let mut records = self.db.raw_iterator_opt(options);
+        records.seek(from);
+        for _ in 0..count {
+            if !records.valid() {
+                break;
+            }
+            records.next();
+        }
+        records.status().inspect_err(|e| self.note_error(e)).map_err(io("metadata: verify"))?;
+        Ok(records.key().map(<[u8]>::to_vec))
+    }
+
+    /// The number of failed flushes and compactions.
+    pub(crate) fn background_errors(&self) -> u64 {
+        self.db.property_int_value("rocksdb.background-errors").ok().flatten().unwrap_or(0)
     }
 
     /// RocksDB itself. Only who leads writes to it, by [`Member::write`](crate::Member::write).
@@ -81,11 +143,12 @@ impl Tables {
 
     /// Which changes they have; none of tables from before there was a history.
     pub(crate) fn history(&self) -> Result<Option<History>> {
-        let Some(bytes) = self.db.get(HISTORY).map_err(io("metadata: history"))? else {
+        let Some(bytes) =
+            self.db.get(HISTORY).inspect_err(|e| self.note_error(e)).map_err(io("metadata: history"))?
+        else {
             return Ok((self.last() == 0).then(History::default));
         };
-        let (before, term): (History, u64) = serde_json::from_slice(&bytes)
-            .map_err(|e| Error::new(Kind::Invalid, format!("metadata: history: {e}")))?;
+        let (before, term) = decode_history(&bytes)?;
         Ok(Some(before.then(At { term, number: self.last() })))
     }
 

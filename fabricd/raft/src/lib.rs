@@ -7,6 +7,7 @@ mod clock;
 mod log;
 mod messages;
 mod network;
+mod position;
 mod raft;
 mod state;
 
@@ -18,6 +19,7 @@ use kos_types::{NodeId, Result};
 
 pub use clock::now;
 pub use log::{forget, is_there};
+pub use position::Position;
 pub use raft::Raft;
 pub use state::kept;
 

@@ -34,7 +34,7 @@ use crate::rights::Rights;
 use crate::roster::{Leaver, Roster};
 use crate::shards::client::ShardClient;
 use crate::signpost;
-use crate::tls::{ANYBODY, DIR, Identity, Who, fingerprint, is_named, is_node, name_of};
+use crate::tls::{ANYBODY, CertificateClock, DIR, Identity, Who, fingerprint, is_named, is_node, name_of};
 use crate::tls_stream::TlsStream;
 use crate::token::{PART, Token, own_secret, redeem};
 
@@ -234,7 +234,7 @@ pub fn join(hosts: &str, token: &Token, state: &Path, is_node: bool) -> Result<(
     let invalid = |e: &dyn fmt::Display| Error::new(Kind::Invalid, format!("TLS: {e}"));
     let provider = Arc::new(default_provider());
     let named = Named { root: token.root, provider: Arc::clone(&provider) };
-    let mut config = ClientConfig::builder_with_provider(provider)
+    let mut config = ClientConfig::builder_with_details(provider, Arc::new(CertificateClock))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|e| invalid(&e))?
         .dangerous()

@@ -11,7 +11,7 @@ use rustls::client::{Resumption, verify_server_name};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{CipherSuite, ClientConfig, RootCertStore};
@@ -181,12 +181,15 @@ impl Identity {
         let clients = clients.build().map_err(|e| failed(&e))?;
         let mut chain = self.chain.clone();
         chain.extend(for_all.then(|| self.root.clone()));
-        let mut config = rustls::ServerConfig::builder_with_provider(Arc::clone(&self.provider))
-            .with_protocol_versions(&[&TLS13])
-            .map_err(|e| failed(&e))?
-            .with_client_cert_verifier(clients)
-            .with_single_cert(chain, self.key.clone_key())
-            .map_err(|e| failed(&e))?;
+        let mut config = rustls::ServerConfig::builder_with_details(
+            Arc::clone(&self.provider),
+            Arc::new(CertificateClock),
+        )
+        .with_protocol_versions(&[&TLS13])
+        .map_err(|e| failed(&e))?
+        .with_client_cert_verifier(clients)
+        .with_single_cert(chain, self.key.clone_key())
+        .map_err(|e| failed(&e))?;
         config.alpn_protocols = protocols.to_vec();
         // Connections are kept: there is nothing to resume.
         config.send_tls13_tickets = 0;
@@ -204,15 +207,28 @@ impl Identity {
             newest.add(self.root.clone()).map_err(failed)?;
             roots = Arc::new(newest);
         }
-        let mut config = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
-            .with_protocol_versions(&[&TLS13])
-            .map_err(failed)?
-            .with_root_certificates(roots)
-            .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
-            .map_err(failed)?;
+        let mut config =
+            ClientConfig::builder_with_details(Arc::clone(&self.provider), Arc::new(CertificateClock))
+                .with_protocol_versions(&[&TLS13])
+                .map_err(failed)?
+                .with_root_certificates(roots)
+                .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
+                .map_err(failed)?;
         config.alpn_protocols = vec![protocol.to_vec()];
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
+    }
+}
+
+/// The time at which certificates are checked. They are valid from 1975 to 4096 and are revoked by the allowlist, so the machine's
+/// clock adds nothing, and a machine that boots with its clock at 1970 would reject them all.
+#[derive(Debug)]
+pub(crate) struct CertificateClock;
+
+impl rustls::time_provider::TimeProvider for CertificateClock {
+    fn current_time(&self) -> Option<UnixTime> {
+        const YEAR_2000: Duration = Duration::from_hours(262_968);
+        Some(UnixTime::since_unix_epoch(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().max(YEAR_2000)))
     }
 }
 

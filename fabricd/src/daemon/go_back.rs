@@ -20,6 +20,9 @@ pub(crate) struct Args {
     /// Only say which one it would be.
     #[arg(long)]
     look: bool,
+    /// Only list the metadata replicas that could be used instead, as JSON.
+    #[arg(long)]
+    survey: bool,
     /// The first state directory.
     state: PathBuf,
 }
@@ -30,14 +33,19 @@ fn say(line: &str) {
 }
 
 pub(crate) fn run(args: &Args) -> ExitCode {
-    let done = Bereft::of(&args.state).and_then(|bereft| {
+    let restore = |bereft: Bereft| {
         if !args.look {
             return bereft.go_back(&say);
         }
         let (backup, path) = bereft.newest();
         say(&format!("{}, of {}", path.display(), backup.time()));
         Ok(())
-    });
+    };
+    let done = if args.survey {
+        fabricd::survey_replicas(&args.state).map(|replicas| say(&replicas.to_string()))
+    } else {
+        Bereft::of(&args.state).and_then(restore)
+    };
     let Err(e) = done else { return ExitCode::SUCCESS };
     // `kos` says it as its own.
     let _unheard = writeln!(io::stderr(), "{}", e.step());

@@ -20,6 +20,8 @@ const PERIOD: Duration = Duration::from_millis(500);
 struct Status {
     disks: Vec<DiskStatus>,
     copies: Vec<Copy>,
+    /// One line for each set-aside replica or directory of shards.
+    set_aside: Vec<String>,
 }
 
 /// A machine that votes, or has a copy of the metadata.
@@ -32,7 +34,18 @@ struct Copy {
     in_sync: bool,
 }
 
-fn status(store: &ShardStore, member: &Member) -> Status {
+fn set_aside(state: &Path) -> Vec<String> {
+    let describe = |item: &kos_copies::set_aside::Item| {
+        let until = kos_types::utc(item.expires().cast_signed());
+        format!("set aside until {until}Z: {} ({}); kos rescue reads it", item.path.display(), item.reason)
+    };
+    match kos_copies::set_aside::list(&state.join(kos_rpc::site::COPY)) {
+        Ok(items) => items.iter().map(describe).collect(),
+        Err(e) => vec![format!("cannot list set-aside data: {e}")],
+    }
+}
+
+fn status(state: &Path, store: &ShardStore, member: &Member) -> Status {
     let (record, voters) = (member.record(), member.voters());
     let copies = record.iter().flat_map(|record| {
         let copies = record.there().filter(|(node, _)| record.copies.contains(node) || voters.contains(node));
@@ -44,7 +57,7 @@ fn status(store: &ShardStore, member: &Member) -> Status {
             in_sync: record.in_sync.contains(&node),
         })
     });
-    Status { disks: store.disks(), copies: copies.collect() }
+    Status { disks: store.disks(), copies: copies.collect(), set_aside: set_aside(state) }
 }
 
 /// Keep it up to date in a state directory while `run` does: by a thread of its own, as the disk may hang.
@@ -53,7 +66,7 @@ pub(super) fn tell<T>(state: &Path, store: &ShardStore, member: &Member, run: im
     let keep = move || {
         let (mut told, mut pause) = (None, Duration::ZERO);
         while ended.recv_timeout(std::mem::replace(&mut pause, PERIOD)) == Err(RecvTimeoutError::Timeout) {
-            let now = status(store, member);
+            let now = status(state, store, member);
             if told.as_ref() != Some(&now) {
                 let written = publish(&state.join("status.json"), &now);
                 told =

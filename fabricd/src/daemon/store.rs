@@ -105,6 +105,8 @@ pub(crate) fn run(args: Args) -> Result<()> {
 const PART_LIMIT: Duration = Duration::from_secs(4);
 /// For a process that was killed to let go of all that it had.
 const FREE_LIMIT: Duration = Duration::from_secs(5);
+/// A process with a damaged replica runs at least this long, which limits restarts while no other machine answers.
+const RESYNC_DELAY: Duration = Duration::from_secs(5);
 /// Between looks at what this machine is.
 const LOOK: Duration = Duration::from_millis(20);
 
@@ -134,15 +136,35 @@ fn run_with_record(args: Args, first: &Path) -> Result<()> {
     store.serve(once_free(bind)?, &identity)?;
     begin_cluster(first, &copy, &own)?;
     let here = Here { state: first, mount: &joined.mount, own: &own, copy: &copy, store: &store };
-    let end = own_status::tell(first, &store, &copy, || stay(here, (&roles, &ended)))?;
-    let is_left = store.is_left();
+    let end = own_status::tell(first, &store, &copy, || {
+        thread::scope(|scope| {
+            let ((_scrubs, stop), member) = (mpsc::channel(), &*copy);
+            scope.spawn(move || kos_copies::scrub(member, &stop));
+            stay(here, (&roles, &ended))
+        })
+    })?;
+    // Only `stay` itself ends this way, to restart the process.
+    let restarts = end == End::Unmounted;
+    let is_left = store.is_left() || restarts;
     store.leave_copies();
     let copy =
         Arc::into_inner(copy).ok_or_else(|| Error::new(Kind::Busy, "close: the metadata is in use"))?;
     let closed = copy.close();
     let stopped = if end == End::HandOver || is_left { store.hand_over() } else { store.close() };
-    closed.and(stopped)?;
-    if is_left && end == End::Unmounted { begin_anew() } else { Ok(()) }
+    if !restarts {
+        return closed.and(stopped);
+    }
+    // A damaged replica may fail its last flush.
+    if let Err(e) = closed {
+        kos_types::log!("fabricd: {e}");
+    }
+    stopped.and_then(|()| begin_anew())
+}
+
+/// Whether this machine's replica is damaged and another machine has one in sync.
+fn needs_resync(copy: &kos_copies::Member, own: NodeId) -> bool {
+    let has_source = || copy.record().is_some_and(|record| record.in_sync.iter().any(|node| *node != own));
+    copy.tables().is_ok_and(|tables| tables.is_damaged()) && has_source()
 }
 
 /// Have the same process begin again.
@@ -177,6 +199,7 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
     let Here { own, copy, store, .. } = here;
     let (mut leads, mut begins, mut known) = (None::<Leading>, None::<Begins>, BTreeSet::new());
     let mut predecessor = Predecessor::new(NodeId(own.id));
+    let started = Instant::now();
     let end = loop {
         match ended.recv_timeout(LOOK) {
             Err(RecvTimeoutError::Timeout) => {}
@@ -185,6 +208,12 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
         }
         if store.is_left() {
             kos_types::log!("fabricd: the cluster went on without this machine: it begins anew");
+            break End::Unmounted;
+        }
+        if started.elapsed() > RESYNC_DELAY && needs_resync(copy, NodeId(own.id)) {
+            kos_types::log!(
+                "fabricd: restarting to resync the damaged metadata replica from another machine"
+            );
             break End::Unmounted;
         }
         if let Err(e) = predecessor.look(store, copy.record().and_then(|record| Some(record.leader?.1))) {

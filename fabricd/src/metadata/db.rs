@@ -172,6 +172,9 @@ impl Own {
 
     /// The same error, where something is damaged noted for good.
     fn seen(&self, step: &'static str, e: &rocksdb::Error) -> Error {
+        if let Log::Led(tables) = &self.db {
+            tables.note_error(e);
+        }
         self.damaged.fetch_or(e.kind() == ErrorKind::Corruption, Ordering::Relaxed);
         io(step)(e.clone())
     }

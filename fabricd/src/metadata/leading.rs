@@ -15,13 +15,14 @@ use kos_copies::{Config, Member, Network, Role, forget_record, keeps_record, kep
 use kos_core::cluster::{About, Entry, Machine, Record, State};
 use kos_rpc::site::BEGINS;
 use kos_rpc::{Cluster, Here, Identity, Member as Known, ShardClient, followed, own_host, site};
-use kos_types::state_files::{TABLES, WANTED};
-use kos_types::{Error, Kind, NodeId, Result, lock, whole_file};
+use kos_types::state_files::TABLES;
+use kos_types::{Error, Kind, NodeId, Result, lock};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::epochs::Epochs;
 use super::options::options_with_log;
 use super::places::Places;
+use super::recovery;
 
 /// The version of messages and formats that this program speaks.
 const SPEAKS: u32 = 1;
@@ -219,18 +220,10 @@ pub fn listen(state: &Path) -> Result<()> {
     forget_record(&state.join(site::COPY)).map_err(|e| Error::io("the cluster's record", &e))
 }
 
-/// Where somebody says so, this machine goes on without others that voted: with what it has.
-fn recover(dir: &Path, own: NodeId) -> Result<()> {
+/// Drops the machine's record if a recovery has prepared its successor.
+fn drop_replaced_record(dir: &Path) -> Result<()> {
     let failed = |e: io::Error| Error::io("recover", &e);
-    let (wanted, begins) = (dir.join(WANTED), dir.join(BEGINS));
-    if wanted.exists() {
-        let record = kept_record(dir)?;
-        let record =
-            record.ok_or_else(|| Error::new(Kind::Invalid, "recover: there is no cluster's record"))?;
-        whole_file::write(dir, BEGINS, record.without_others(cluster_id()?, own).to_text()?)
-            .map_err(failed)?;
-        fs::remove_file(wanted).map_err(failed)?;
-    }
+    let begins = dir.join(BEGINS);
     // Its own record ends where the next one is there.
     let next = fs::read_to_string(&begins).unwrap_or_default();
     if !next.is_empty()
@@ -242,7 +235,7 @@ fn recover(dir: &Path, own: NodeId) -> Result<()> {
 }
 
 /// It is written as TOML, whose numbers have a sign. Zero is none.
-fn cluster_id() -> Result<u64> {
+pub(super) fn cluster_id() -> Result<u64> {
     let mut id = [0; 8];
     getrandom(&mut id, GetRandomFlags::empty()).map_err(|e| Error::io("cluster", &e.into()))?;
     Ok((u64::from_le_bytes(id) >> 1).max(1))
@@ -295,12 +288,20 @@ pub(crate) fn start(
         clusters: Mutex::default(),
         is_left: AtomicBool::new(false),
     });
-    recover(&dir, own)?;
+    recovery::prepare(state, &ways.identity, addr)?;
+    drop_replaced_record(&dir)?;
     ways.look_for_successors(&dir)?;
-    let network = Arc::clone(&ways) as Arc<dyn Network>;
-    let begins = dir.join(BEGINS).exists();
-    let config = Config { own, dir, options: options_with_log(), network, begins };
-    let (member, roles) = Member::start(config)?;
+    let open = || {
+        let (network, begins) = (Arc::clone(&ways) as Arc<dyn Network>, dir.join(BEGINS).exists());
+        Member::start(Config { own, dir: dir.clone(), options: options_with_log(), network, begins })
+    };
+    let (member, roles) = match open() {
+        Err(_) if recovery::is_damaged(state, &ways.identity)? => {
+            recovery::prepare(state, &ways.identity, addr)?;
+            open()?
+        }
+        opened => opened?,
+    };
     let member = Arc::new(member);
     // Nobody else sets it.
     _ = ways.member.set(Arc::downgrade(&member));

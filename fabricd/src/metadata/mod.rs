@@ -23,6 +23,7 @@ mod options;
 mod places;
 pub(crate) mod policy_cache;
 pub(crate) mod recent;
+pub(crate) mod recovery;
 mod replica;
 mod rewritten;
 #[cfg(test)]

@@ -316,6 +316,13 @@ impl Node {
         } else {
             index
         };
+        if leads.is_some_and(|begins| begins.terms >= kos_copies::RECOVERY_TERMS) {
+            crate::storage::abandoned::note_recovery(db)?;
+            events.add(
+                "recovered",
+                "the cluster continues from this replica; newer data on other machines is set aside",
+            );
+        }
         let lost = match leads {
             Some(Begins { is_lossy: true, .. }) => Lost::Any,
             _ => lost(options, db),

@@ -86,6 +86,14 @@ fn copy(states: &[PathBuf], to: &Path, wanted: Wanted<'_>, say: &dyn Fn(&str)) -
     let mut found = Found::default();
     states.iter().for_each(|state| found.look(state, 0, say));
     found.segments.sort();
+    let is_set_aside = |dir: &&PathBuf| kos_copies::set_aside::is_replica(dir);
+    if let Some(chosen) = states.iter().find(is_set_aside) {
+        (found.tables, found.backups) = (vec![chosen.clone()], Vec::new());
+    } else {
+        for dir in found.tables.iter().filter(is_set_aside) {
+            say(&format!("{} is a set-aside replica; to copy its files, name it as well", dir.display()));
+        }
+    }
     let left = if wanted.from_backup { None } else { tables::newest(&found.tables, to, say)? };
     let tables = tables::or_backup(left, found.backups, to, say)?.ok_or_else(|| {
         let what = if wanted.from_backup { "no backup of the metadata" } else { "no metadata" };

@@ -5,6 +5,7 @@ mod disks;
 mod near;
 pub(crate) mod older;
 mod owed;
+mod set_aside;
 mod spill;
 mod split;
 
@@ -161,7 +162,12 @@ impl ShardStore {
             inner.free(&lost)?;
         }
         let disks = maintenance::disks::start(&inner, disks, Arc::default())?;
-        let workers = vec![spill::start(Arc::clone(&inner))?, near::start(Arc::clone(&inner))?, disks];
+        let workers = vec![
+            spill::start(Arc::clone(&inner))?,
+            near::start(Arc::clone(&inner))?,
+            set_aside::start(Arc::clone(&inner))?,
+            disks,
+        ];
         events.add("start", &format!("{} shards are there", index.len() - lost.len()));
         Ok(Self { inner, workers, server: None, lobby: Arc::default() })
     }
@@ -446,6 +452,10 @@ impl ShardHost for Inner {
             }
         }
         spots.iter().try_for_each(|spot| self.shards.tiers.free(spot))
+    }
+
+    fn set_aside(&self, shards: &[ShardName]) -> Result<()> {
+        self.move_aside(shards)
     }
 
     fn list(&self, after: Option<ShardName>, max: usize) -> Result<Vec<ShardName>> {

@@ -128,7 +128,7 @@ impl Stripes {
         let freed = if free.is_empty() {
             Ok(())
         } else {
-            is_sure().and_then(|()| node.client.free(&free, LIST_LIMIT))
+            is_sure().and_then(|()| self.release(node, &free, LIST_LIMIT))
         };
         let mut repairing = self.repairing();
         for id in mine {

@@ -2,6 +2,7 @@
 
 use kos_types::{NodeId, Result, StripeId};
 
+pub(crate) mod abandoned;
 pub(crate) mod assigned;
 pub(crate) mod balance;
 pub(crate) mod compare;

@@ -230,6 +230,14 @@ impl ShardClient {
         Ok(())
     }
 
+    /// Has the node keep these shards for `kos rescue` only.
+    ///
+    /// # Errors
+    /// `TimedOut`; the node's error.
+    pub fn set_aside(&self, shards: &[ShardName], patience: Duration) -> Result<()> {
+        self.ask(&ShardRequest::SetAside(shards.to_vec()), &[], patience)?.done()
+    }
+
     /// At most `max` of the shards that it has after one, in order.
     ///
     /// # Errors

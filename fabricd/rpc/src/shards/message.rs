@@ -59,6 +59,8 @@ pub(crate) enum ShardRequest {
     Backup(BackupPiece),
     /// For how long has it been at the oldest shard that it is to keep?
     Owed,
+    /// Keep these shards for `kos rescue` only. Release 0.1.0 rejects this request, and the shards stay.
+    SetAside(Vec<ShardName>),
 }
 
 /// What machines with copies of the metadata tell each other when they meet.

@@ -70,6 +70,14 @@ pub trait ShardHost: Shelf {
     /// `Io`.
     fn free(&self, shards: &[ShardName]) -> Result<()>;
 
+    /// Removes these shards from use, but keeps their bytes for `kos rescue`.
+    ///
+    /// # Errors
+    /// `Unsupported`, `NoSpace` or `Io`: the shards stay in use.
+    fn set_aside(&self, _shards: &[ShardName]) -> Result<()> {
+        Err(Error::new(Kind::Unsupported, "this node cannot set shards aside"))
+    }
+
     /// At most `max` after one, in order.
     ///
     /// # Errors
@@ -411,6 +419,7 @@ fn answer_node<H: ShardHost>(
             host.free(&shards)?;
             ShardAnswer::Done
         }
+        ShardRequest::SetAside(shards) => host.set_aside(&shards).map(|()| ShardAnswer::Done)?,
         ShardRequest::List { after, max } => {
             ShardAnswer::Shards(host.list(after, (max as usize).min(SHARDS_NAMED_MAX))?)
         }

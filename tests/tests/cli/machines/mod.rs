@@ -12,6 +12,7 @@ mod power_cut;
 mod ranks;
 mod record;
 mod recovery;
+mod replicas;
 mod sealed;
 mod service;
 mod silence;

@@ -10,7 +10,7 @@ use super::{Machine, cluster, join};
 use crate::place::{LEN, expect};
 
 /// Lines to type of each section.
-fn page() -> BTreeMap<String, Vec<String>> {
+pub(super) fn page() -> BTreeMap<String, Vec<String>> {
     let text = fs::read_to_string(repository().join("docs/RECOVERY.md")).expect("the page");
     let mut sections = BTreeMap::new();
     for section in text.split("\n## ").skip(1) {
@@ -23,7 +23,7 @@ fn page() -> BTreeMap<String, Vec<String>> {
 
 impl Machine {
     /// Have `kos` be found, and disks that RocksDB is content with.
-    fn equip(&self) {
+    pub(super) fn equip(&self) {
         let program = binary("kos");
         self.expect(&["ln", "-sf", program.to_str().expect("a path"), "/usr/local/bin/kos"]);
         let disks = "for disk in 1 2 3 4; do mkdir /disk$disk; mount -t tmpfs disk$disk /disk$disk; done";
@@ -37,7 +37,7 @@ impl Machine {
     }
 
     /// Type these lines, as root.
-    fn types(&self, lines: &[String], state: &str) {
+    pub(super) fn types(&self, lines: &[String], state: &str) {
         assert!(!lines.is_empty());
         for line in lines {
             let line = line.strip_prefix("sudo ").unwrap_or(line);
@@ -61,7 +61,7 @@ fn each_line_for_one_machine_does_what_it_says() {
     machine.write("project/file", &data);
     machine.expect(&["mkdir", "/kos/snap/monday"]);
     machine.expect(&["sh", "-c", "rm -r /kos/mem/*"]);
-    machine.types(&page["Files were deleted or spoilt"], first);
+    machine.types(&page["Files were deleted or corrupted"], first);
     is_there();
 
     // Each may be lost.
@@ -178,7 +178,7 @@ fn machines_go_on_from_a_backup_when_none_has_the_metadata() {
     }
     let lines = &page["No machine has the metadata"];
     machines[1].types(&lines[..2], "/var/lib/kosfs");
-    machines[0].types(&lines[2..], "/var/lib/kosfs");
+    machines[0].kos(&["up"]);
     machines[2].kos(&["up"]);
     wait_for("copies", || machines[1].copies() == 3);
     machines[2].write("new", &data);
@@ -210,7 +210,8 @@ fn these_tests_type_all_of_it() {
     let typed = [
         "A disk died",
         "A machine is gone for good",
-        "Files were deleted or spoilt",
+        "Data was set aside",
+        "Files were deleted or corrupted",
         "Most machines are gone",
         "No machine has the metadata",
         "Nothing is left",

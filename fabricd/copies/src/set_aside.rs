@@ -1,0 +1,175 @@
+//! Replicas and shards that the cluster no longer uses, but that may hold the only copy of some files.
+//!
+//! Each item is a directory named `KIND.before-SECONDS`, next to the metadata replica. An item expires after a week, or earlier
+//! if the disk is nearly full. Expiry always follows a warning.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use kos_types::state_files::TABLES;
+use kos_types::whole_file;
+
+/// The kind of item that holds shards. Replicas have the kind [`TABLES`].
+pub const SHARDS: &str = "shards";
+const INFIX: &str = ".before-";
+/// Holds the reason. A directory without this file is never deleted: earlier releases kept such directories for good.
+const REASON: &str = "KOSFS-SET-ASIDE";
+/// Holds the time of the expiry warning.
+const WARNED: &str = "KOSFS-WARNED";
+const DAY: u64 = 24 * 3600;
+const RETENTION: u64 = 7 * DAY;
+/// The shortest time between the warning and a deletion for lack of space.
+const NOTICE_WHEN_FULL: u64 = 60;
+
+/// One set-aside directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Item {
+    /// The directory.
+    pub path: PathBuf,
+    /// Why the data was set aside.
+    pub reason: String,
+    /// When the data was set aside, in seconds since 1970.
+    pub since: u64,
+    warned: Option<u64>,
+}
+
+/// The next step in the expiry of an item.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Expiry {
+    /// Nothing is due.
+    Keep,
+    /// Warn that the item will be deleted.
+    Warn,
+    /// Delete the item.
+    Delete,
+}
+
+/// The current time in seconds since 1970.
+#[must_use]
+pub fn now() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
+}
+
+/// Whether `path` is named like a set-aside replica.
+#[must_use]
+pub fn is_replica(path: &Path) -> bool {
+    let name = path.file_name().and_then(|name| name.to_str());
+    name.and_then(|name| name.split_once(INFIX)).is_some_and(|(kind, _)| kind == TABLES)
+}
+
+/// Lists the items in `dir`, oldest first.
+///
+/// # Errors
+/// If `dir` cannot be read.
+pub fn list(dir: &Path) -> io::Result<Vec<Item>> {
+    let item = |path: PathBuf| {
+        let since = path.file_name()?.to_str()?.split_once(INFIX)?.1.parse().ok()?;
+        let reason = fs::read_to_string(path.join(REASON)).ok()?;
+        let warned = fs::read_to_string(path.join(WARNED)).ok().and_then(|text| text.parse().ok());
+        Some(Item { path, reason, since, warned })
+    };
+    let mut items = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        items.extend(item(entry?.path()));
+    }
+    items.sort_by_key(|item| item.since);
+    Ok(items)
+}
+
+fn unused_path(dir: &Path, kind: &str) -> PathBuf {
+    let mut secs = now();
+    loop {
+        let path = dir.join(format!("{kind}{INFIX}{secs}"));
+        if !path.exists() {
+            return path;
+        }
+        secs += 1;
+    }
+}
+
+/// Moves the closed replica at `from` to a new item in `dir`, and returns the item's path.
+///
+/// # Errors
+/// If the replica cannot be moved.
+pub fn replica(dir: &Path, from: &Path, reason: &str) -> io::Result<PathBuf> {
+    let path = unused_path(dir, TABLES);
+    fs::rename(from, &path)?;
+    File::open(dir)?.sync_all()?;
+    whole_file::write(&path, REASON, reason)?;
+    kos_types::log!("kos-copies: set aside {}: {reason}", path.display());
+    Ok(path)
+}
+
+/// Returns a directory for set-aside shards: the newest one if it is less than a day old and not about to expire, or a new one.
+///
+/// # Errors
+/// If the directory cannot be created.
+pub fn shard_dir(dir: &Path) -> io::Result<PathBuf> {
+    fs::create_dir_all(dir)?;
+    let is_open = |item: &Item| !is_replica(&item.path) && item.warned.is_none() && now() < item.since + DAY;
+    if let Some(item) = list(dir)?.into_iter().rfind(is_open) {
+        return Ok(item.path);
+    }
+    let path = unused_path(dir, SHARDS);
+    whole_file::write(&path, REASON, "shards that the metadata does not reference since a recovery")?;
+    Ok(path)
+}
+
+impl Item {
+    /// The time at which the item expires if the disk has space.
+    #[must_use]
+    pub fn expires(&self) -> u64 {
+        (self.since + RETENTION).max(self.warned.map_or(0, |warned| warned + DAY))
+    }
+
+    /// Decides what is due at time `now`.
+    #[must_use]
+    pub fn expiry(&self, now: u64, is_disk_full: bool) -> Expiry {
+        match self.warned {
+            None if is_disk_full || now + DAY >= self.expires() => Expiry::Warn,
+            Some(warned) if now >= self.expires() || is_disk_full && now >= warned + NOTICE_WHEN_FULL => {
+                Expiry::Delete
+            }
+            _ => Expiry::Keep,
+        }
+    }
+
+    /// Records that the warning was given at time `now`.
+    ///
+    /// # Errors
+    /// If the record cannot be written.
+    pub fn mark_warned(&self, now: u64) -> io::Result<()> {
+        whole_file::write(&self.path, WARNED, now.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn item_expires_only_after_a_warning() {
+        let dir = tempfile::tempdir().expect("a directory");
+        fs::create_dir(dir.path().join("meta.before-5")).expect("a directory of an earlier release");
+        let path = shard_dir(dir.path()).expect("creates");
+        let only = || match &list(dir.path()).expect("lists")[..] {
+            [item] => item.clone(),
+            other => panic!("{other:?}"),
+        };
+        let (item, since) = (only(), only().since);
+        assert_eq!(shard_dir(dir.path()).expect("reuses"), path);
+        assert_eq!(item.expiry(since + 5 * DAY, false), Expiry::Keep);
+        assert_eq!(item.expiry(since + 6 * DAY, false), Expiry::Warn);
+        assert_eq!(item.expiry(since, true), Expiry::Warn);
+        // The machine was off for a month, or its clock jumped.
+        let late = since + 30 * DAY;
+        assert_eq!(item.expiry(late, false), Expiry::Warn);
+        item.mark_warned(late).expect("writes");
+        assert_eq!(only().expiry(late + DAY - 1, false), Expiry::Keep);
+        assert_eq!(only().expiry(late + DAY, false), Expiry::Delete);
+        assert_eq!(only().expiry(late + 1, true), Expiry::Keep);
+        assert_eq!(only().expiry(late + NOTICE_WHEN_FULL, true), Expiry::Delete);
+    }
+}

@@ -1,0 +1,116 @@
+//! What a machine reports about its replica, and the recovery decisions that follow from such reports. No I/O happens here.
+
+use kos_core::cluster::{At, History, Record};
+use kos_raft::Position;
+use kos_types::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// A recovery skips this many terms. The abandoned machines may have held elections of their own, and a change is identified by
+/// its term and number, so no term may be used twice.
+pub const RECOVERY_TERMS: u64 = 1024;
+
+/// The wire form of a [`Summary`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Report {
+    /// The cluster's record as text.
+    pub(crate) record: String,
+    pub(crate) position: Position,
+    pub(crate) last: At,
+    pub(crate) changed: Option<u64>,
+    pub(crate) is_damaged: bool,
+}
+
+/// The state of one machine's replica.
+#[derive(Debug, Clone)]
+pub struct Summary {
+    /// The machine.
+    pub node: NodeId,
+    /// The cluster's record as the machine knows it.
+    pub record: Record,
+    /// The machine's Raft log.
+    pub position: Position,
+    /// The replica's last change.
+    pub last: At,
+    /// When the replica last synced a change, in seconds since 1970.
+    pub changed: Option<u64>,
+    /// Part of the replica cannot be read.
+    pub is_damaged: bool,
+    /// The files that a leader needs besides the metadata. Empty if the machine led last.
+    pub site: Vec<u8>,
+}
+
+impl Summary {
+    /// Whether the replica can be the source of a resync.
+    #[must_use]
+    pub const fn is_usable(&self) -> bool {
+        self.last.number > 0 && !self.is_damaged
+    }
+
+    /// Whether the replica is usable and in sync according to its own record.
+    #[must_use]
+    pub fn is_in_sync(&self) -> bool {
+        self.is_usable() && self.record.in_sync.contains(&self.node)
+    }
+
+    /// Whether this peer proves that the state of machine `own` was rolled back, and that `own` would lead with that state.
+    ///
+    /// Nothing is committed without the only voter, so no peer can know a committed entry that the only voter lacks.
+    #[must_use]
+    pub fn proves_rollback(&self, own: NodeId, record: &Record, position: &Position) -> bool {
+        let term = |record: &Record| record.leader.map(|(term, _)| term);
+        let is_ahead = self.position.applied > position.last || term(&self.record) > term(record);
+        self.record.id == record.id && position.voters == [own].into() && is_ahead
+    }
+}
+
+/// The usable replica with the latest change. The first of several equal replicas wins.
+pub fn newest<'a>(replicas: impl IntoIterator<Item = &'a Summary>) -> Option<&'a Summary> {
+    replicas.into_iter().filter(|one| one.is_usable()).min_by_key(|one| std::cmp::Reverse(one.last))
+}
+
+/// Whether a replica that ends at `old` may hold acknowledged changes that a recovery dropped from the history `new`.
+///
+/// After an ordinary failover the former leader often has a few extra changes, but no client saw those acknowledged.
+pub(crate) fn was_abandoned(old: At, new: &History) -> bool {
+    old.number > 0 && !new.has(old) && new.last().term >= old.term + RECOVERY_TERMS / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use kos_core::cluster::About;
+
+    use super::*;
+
+    const fn at(term: u64, number: u64) -> At {
+        At { term, number }
+    }
+
+    #[test]
+    fn only_changes_dropped_by_a_recovery_count_as_abandoned() {
+        let failover: History = [at(3, 10), at(4, 20)].into_iter().collect();
+        assert!(!was_abandoned(at(3, 11), &failover));
+        let recovered: History = [at(3, 10), at(4 + RECOVERY_TERMS, 20)].into_iter().collect();
+        assert!(was_abandoned(at(3, 11), &recovered) && was_abandoned(at(9, 15), &recovered));
+        assert!(!was_abandoned(at(3, 9), &recovered) && !was_abandoned(at(0, 0), &recovered));
+    }
+
+    #[test]
+    fn peer_ahead_of_the_only_voter_proves_a_rollback() {
+        let (own, other) = (NodeId(1), NodeId(2));
+        let record = Record::new(7, own, String::new(), About::default());
+        let position = Position { last: 9, applied: 8, voters: [own].into() };
+        let peer = |last, applied| Summary {
+            node: other,
+            record: record.clone(),
+            position: Position { last, applied, ..position.clone() },
+            last: at(1, 5),
+            changed: None,
+            is_damaged: false,
+            site: Vec::new(),
+        };
+        assert!(!peer(10, 9).proves_rollback(own, &record, &position), "entry 10 is not committed");
+        assert!(peer(10, 10).proves_rollback(own, &record, &position));
+        let three = Position { voters: [own, other, NodeId(3)].into(), ..position.clone() };
+        assert!(!peer(10, 10).proves_rollback(own, &record, &three), "the others have a quorum");
+    }
+}

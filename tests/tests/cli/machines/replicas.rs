@@ -1,0 +1,151 @@
+//! Old, diverged, damaged and cloned replicas never cost the last good copy of a file.
+
+use std::fs;
+use std::thread;
+
+use kos_tests::{Rng, binary, wait_for};
+
+use super::{Machine, cluster, connect, lan, line};
+use crate::place::LEN;
+
+const UP: [&str; 3] = ["up", "--tier-ram", "64M"];
+
+impl Machine {
+    fn shell(&self, script: &str) -> String {
+        self.expect(&["sh", "-ec", script])
+    }
+
+    /// The set-aside directories of this kind that `kos status` lists.
+    fn listed_aside(&self, kind: &str) -> Vec<String> {
+        let (_, status) = self.try_kos(&["status"]);
+        let prefix = format!("/var/lib/kosfs/first/{kind}.before-");
+        status.split_whitespace().filter(|word| word.starts_with(&prefix)).map(str::to_owned).collect()
+    }
+}
+
+fn start_all(machines: &[Machine]) {
+    thread::scope(|scope| machines.iter().for_each(|machine| drop(scope.spawn(|| machine.kos(&UP)))));
+}
+
+fn await_health(machines: &[Machine], replicas: usize) {
+    let is_well = |machine: &Machine| machine.copies() == replicas && machine.status()["health"] == "ok";
+    wait_for("a healthy cluster", || machines.iter().all(is_well));
+}
+
+#[test]
+fn only_voter_restored_from_an_old_image_follows_the_newer_replica() {
+    let (machines, _switch) = cluster(2);
+    let data = Rng::new(51).bytes(LEN);
+    machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
+    machines[0].shell("cp -a /var/lib/kosfs /var/lib/image");
+    start_all(&machines);
+    await_health(&machines, 2);
+    machines[1].write("new", &data);
+    machines[0].reboot();
+    machines[0].shell("rm -r /var/lib/kosfs; mv /var/lib/image /var/lib/kosfs");
+    machines[0].kos(&UP);
+    await_health(&machines, 2);
+    assert!(machines.iter().all(|machine| machine.read("new") == data));
+}
+
+#[test]
+fn recover_from_a_stale_replica_asks_and_sets_the_newer_data_aside() {
+    let (machines, _switch) = cluster(2);
+    let (newer, stale, data) = (&machines[0], &machines[1], Rng::new(52).bytes(LEN));
+    stale.kos(&["down"]);
+    newer.write("new", &data);
+    newer.kos(&["down"]);
+
+    let at_terminal = format!("echo n | script -qec '{} recover' /dev/null", binary("kos").display());
+    let (code, said) = stale.run(&["sh", "-c", &at_terminal]);
+    assert!(code == Some(1) && said.contains("[y/N]") && said.contains("nothing was changed"), "{said}");
+    let said = stale.kos(&["recover"]);
+    assert!(said.contains("no answer") && said.contains("ago; was out of sync"), "{said}");
+    stale.kos(&UP);
+    // These stripes must not reuse the ids of the abandoned ones.
+    stale.write("other", &Rng::new(53).bytes(LEN));
+    newer.kos(&UP);
+    wait_for("set-aside data", || ["meta", "shards"].iter().all(|kind| !newer.listed_aside(kind).is_empty()));
+    await_health(&machines, 2);
+    assert_eq!(newer.shell("ls /kos/mem"), "other\n");
+    newer.equip();
+    newer.types(&super::recovery::page()["Data was set aside"], "/var/lib/kosfs");
+    assert!(fs::read(newer.root().join("mnt/files/mem/new")).expect("the file") == data);
+}
+
+#[test]
+fn recover_on_a_stale_machine_continues_from_the_newest_reachable_replica() {
+    let (machines, _switch) = cluster(3);
+    await_health(&machines, 3);
+    machines[2].kos(&["down"]);
+    machines[0].write("new", b"written while the third machine was off");
+    machines[0].reboot();
+    let said = machines[2].kos(&["recover"]);
+    assert!(said.contains("the newest reachable replica is on node-2"), "{said}");
+    machines[2].kos(&UP);
+    assert_eq!(machines[2].read("new"), b"written while the third machine was off");
+}
+
+#[test]
+fn bad_block_in_the_replica_of_a_leader_or_follower_is_repaired_by_a_resync() {
+    const FLIP: &str = "import glob, os
+file = open(max(glob.glob('/var/lib/kosfs/first/meta/*.sst'), key=os.path.getsize), 'r+b')
+at = file.seek(0, 2) // 2; file.seek(at); byte = file.read(1)[0]; file.seek(at); file.write(bytes([byte ^ 4]))";
+    let (machines, _switch) = cluster(3);
+    await_health(&machines, 3);
+    machines[0]
+        .shell("for n in $(seq 100); do head -c 3000 /dev/urandom > /kos/mem/$n; done; sync /kos/mem/*");
+    let sums = machines[0].shell("cksum /kos/mem/*");
+    // The machine that stops last leads next.
+    machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
+    for damaged in [0, 2] {
+        machines[damaged].expect(&["python3", "-c", FLIP]);
+        if damaged == 0 {
+            start_all(&machines)
+        } else {
+            drop(machines[damaged].kos(&UP))
+        }
+        wait_for("the damaged replica to be set aside", || {
+            !machines[damaged].listed_aside("meta").is_empty()
+        });
+        await_health(&machines, 3);
+        assert_eq!(machines[damaged].shell("cksum /kos/mem/*"), sums);
+        machines[2].kos(&["down"]);
+    }
+}
+
+#[test]
+fn clone_of_a_running_member_is_refused() {
+    let (machines, switch) = cluster(2);
+    let clone = Machine::boot();
+    connect(&switch, &clone, 3);
+    machines[1].kos(&["down"]);
+    let mut copy = std::process::Command::new("cp");
+    copy.arg("-a").arg(machines[1].root().join("var/lib/kosfs")).arg(clone.root().join("var/lib"));
+    crate::place::expect(copy, 0);
+    machines[1].kos(&UP);
+    let (code, said) = clone.try_kos(&UP);
+    assert!(code == Some(1) && said.contains("node-2 already runs at 10.77.0.2"), "{said}");
+    assert!(!machines[0].kos(&["status", "--json"]).contains("10.77.0.3"));
+}
+
+#[test]
+fn machine_whose_clock_says_1970_joins() {
+    const CLOCK: &str = "#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    int result = syscall(SYS_clock_gettime, clock, time);
+    if (clock == CLOCK_REALTIME) time->tv_sec = 1000;
+    return result;
+}";
+    let machines = [Machine::boot(), Machine::boot()];
+    let _switch = lan(&machines);
+    let invitation = machines[0].kos(&["init", "--tier-ram", "64M"]);
+    machines[0].write("file", b"from the present");
+    fs::write(machines[1].root().join("var/lib/clock.c"), CLOCK).expect("the source");
+    machines[1].shell("cc -shared -fPIC -o /var/lib/clock.so /var/lib/clock.c");
+    let (kos, words) = (binary("kos"), line(&invitation).join(" "));
+    machines[1].shell(&format!("LD_PRELOAD=/var/lib/clock.so {} {words} --only-mount", kos.display()));
+    assert_eq!(machines[1].read("file"), b"from the present");
+}
