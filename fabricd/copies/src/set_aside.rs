@@ -78,6 +78,25 @@ pub fn list(dir: &Path) -> io::Result<Vec<Item>> {
     Ok(items)
 }
 
+/// Describes the items in `dir` for the user, one line each.
+#[must_use]
+pub fn describe(dir: &Path) -> Vec<String> {
+    let line = |item: &Item| {
+        let until = kos_types::utc(item.expires().cast_signed());
+        let state = if item.warned.is_some() {
+            format!("about to be deleted, by {until}Z or within a minute if the disk is nearly full")
+        } else {
+            format!("set aside until {until}Z")
+        };
+        format!("{} ({}) is {state}; kos rescue reads it", item.path.display(), item.reason)
+    };
+    match list(dir) {
+        Ok(items) => items.iter().map(line).collect(),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
+        Err(e) => vec![format!("cannot list set-aside data in {}: {e}", dir.display())],
+    }
+}
+
 fn unused_path(dir: &Path, kind: &str) -> PathBuf {
     let mut secs = now();
     loop {

@@ -61,6 +61,14 @@ impl Summary {
         let is_ahead = self.position.applied > position.last || term(&self.record) > term(record);
         self.record.id == record.id && position.voters == [own].into() && is_ahead
     }
+
+    /// Whether this peer is the only voter and lacks entries that the machine with `record` and `position` knows to be committed.
+    #[must_use]
+    pub fn was_rolled_back(&self, record: &Record, position: &Position) -> bool {
+        self.record.id == record.id
+            && self.position.voters == [self.node].into()
+            && position.applied > self.position.last
+    }
 }
 
 /// The usable replica with the latest change. The first of several equal replicas wins.

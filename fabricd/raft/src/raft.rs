@@ -77,6 +77,8 @@ fn config() -> Result<Config> {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_KEPT / 2),
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,
         enable_elect: false,
+        // A follower may be restored from an older disk image.
+        allow_log_reversion: Some(true),
         ..Config::default()
     };
     config.validate().map_err(failed)

@@ -34,17 +34,6 @@ struct Copy {
     in_sync: bool,
 }
 
-fn set_aside(state: &Path) -> Vec<String> {
-    let describe = |item: &kos_copies::set_aside::Item| {
-        let until = kos_types::utc(item.expires().cast_signed());
-        format!("set aside until {until}Z: {} ({}); kos rescue reads it", item.path.display(), item.reason)
-    };
-    match kos_copies::set_aside::list(&state.join(kos_rpc::site::COPY)) {
-        Ok(items) => items.iter().map(describe).collect(),
-        Err(e) => vec![format!("cannot list set-aside data: {e}")],
-    }
-}
-
 fn status(state: &Path, store: &ShardStore, member: &Member) -> Status {
     let (record, voters) = (member.record(), member.voters());
     let copies = record.iter().flat_map(|record| {
@@ -57,7 +46,11 @@ fn status(state: &Path, store: &ShardStore, member: &Member) -> Status {
             in_sync: record.in_sync.contains(&node),
         })
     });
-    Status { disks: store.disks(), copies: copies.collect(), set_aside: set_aside(state) }
+    Status {
+        disks: store.disks(),
+        copies: copies.collect(),
+        set_aside: kos_copies::set_aside::describe(&state.join(kos_rpc::site::COPY)),
+    }
 }
 
 /// Keep it up to date in a state directory while `run` does: by a thread of its own, as the disk may hang.

@@ -13,5 +13,6 @@ pub(crate) mod nodes;
 pub(crate) mod rebuild;
 pub(crate) mod scrub;
 pub(crate) mod sealed_copier;
+pub(crate) mod set_aside;
 pub(crate) mod snapshots;
 pub(crate) mod spill;

@@ -84,6 +84,16 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             }
             return forget_record(replica.dir).map_err(failed);
         }
+        // That leader may have accepted writes, so only the user can choose between the two states.
+        if let Some(leader) = peers.iter().find(|peer| peer.was_rolled_back(record, &position)) {
+            let name = leader.node.name();
+            let why = format!(
+                "{name} leads with an older state than this machine has, probably from a disk image, and would delete the \
+                 newer files. To keep them: copy any files that you need from {name}, run `kos down --wipe` there and \
+                 `kos recover` here, then join {name} again"
+            );
+            return Err(Error::new(Kind::Stale, why));
+        }
         match replica.is_damaged() {
             true if peers.iter().any(Summary::is_in_sync) => replica.set_aside("a damaged metadata replica"),
             true => replica.keep_damaged(),

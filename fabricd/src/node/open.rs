@@ -293,6 +293,7 @@ impl Node {
             hung_disks::start,
             spill::start,
             snapshots::start,
+            crate::maintenance::set_aside::start,
         ];
         starts.into_iter().map(|start| start(Arc::clone(state))).collect()
     }

@@ -458,6 +458,10 @@ impl ShardHost for Inner {
         self.move_aside(shards)
     }
 
+    fn list_set_aside(&self) -> Vec<String> {
+        kos_copies::set_aside::describe(&self.state.join(kos_rpc::site::COPY))
+    }
+
     fn list(&self, after: Option<ShardName>, max: usize) -> Result<Vec<ShardName>> {
         let (mut found, mut last) = (Vec::new(), None);
         // Fewer than were asked for say that there are no more.

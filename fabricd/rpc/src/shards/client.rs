@@ -238,6 +238,17 @@ impl ShardClient {
         self.ask(&ShardRequest::SetAside(shards.to_vec()), &[], patience)?.done()
     }
 
+    /// Describes the node's set-aside data, one line for each directory.
+    ///
+    /// # Errors
+    /// `TimedOut`; `Invalid` from release 0.1.0.
+    pub fn list_set_aside(&self, patience: Duration) -> Result<String> {
+        match self.ask(&ShardRequest::ListSetAside, &[], patience)?.answer(&mut [])? {
+            ShardAnswer::Text(text) => Ok(text),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// At most `max` of the shards that it has after one, in order.
     ///
     /// # Errors

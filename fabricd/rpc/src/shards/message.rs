@@ -61,6 +61,8 @@ pub(crate) enum ShardRequest {
     Owed,
     /// Keep these shards for `kos rescue` only. Release 0.1.0 rejects this request, and the shards stay.
     SetAside(Vec<ShardName>),
+    /// Describe the set-aside data, one line for each directory. Release 0.1.0 rejects this request.
+    ListSetAside,
 }
 
 /// What machines with copies of the metadata tell each other when they meet.

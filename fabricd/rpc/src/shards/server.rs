@@ -78,6 +78,11 @@ pub trait ShardHost: Shelf {
         Err(Error::new(Kind::Unsupported, "this node cannot set shards aside"))
     }
 
+    /// Describes the set-aside data, one line for each directory.
+    fn list_set_aside(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// At most `max` after one, in order.
     ///
     /// # Errors
@@ -420,6 +425,7 @@ fn answer_node<H: ShardHost>(
             ShardAnswer::Done
         }
         ShardRequest::SetAside(shards) => host.set_aside(&shards).map(|()| ShardAnswer::Done)?,
+        ShardRequest::ListSetAside => ShardAnswer::Text(host.list_set_aside().join("\n")),
         ShardRequest::List { after, max } => {
             ShardAnswer::Shards(host.list(after, (max as usize).min(SHARDS_NAMED_MAX))?)
         }

@@ -49,6 +49,44 @@ fn only_voter_restored_from_an_old_image_follows_the_newer_replica() {
 }
 
 #[test]
+fn newer_machine_refuses_to_follow_a_restored_leader_that_started_alone() {
+    let (machines, _switch) = cluster(2);
+    let data = Rng::new(54).bytes(LEN);
+    machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
+    machines[0].shell("cp -a /var/lib/kosfs /var/lib/image");
+    start_all(&machines);
+    await_health(&machines, 2);
+    machines[1].write("new", &data);
+    machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
+    machines[0].shell("rm -r /var/lib/kosfs; mv /var/lib/image /var/lib/kosfs");
+    machines[0].kos(&UP);
+    let (code, said) = machines[1].try_kos(&UP);
+    assert!(code == Some(1) && said.contains("node-1 leads with an older state"), "{said}");
+    machines[0].kos(&["down", "--wipe"]);
+    machines[1].kos(&["recover"]);
+    machines[1].kos(&UP);
+    assert!(machines[1].read("new") == data);
+}
+
+#[test]
+fn follower_restored_from_an_old_image_catches_up() {
+    let (machines, _switch) = cluster(3);
+    let (follower, data) = (&machines[2], Rng::new(55).bytes(LEN));
+    await_health(&machines, 3);
+    follower.kos(&["down"]);
+    follower.shell("cp -a /var/lib/kosfs /var/lib/image");
+    follower.kos(&UP);
+    await_health(&machines, 3);
+    follower.write("new", &data);
+    follower.kos(&["down"]);
+    follower.shell("rm -r /var/lib/kosfs; mv /var/lib/image /var/lib/kosfs");
+    follower.kos(&UP);
+    await_health(&machines, 3);
+    machines[0].kos(&["down"]);
+    assert!(follower.read("new") == data);
+}
+
+#[test]
 fn recover_from_a_stale_replica_asks_and_sets_the_newer_data_aside() {
     let (machines, _switch) = cluster(2);
     let (newer, stale, data) = (&machines[0], &machines[1], Rng::new(52).bytes(LEN));
@@ -71,6 +109,13 @@ fn recover_from_a_stale_replica_asks_and_sets_the_newer_data_aside() {
     newer.equip();
     newer.types(&super::recovery::page()["Data was set aside"], "/var/lib/kosfs");
     assert!(fs::read(newer.root().join("mnt/files/mem/new")).expect("the file") == data);
+
+    // Make the replica older than a week: the cluster's events warn, and it stays for another day.
+    newer.shell("cd /var/lib/kosfs/first; mv meta.before-* meta.before-1000");
+    let warns = |line: &str| line.contains("meta.before-1000") && line.contains("about to be deleted");
+    wait_for("the warning", || stale.shell("cat /kos/sys/events").lines().any(warns));
+    newer.shell("printf 2000 > /var/lib/kosfs/first/meta.before-1000/KOSFS-WARNED");
+    wait_for("the expiry", || newer.listed_aside("meta").is_empty());
 }
 
 #[test]
