@@ -1,7 +1,7 @@
 //! `/etc/kosfs.toml`: what `kos up` takes, for those who do not want to type it. What is typed wins, then the
 //! environment, then the file: it replaces the defaults of the command line.
 
-use crate::cli::{Args, Failure, Outcome, Up};
+use crate::cli::{Args, Failure, Outcome, Up, help};
 use crate::slurm;
 use clap::builder::ValueHint;
 use clap::error::ErrorKind;
@@ -29,7 +29,7 @@ type Settings = Vec<(String, Vec<String>)>;
 /// The command line, completed by the file. Asking for help and wrong words end the process here, whatever the file says.
 pub(crate) fn parse() -> Outcome<Args> {
     let words = words(std::env::args_os());
-    let typed = Args::command().get_matches_from(&words);
+    let typed = help::command().get_matches_from(&words);
     let unsaid = typed.subcommand().map_or_else(Vec::new, |(name, matches)| unsaid(name, matches));
     if let Some((name, matches)) = typed.subcommand()
         && !STARTS.contains(&name)

@@ -1,4 +1,4 @@
-//! `kos`, the command a user types: `up`, `init`, `join`, `recover`, `forget`, `down`, `status`, `disk`, `sync`, `upgrade`, `seal`, `unseal`, `near`, `history`, `restore`, `snap`, `rescue`, `sched`, `serve`, `login`, `logout`, `top`, and those about jobs.
+//! `kos`, the command-line tool. `cli.rs` lists its commands.
 //!
 //! It starts and asks the daemon through files of the state directory and signals, and never links it. It never
 //! touches a mounted directory itself, but where the user names files or jobs in it: a process of its own does (`probe`), so
@@ -48,14 +48,13 @@ mod units;
 mod up;
 mod upgrade;
 
-use clap::CommandFactory;
 use cli::{Args, Command, Outcome, Sched};
 use std::process::ExitCode;
 
 /// What may be typed, for its manual and completions.
 #[must_use]
 pub fn command() -> clap::Command {
-    Args::command()
+    cli::help::command()
 }
 
 /// Does what was typed.

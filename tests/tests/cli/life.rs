@@ -281,7 +281,7 @@ fn users_see_how_a_node_is_and_have_it_synced() {
     let at =
         |command: &str, dir: &Path, code| place.exactly(&[command, "--mount", &dir.to_string_lossy()], code);
     assert!(at("sync", &mount, 0).contains("flushed"));
-    assert!(at("down", Path::new("/proc"), 3).contains("is no mount of a node"));
+    assert!(at("down", Path::new("/proc"), 3).contains("is not the mount point of a node"));
     assert_eq!(at("ps", &mount, 0), place.expect(&["ps"], 0), "jobs, by the state");
     at("down", &mount, 0);
     place.is_gone();

@@ -1,16 +1,15 @@
 //! What the user may type about jobs. Their options are the keys of their specifications, whatever those are.
 
+use super::options::{JobOption, job_options};
 use crate::cli::{self, Failure, MOUNT_DEFAULT, Outcome};
 use crate::join::Joined;
 use crate::state::State;
 use clap::{Arg, ArgAction, ArgMatches, FromArgMatches, Subcommand};
-use kos_core::job::spec::{KERNEL_KEYS, KEYS};
 use kos_types::JobState;
 use std::path::PathBuf;
 
-const EXIT_CODES: &str = "Exit codes: 0 done, 1 failed, 2 usage, 3 not running.";
-const EXIT_CODES_WAITING: &str = "Exit codes: that of the job, the highest of several; \
-                                  else 0 done, 1 failed, 2 usage, 3 not running.";
+const EXIT_CODES_WAITING: &str = "Exit codes: after waiting, the highest exit status of the jobs. \
+                                  Otherwise 0 success, 1 failure, 2 usage error, 3 not running.";
 /// Jobs that are looked at without another number.
 pub(super) const LISTED_MAX: usize = 1000;
 const COMMAND: &str = "command";
@@ -18,42 +17,49 @@ const FILES: &str = "files";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run files as jobs, or a program: kos submit --cpus=4 -- PROGRAM ARG…
+    /// Submit job files or a command, and print the job IDs
+    ///
+    /// A job starts in its own working directory and can write only to the kosfs mount and to a private /tmp. The job
+    /// options apply to a command given after `--`. In a job file, set the same options as keys or in `#KOS` lines.
     Submit(Submit),
-    /// List the jobs that have not ended
+    /// List queued and running jobs
     Ps(Ps),
-    /// Print what a job printed
+    /// Print the output of a job
     Logs(Logs),
-    /// Wait until jobs have ended
+    /// Wait for jobs to finish
+    ///
+    /// Ctrl-C stops the waiting, not the jobs.
     #[command(after_help = EXIT_CODES_WAITING)]
     Wait(Jobs),
-    /// End jobs
+    /// Cancel jobs
+    ///
+    /// Running tasks receive SIGTERM, and SIGKILL five seconds later. To cancel one task of an array job, name it as
+    /// JOB_TASK, such as 12_4.
     Cancel(Chosen),
-    /// Have jobs stand still
-    #[command(after_help = EXIT_CODES)]
+    /// Pause jobs
+    ///
+    /// A suspended job keeps its memory and GPUs. The pause does not count towards its time limit.
     Suspend(Jobs),
-    /// Have suspended jobs go on
-    #[command(after_help = EXIT_CODES)]
+    /// Resume suspended jobs
     Resume(Jobs),
-    /// Remove jobs that have ended, with what they printed and their results
+    /// Delete finished jobs, including their output and results
     Rm(Chosen),
-    /// Say what users' jobs had in each month: cores, GPUs and memory, times hours
+    /// Show the core, GPU and memory hours of jobs by month and user
     Usage(Usage),
-    /// List the kernels that jobs may name, with their versions
-    #[command(after_help = EXIT_CODES)]
+    /// List the compute kernels that jobs can run, with their versions
     Kernels(Place),
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXIT_CODES_WAITING)]
 pub(crate) struct Submit {
-    /// Scripts and specifications: docs/JOBS.md
+    /// Job files: scripts, or specifications in TOML, YAML or JSON
     #[arg(value_name = "FILE", required_unless_present = COMMAND, conflicts_with = COMMAND)]
     pub(crate) files: Vec<PathBuf>,
-    /// A program and its arguments; it begins in a directory of its own, so give whole paths
+    /// Command to run, with its arguments
     #[arg(last = true, value_name = "PROGRAM")]
     pub(crate) command: Vec<String>,
-    /// Wait until the jobs have ended
+    /// Wait for the jobs to finish, and exit with their highest exit status
     #[arg(long)]
     pub(crate) wait: bool,
     #[command(flatten)]
@@ -63,24 +69,23 @@ pub(crate) struct Submit {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXIT_CODES)]
 pub(crate) struct Ps {
-    /// Those that have ended as well
+    /// Include finished jobs
     #[arg(short, long)]
     pub(crate) all: bool,
-    /// How many to list at most: those that run, and the newest of the others
+    /// Maximum number of jobs to list. Running jobs are chosen first, then the newest jobs
     #[arg(short = 'n', long, value_name = "N", default_value_t = LISTED_MAX)]
     pub(crate) last: usize,
-    /// Those in one of these states, ended ones too
+    /// List only jobs in these states: waiting, ready, running, suspended, done, failed, cancelled or lost
     #[arg(long, value_name = "STATE,…", value_delimiter = ',', value_parser = state)]
     pub(crate) is: Vec<JobState>,
-    /// Those of a user, by name or number
+    /// List only the jobs of this user (name or user ID)
     #[arg(short, long, value_name = "USER")]
     pub(crate) user: Option<String>,
-    /// Those of this name
+    /// List only jobs with this name
     #[arg(long)]
     pub(crate) name: Option<String>,
-    /// As a JSON array
+    /// Print a JSON array
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -88,9 +93,8 @@ pub(crate) struct Ps {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXIT_CODES)]
 pub(crate) struct Usage {
-    /// As a JSON array
+    /// Print a JSON array
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -98,21 +102,20 @@ pub(crate) struct Usage {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXIT_CODES)]
 pub(crate) struct Logs {
-    /// Go on until the job has ended
+    /// Keep printing new output until the job finishes
     #[arg(short, long)]
     pub(crate) follow: bool,
-    /// What it wrote to stderr
+    /// Print stderr instead of stdout
     #[arg(long)]
     pub(crate) err: bool,
-    /// Begin with the last lines, so many
+    /// Start with this many lines from the end
     #[arg(short = 'n', long, value_name = "LINES")]
     pub(crate) tail: Option<usize>,
-    /// Of one task alone, by its number; for jobs whose `output` has one file for each
+    /// Print the output of one task. The job must have one output file per task, such as `output=%a.out`
     #[arg(long, value_name = "TASK")]
     pub(crate) task: Option<u32>,
-    /// Its number or name, or that of the file that was dropped
+    /// Job ID, job name, or name of the submitted file
     #[arg(value_name = "JOB")]
     pub(crate) job: String,
     #[command(flatten)]
@@ -121,7 +124,7 @@ pub(crate) struct Logs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Jobs {
-    /// Their numbers or names, or those of the files that were dropped
+    /// Job IDs, job names, or names of the submitted files
     #[arg(required = true, value_name = "JOB")]
     pub(crate) jobs: Vec<String>,
     #[command(flatten)]
@@ -130,12 +133,11 @@ pub(crate) struct Jobs {
 
 /// Jobs, or all that the command is for.
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXIT_CODES)]
 pub(crate) struct Chosen {
-    /// All of yours
+    /// Apply to all of your jobs
     #[arg(short, long, conflicts_with = "jobs")]
     pub(crate) all: bool,
-    /// Their numbers or names, or those of the files that were dropped
+    /// Job IDs, job names, or names of the submitted files
     #[arg(required_unless_present = "all", value_name = "JOB")]
     pub(crate) jobs: Vec<String>,
     #[command(flatten)]
@@ -146,16 +148,18 @@ pub(crate) struct Chosen {
 fn state(word: &str) -> Result<JobState, String> {
     let listed = || JobState::ALL.into_iter().filter(|&state| state != JobState::New);
     let all = || listed().map(|state| state.to_string()).collect::<Vec<_>>().join(", ");
-    listed().find(|state| state.to_string() == word).ok_or_else(|| format!("one of {}", all()))
+    listed()
+        .find(|state| state.to_string() == word)
+        .ok_or_else(|| format!("unknown job state; use one of: {}", all()))
 }
 
 /// Whose jobs are meant.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Place {
-    /// Where kosfs is mounted
+    /// Mount point of kosfs
     #[arg(long, value_name = "DIR", env = "KOS_MOUNT", default_value = MOUNT_DEFAULT)]
     pub(crate) mount: PathBuf,
-    /// Where its node keeps its data, in place of --mount
+    /// Find the mount point from this data directory instead
     #[arg(long, value_name = "DIR")]
     pub(crate) state: Option<PathBuf>,
 }
@@ -169,7 +173,10 @@ impl Place {
         let run = node.run().map_err(failed)?.map(|run| run.mount);
         let joined = Joined::of(&node)?.map(|joined| joined.mount().to_owned());
         run.or(joined).ok_or_else(|| {
-            Failure::not_running(format!("no node serves {}; start it: kos up", state.display()))
+            Failure::not_running(format!(
+                "kosfs is not running with the data directory {}; start it with `kos up`",
+                state.display()
+            ))
         })
     }
 }
@@ -178,22 +185,19 @@ impl Place {
 #[derive(Debug)]
 pub(crate) struct Options(pub(crate) Vec<(&'static str, Vec<String>)>);
 
-/// All but those that stand behind `--`, and those of a kernel, which takes the place of a program.
-fn keys() -> impl Iterator<Item = &'static str> {
-    KEYS.split(", ").filter(|key| ![COMMAND, "args"].contains(key) && !KERNEL_KEYS.contains(key))
-}
-
 impl clap::Args for Options {
     fn augment_args(command: clap::Command) -> clap::Command {
-        let option = |key| {
+        let option = |(heading, &JobOption { key, value, help }): (&'static str, &JobOption)| {
             Arg::new(key)
                 .long(key)
-                .value_name("VALUE")
+                .value_name(value)
+                .help(help)
+                .help_heading(heading)
                 .action(ArgAction::Append)
                 .requires(COMMAND)
                 .conflicts_with(FILES)
         };
-        command.next_help_heading("Options of a program's job, as in #KOS lines").args(keys().map(option))
+        command.args(job_options().map(option))
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -204,7 +208,7 @@ impl clap::Args for Options {
 impl FromArgMatches for Options {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let given = |key| Some((key, matches.get_many(key)?.cloned().collect()));
-        Ok(Self(keys().filter_map(given).collect()))
+        Ok(Self(job_options().map(|(_, option)| option.key).filter_map(given).collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

@@ -4,6 +4,7 @@
 mod args;
 pub(crate) mod find;
 mod logs;
+mod options;
 mod progress;
 pub(crate) mod ps;
 mod rm;

@@ -13,7 +13,9 @@ pub(crate) const SERVE: &str = "--serve";
 /// The first word of the process that watches it.
 pub(crate) const WATCH: &str = "--watch";
 const SOCKET: &[u8] = b"kos.sock";
-const FORM: &str = "mount -t kosfs HOST[,HOST…][:/subtree] DIR [-o options], or STATE/kos.sock[:/subtree] on the same machine";
+const FORM: &str = "mount -t kosfs SOURCE DIR [-o OPTIONS]; run `mount.kosfs --help` for details";
+/// The output of `mount.kosfs --help`.
+pub(crate) const HELP: &str = include_str!("help.txt");
 /// Where a machine has what it proves itself with, unless `state=` says otherwise.
 const STATE: &str = "/var/lib/kosfs";
 /// How long requests wait for a daemon that is away, unless `timeout=` says otherwise.
@@ -69,7 +71,9 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Args, String> {
             continue;
         };
         match letters {
-            b"o" => options.push(words.next().ok_or("-o needs options behind it")?.as_os_str()),
+            b"o" => options.push(
+                words.next().ok_or("-o needs a list of options, such as -o ro,timeout=60")?.as_os_str(),
+            ),
             // The type is known by the name of this program.
             b"t" => drop(words.next()),
             [b'o', options_too @ ..] if !options_too.starts_with(b"-") => {
@@ -79,7 +83,7 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Args, String> {
                 fake |= letters.contains(&b'f');
                 sloppy |= letters.contains(&b's');
             }
-            _ => return Err(format!("unknown switch {word:?}; usage: {FORM}")),
+            _ => return Err(format!("unknown flag {word:?}; usage: {FORM}")),
         }
     }
     let [source, dir] = places[..] else { return Err(format!("usage: {FORM}")) };
@@ -100,12 +104,12 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Args, String> {
         if !known && !sloppy {
             let option = String::from_utf8_lossy(option);
             return Err(format!(
-                "unknown option {option:?}; kosfs's own are timeout=SECONDS, state=DIR, idmap and session=dev|uring|fuser"
+                "unknown mount option {option:?}; the kosfs options are timeout=SECONDS, state=DIR, idmap and session=dev|uring|fuser"
             ));
         }
     }
     if shifts_users && session == SessionKind::Fuser {
-        return Err("idmap needs session=dev or session=uring".to_owned());
+        return Err("idmap does not work with session=fuser; use session=dev or session=uring".to_owned());
     }
     let (source, dir) = (source.clone(), PathBuf::from(dir));
     Ok(Args { source, server, state, subtree, dir, flags, patience, session, shifts_users, fake })
@@ -131,7 +135,7 @@ fn source_of(source: &OsStr) -> Result<(Server, PathBuf), String> {
     let Some(split) = split else {
         let why = hosts.err().map_or_else(String::new, |why| format!(" ({why})"));
         return Err(format!(
-            "{shown} is no source of kosfs{why}; write HOST, HOST,HOST:/subtree or, on the same machine, STATE/kos.sock"
+            "{shown} is not a valid kosfs source{why}; use HOST, HOST,HOST:/subtree or, on the same machine, STATE/kos.sock"
         ));
     };
     let socket = Server::Socket(OsStr::from_bytes(&text[..split]).into());
@@ -141,7 +145,7 @@ fn source_of(source: &OsStr) -> Result<(Server, PathBuf), String> {
 fn subtree(below: impl AsRef<Path>, shown: &str) -> Result<PathBuf, String> {
     let subtree: PathBuf = below.as_ref().components().filter(|part| *part != Component::RootDir).collect();
     if subtree.components().any(|part| !matches!(part, Component::Normal(_))) {
-        return Err(format!("{shown}: a subtree is named from the root down, without . and .."));
+        return Err(format!("{shown}: the subtree must be an absolute path without `.` or `..`"));
     }
     Ok(subtree)
 }
@@ -207,7 +211,8 @@ fn set_patience(patience: &mut Duration, option: &[u8]) -> Result<bool, String> 
     let Some(value) = option.strip_prefix(b"timeout=") else { return Ok(false) };
     let secs = std::str::from_utf8(value).ok().and_then(|value| value.parse().ok());
     let secs = secs.filter(|secs| (1..=PATIENCE_SECS_MAX).contains(secs));
-    let secs = secs.ok_or_else(|| format!("timeout= takes seconds, 1 to {PATIENCE_SECS_MAX}"))?;
+    let secs =
+        secs.ok_or_else(|| format!("timeout= must be a number of seconds from 1 to {PATIENCE_SECS_MAX}"))?;
     *patience = Duration::from_secs(secs);
     Ok(true)
 }
@@ -245,6 +250,15 @@ mod tests {
         assert_eq!(args.source, "s/kos.sock:/mem/a:/b");
         let args = parse_words("node1:/ /kos -o rw,_netdev,state=/srv/k").expect("good");
         assert_eq!((args.server, args.state), (Server::Machine("node1:7660".into()), "/srv/k".into()));
+    }
+
+    #[test]
+    fn every_example_in_the_help_parses() {
+        let examples: Vec<_> = HELP.lines().filter_map(|line| line.strip_prefix("  sudo mount ")).collect();
+        assert!(!examples.is_empty());
+        for example in examples {
+            parse_words(example).expect(example);
+        }
     }
 
     #[test]

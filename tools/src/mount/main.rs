@@ -39,6 +39,12 @@ fn main() -> ExitCode {
     {
         return ExitCode::from(u8::from(*format != *next::format()));
     }
+    if words.first().is_some_and(|word| word == "--help" || word == "-h") {
+        return match write!(io::stdout(), "{}", args::HELP) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(e) => fail(USAGE, &format!("cannot print the help: {e}")),
+        };
+    }
     let takes_over = words.first().is_some_and(|word| word == TAKE_OVER);
     let serving = takes_over || words.first().is_some_and(|word| word == SERVE);
     let args = match args::parse(&words[usize::from(serving)..]) {

@@ -8,7 +8,7 @@ use std::{env, fs};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Install {
-    /// Made if missing; on the mount all machines have it
+    /// Directory for the commands; created if missing. A directory on kosfs makes them available on all machines
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }

@@ -18,11 +18,9 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use stream::Position;
 
-const EXIT_CODES: &str = "Exit codes: 0 done, 1 failed, 2 usage.";
-
 #[derive(Debug, clap::Args)]
 pub(crate) struct Snap {
-    /// Where kosfs is mounted, for send
+    /// Mount point of kosfs
     #[arg(long, global = true, value_name = "DIR", env = "KOS_MOUNT", default_value = MOUNT_DEFAULT)]
     mount: PathBuf,
     #[command(subcommand)]
@@ -31,30 +29,34 @@ pub(crate) struct Snap {
 
 #[derive(Debug, clap::Subcommand)]
 enum Way {
-    /// Write a snapshot to the standard output: kos snap send NAME | ssh HOST kos snap receive DIR
+    /// Write a snapshot to standard output as a stream
+    ///
+    /// Store the stream in a file, or pipe it to `kos snap receive` on another cluster. The stream includes owners,
+    /// modes, times, links, holes, extended attributes, ACLs and seals.
     Send(Send),
-    /// Make a directory be what the snapshot on the standard input shows
+    /// Apply a snapshot stream from standard input to a directory
+    ///
+    /// Afterwards the directory has the same contents as the snapshot. If the transfer is interrupted, the command
+    /// prints the `kos snap send --resume` command that continues it.
     Receive(Receive),
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXIT_CODES)]
 struct Send {
-    /// One of /kos/snap
+    /// Name of the snapshot
     #[arg(value_name = "NAME")]
     name: OsString,
-    /// Only what differs from this one, which the other side has received last
+    /// Send only the changes since this snapshot, which must be the last one that the destination received
     #[arg(long, value_name = "OTHER")]
     since: Option<OsString>,
-    /// Leave out what came before a break, as kos snap receive has said it
+    /// Resume an interrupted transfer at the position that `kos snap receive` printed
     #[arg(long, value_name = "STEP:BYTE")]
     resume: Option<Position>,
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXIT_CODES)]
 struct Receive {
-    /// New or empty at first; nothing else is to change it
+    /// Destination directory. It must be new or empty for the first stream; do not modify it between streams
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }

@@ -1,0 +1,86 @@
+//! The groups in which `kos --help` lists the commands, and the examples of each command.
+
+/// Headings and their commands, in the order of the help.
+pub(super) const GROUPS: &[(&str, &[&str])] = &[
+    ("Start and stop", &["up", "down", "status", "top", "sync"]),
+    ("Manage a cluster", &["init", "join", "forget", "disk", "upgrade"]),
+    ("Manage files", &["seal", "unseal", "near"]),
+    ("Back up and recover", &["snap", "history", "restore", "recover", "rescue"]),
+    (
+        "Run jobs",
+        &["submit", "ps", "logs", "wait", "cancel", "suspend", "resume", "rm", "usage", "kernels", "sched"],
+    ),
+    ("Web console and integrations", &["login", "logout", "serve", "slurm", "csi"]),
+];
+
+/// A shell command line, and the comment that the help prints above it.
+pub(super) struct Example {
+    pub(super) comment: &'static str,
+    pub(super) line: &'static str,
+}
+
+/// Returns the examples of a command such as `snap send`. A command with subcommands has all of their examples.
+pub(super) fn of(command: &str) -> impl Iterator<Item = Example> {
+    let belongs = move |name: &str| name == command || name.split(' ').next() == Some(command);
+    EXAMPLES
+        .iter()
+        .filter(move |(name, ..)| belongs(name))
+        .map(|&(_, comment, line)| Example { comment, line })
+}
+
+/// The command, the comment and the command line of each example.
+#[rustfmt::skip]
+pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
+    ("up", "Start kosfs and mount it at /kos", "sudo kos up"),
+    ("up", "Use two disks and 16 GiB of RAM", "sudo kos up --state /disk1/kosfs --state /disk2/kosfs --tier-ram 16G"),
+    ("up", "Run a private instance without root", "kos up --state ~/kosfs --mount ~/kos"),
+    ("down", "Stop kosfs and keep the data", "sudo kos down"),
+    ("status", "Check the health of the cluster", "kos status"),
+    ("status", "Read one field in a script", "kos status --json | jq -r .health"),
+    ("top", "Watch nodes and jobs", "kos top"),
+    ("sync", "Make all completed writes durable", "kos sync"),
+    ("init", "Start a cluster that two more machines can join", "sudo kos init --joins 2"),
+    ("init", "Let a guest machine mount one directory", "sudo kos init --share /kos/mem/team"),
+    ("join", "Join as a storage node, with the token that `kos init` printed", "sudo kos join 10.0.0.1:7660 TOKEN"),
+    ("join", "Join as a client that only mounts", "sudo kos join --only-mount 10.0.0.1:7660 TOKEN"),
+    ("forget", "Remove a machine that will not return", "sudo kos forget node-3"),
+    ("disk", "List the disks", "sudo kos disk"),
+    ("disk", "Add a disk", "sudo kos disk add /disk3/kosfs"),
+    ("disk", "Move all data off a disk", "sudo kos disk drain /disk2/kosfs"),
+    ("upgrade", "After installing the new version, run this on each machine", "sudo kos upgrade"),
+    ("upgrade", "Then finalize the upgrade on any one machine", "sudo kos upgrade --finish"),
+    ("seal", "Seal all files of a model", "kos seal -r /kos/mem/models/llama"),
+    ("unseal", "Allow changes to one file", "kos unseal /kos/mem/models/llama/config.json"),
+    ("near", "Cache a file on this machine", "kos near /kos/mem/models/llama/model.safetensors"),
+    ("near", "Show which nodes cache a file", "kos near --list /kos/mem/models/llama/model.safetensors"),
+    ("snap send", "Copy a snapshot to another cluster", "sudo kos snap send monday | ssh backup kos snap receive /kos/mem/copy"),
+    ("snap send", "Save the changes between two snapshots to a file", "sudo kos snap send tuesday --since monday > tuesday.stream"),
+    ("snap receive", "Apply a saved stream", "sudo kos snap receive /kos/mem/copy < tuesday.stream"),
+    ("history", "List the versions of a file", "kos history /kos/mem/project/train.py"),
+    ("restore", "Restore a directory from the snapshot `monday`", "kos restore /kos/mem/project --from monday"),
+    ("restore", "Restore an old version under another name", "kos restore /kos/mem/notes.txt --from monday --to /kos/mem/notes.old"),
+    ("recover", "Take over after the other machine of a two-machine cluster is destroyed", "sudo kos recover"),
+    ("rescue", "Copy all files from the disks of two machines", "sudo kos rescue /mnt/a/kosfs /mnt/b/kosfs --to /mnt/files"),
+    ("submit", "Submit a script", "kos submit train.sh"),
+    ("submit", "Run a command on four cores and wait for it", "kos submit --wait --cpus 4 --mem 8G -- python3 /kos/mem/prepare.py"),
+    ("submit", "Train on eight GPUs, with up to three retries", "kos submit --ranks 8 --gpus 1 --retries 3 -- python3 /kos/mem/train.py"),
+    ("ps", "List queued and running jobs", "kos ps"),
+    ("ps", "List the failed jobs of one user", "kos ps --is failed,lost --user ann"),
+    ("logs", "Follow the output of job 12", "kos logs -f 12"),
+    ("logs", "Print the last 20 lines of stderr of the job named `train`", "kos logs --err -n 20 train"),
+    ("wait", "Wait for two jobs", "kos wait 12 13"),
+    ("cancel", "Cancel job 12", "kos cancel 12"),
+    ("cancel", "Cancel all of your jobs", "kos cancel --all"),
+    ("suspend", "Pause job 12", "kos suspend 12"),
+    ("resume", "Resume job 12", "kos resume 12"),
+    ("rm", "Delete all of your finished jobs", "kos rm --all"),
+    ("usage", "Show the usage of all users", "kos usage"),
+    ("kernels", "List the kernels", "kos kernels"),
+    ("sched compare", "Simulate two nodes with four cores each", "kos sched compare workload.csv --nodes 2 --cpus 4 --svg chart.svg"),
+    ("login", "Print a link that logs your browser in", "kos login"),
+    ("login", "Create an API token that expires in 30 days", "kos login --token ci --days 30"),
+    ("logout", "Revoke the API token named `ci`", "kos logout --token ci"),
+    ("serve", "Run a console on port 8080", "kos serve --web 127.0.0.1:8080"),
+    ("slurm", "Install the commands for all machines; then add the directory to PATH", "kos slurm /kos/mem/bin"),
+    ("csi", "Serve the kubelet on the default socket", "sudo kos csi"),
+];

@@ -1,0 +1,44 @@
+//! Options of the commands that work on files under a mount.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Seal {
+    /// Include all files in directories, recursively. Symbolic links inside them are skipped
+    #[arg(short, long)]
+    pub(crate) recursive: bool,
+    /// Files or directories on kosfs
+    #[arg(required = true, value_name = "PATH")]
+    pub(crate) paths: Vec<PathBuf>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Near {
+    /// Sealed files
+    #[arg(required = true, value_name = "FILE")]
+    pub(crate) paths: Vec<PathBuf>,
+    /// Only show which nodes cache the files
+    #[arg(short, long)]
+    pub(crate) list: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct History {
+    /// File or directory under /kos/mem
+    #[arg(value_name = "FILE")]
+    pub(crate) path: PathBuf,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Restore {
+    /// Original path under /kos/mem. For /kos/mem itself, only the missing top-level entries are restored
+    #[arg(value_name = "PATH")]
+    pub(crate) path: PathBuf,
+    /// Snapshot to restore from, as listed by `kos history`
+    #[arg(long, value_name = "SNAPSHOT")]
+    pub(crate) from: OsString,
+    /// Restore to this path instead of the original path
+    #[arg(long, value_name = "PATH")]
+    pub(crate) to: Option<PathBuf>,
+}

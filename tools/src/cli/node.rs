@@ -1,0 +1,273 @@
+//! Options of the commands that start, stop and administer nodes.
+
+use super::values::{parse_address, parse_size};
+use super::{Failure, MOUNT_DEFAULT, Outcome};
+use crate::mounts::{self, Mount};
+use crate::{mount_servers, rack};
+use kos_fuse::SessionKind;
+use kos_rpc::Token;
+use kos_rpc::limits::{MOUNTS_MAX, NODES_MAX};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Up {
+    /// Number of storage nodes to run on this machine, for trying out a cluster. Later starts run all existing nodes
+    #[arg(long, value_name = "N", default_value_t = 1,
+        value_parser = clap::value_parser!(u32).range(1..=NODES_MAX as i64))]
+    pub(crate) nodes: u32,
+    /// Run each additional node in its own network namespace, for testing network faults (root only)
+    #[arg(long, requires = "nodes")]
+    pub(crate) netns: bool,
+    /// Number of agents, the processes that run jobs. They split the machine's cores and memory; 0 runs one agent for the whole machine
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=32))]
+    pub(crate) agents: u32,
+    /// Mount point. A missing directory is created, and `kos down` removes it again [default: /kos]
+    #[arg(long, value_name = "DIR", env = "KOS_MOUNT")]
+    pub(crate) mount: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) place: Place,
+    /// Size of the memory tier, shared by all nodes on this machine, such as 512M or 2G [default: a quarter of the available memory]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub(crate) tier_ram: Option<u64>,
+    /// Memory to reserve on each GPU for sealed files, such as 40G
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "0")]
+    pub(crate) tier_gpu: u64,
+    /// Rack of this machine. With three or more racks, shards and metadata replicas are placed to survive the loss of a rack. Pass '' to remove the setting
+    #[arg(long, value_name = "NAME", value_parser = rack::parse)]
+    pub(crate) rack: Option<String>,
+    /// Address of the web console, or `off`. Addresses other than loopback use TLS [default: 127.0.0.1:7670, or another port if 7670 is in use]
+    #[arg(long, value_name = "ADDRESS[:PORT]")]
+    pub(crate) web: Option<String>,
+    /// Start even though the metadata is damaged. Files whose metadata cannot be read are lost
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
+    /// Start from the newest metadata backup if the metadata is lost. All changes since that backup are lost
+    #[arg(long, conflicts_with = "accept_loss")]
+    pub(crate) from_backup: bool,
+    /// FUSE transport: dev, uring or fuser. Only with dev does the mount survive a crash or an upgrade of the daemon [default: dev]
+    #[arg(long, value_name = "NAME", env = SessionKind::VARIABLE)]
+    pub(crate) session: Option<SessionKind>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Init {
+    /// Address on which to listen for other machines [default: all addresses, port 7660]
+    #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = parse_address)]
+    pub(crate) listen: Option<SocketAddr>,
+    /// Number of machines that can join with the token
+    #[arg(long, value_name = "N", default_value_t = 1,
+        value_parser = clap::value_parser!(u32).range(1..=MOUNTS_MAX as i64))]
+    pub(crate) joins: u32,
+    /// Create a guest token: the guest can mount only this directory, and its root user is mapped to `nobody`
+    #[arg(long, value_name = "DIR")]
+    pub(crate) share: Option<PathBuf>,
+    /// Give the guest's root user root access within the shared directory
+    #[arg(long, requires = "share")]
+    pub(crate) trust_root: bool,
+    #[command(flatten)]
+    pub(crate) up: Up,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Join {
+    /// Address of a machine in the cluster, as printed by `kos init`. Separate several addresses with commas
+    #[arg(value_name = "HOST[:PORT],…")]
+    pub(crate) host: String,
+    /// Token from `kos init`, valid for one day. Omit it to tell an already joined machine the cluster's new address
+    pub(crate) token: Option<Token>,
+    /// Join as a client: mount the filesystem, but store no data and run no jobs
+    #[arg(long, requires = "token")]
+    pub(crate) only_mount: bool,
+    /// Address on which to listen for other machines [default: the address that reaches HOST, port 7660]
+    #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = parse_address, conflicts_with = "only_mount",
+        requires = "token")]
+    pub(crate) listen: Option<SocketAddr>,
+    /// Mount point. A missing directory is created [default: /kos]
+    #[arg(long, value_name = "DIR", env = "KOS_MOUNT")]
+    pub(crate) mount: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) place: Place,
+    /// Size of this machine's memory tier, such as 512M or 2G [default: a quarter of the available memory]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub(crate) tier_ram: Option<u64>,
+    /// Rack of this machine. With three or more racks, shards and metadata replicas are placed to survive the loss of a rack. Pass '' to remove the setting
+    #[arg(long, value_name = "NAME", value_parser = rack::parse)]
+    pub(crate) rack: Option<String>,
+    /// Address of the web console, or `off`. Addresses other than loopback use TLS [default: 127.0.0.1:7670, or another port if 7670 is in use]
+    #[arg(long, value_name = "ADDRESS[:PORT]")]
+    pub(crate) web: Option<String>,
+    /// Memory to reserve on each GPU for sealed files, such as 40G
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "0")]
+    pub(crate) tier_gpu: u64,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Recover {
+    /// Use this machine's newest metadata backup if no replica is left. All changes since that backup are lost
+    #[arg(long)]
+    pub(crate) from_backup: bool,
+    #[command(flatten)]
+    pub(crate) place: Place,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Forget {
+    /// Node name or host name from `kos status`, or the IP address of a machine that only mounts
+    #[arg(value_name = "NODE")]
+    pub(crate) machine: String,
+    /// Remove the machine even if it may hold data that no other machine has
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
+    #[command(flatten)]
+    pub(crate) place: Place,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Down {
+    #[command(flatten)]
+    pub(crate) at: At,
+    /// Also delete everything in this machine's data directories. Asks for confirmation only in a terminal
+    #[arg(long)]
+    pub(crate) wipe: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Exit codes: 0 healthy, 1 failure, 2 usage error, 3 not running, 4 degraded.")]
+pub(crate) struct Status {
+    #[command(flatten)]
+    pub(crate) at: At,
+    /// Print a JSON object
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Disk {
+    /// Change to make. Omit it to list the disks
+    #[arg(value_enum, requires = "dir")]
+    pub(crate) change: Option<DiskChange>,
+    /// Data directory on the disk. For `add`, the directory must be empty or not exist yet
+    #[arg(value_name = "DIR")]
+    pub(crate) dir: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) at: At,
+    /// Print the list as a JSON object
+    #[arg(long, conflicts_with = "change")]
+    pub(crate) json: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum DiskChange {
+    /// Store new data on the disk, and rebalance existing data onto it
+    Add,
+    /// Move all data to the other disks, so that you can remove the disk
+    Drain,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Sync {
+    #[command(flatten)]
+    pub(crate) at: At,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Upgrade {
+    #[command(flatten)]
+    pub(crate) at: At,
+    /// Do not wait for this unresponsive machine. Its unflushed writes are lost. Repeat the option for several machines
+    #[arg(long, value_name = "NODE")]
+    pub(crate) without: Vec<String>,
+    /// Finalize the upgrade after all machines run the new version. This enables new features and prevents a rollback
+    #[arg(long)]
+    pub(crate) finish: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Exit codes: 0 all files are intact, 1 failure, 2 usage error, 4 some files are damaged or lost."
+)]
+pub(crate) struct Rescue {
+    /// Data directories to read, such as /var/lib/kosfs. Name all that are left, from all machines
+    #[arg(required = true, value_name = "STATE")]
+    pub(crate) states: Vec<PathBuf>,
+    /// Directory to copy the files into. Running the command again resumes an interrupted copy
+    #[arg(long, value_name = "DIR")]
+    pub(crate) to: PathBuf,
+    /// Copy the files of this snapshot instead of the current files
+    #[arg(long, value_name = "NAME")]
+    pub(crate) snapshot: Option<String>,
+    /// Use the newest metadata backup, even if newer metadata exists
+    #[arg(long)]
+    pub(crate) from_backup: bool,
+}
+
+/// Where a node keeps its data.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct Place {
+    /// Data directory of the node. For a node with several disks, repeat the option; the first directory identifies the node
+    #[arg(long = "state", value_name = "DIR", env = "KOS_STATE", default_value = "/var/lib/kosfs")]
+    pub(crate) states: Vec<PathBuf>,
+}
+
+/// A node that was started before.
+#[derive(Debug, clap::Args)]
+pub(crate) struct At {
+    #[command(flatten)]
+    place: Place,
+    /// Find the node by its mount point instead of its data directory
+    #[arg(long, value_name = "DIR")]
+    mount: Option<PathBuf>,
+}
+
+impl At {
+    /// Where its data is.
+    pub(crate) fn place(&self) -> Outcome<Place> {
+        let Some(dir) = &self.mount else { return Ok(self.place.clone()) };
+        let found = mounts::resolve(dir).and_then(|dir| mounts::at(&dir));
+        let found = found.map_err(|error| Failure::at("access", dir, &error))?.filter(Mount::is_kosfs);
+        let beside = |mount: &Mount| Some(mounts::socket_of(&mount.source)?.parent()?.to_owned());
+        let state =
+            found.and_then(|mount| beside(&mount).or_else(|| mount_servers::state_of_mount(&mount.point)));
+        let none = || {
+            format!(
+                "{} is not the mount point of a node on this machine; use --state DIR instead",
+                dir.display()
+            )
+        };
+        state.map(|state| Place { states: vec![state] }).ok_or_else(|| Failure::not_running(none()))
+    }
+
+    /// Where it is mounted, for a user who may not look at its data.
+    pub(crate) fn mount(&self) -> PathBuf {
+        let known = self.mount.clone().or_else(|| std::env::var_os("KOS_MOUNT").map(PathBuf::from));
+        known.unwrap_or_else(|| PathBuf::from(MOUNT_DEFAULT))
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Probe {
+    #[arg(long)]
+    pub(crate) fsync: bool,
+    pub(crate) dir: PathBuf,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Units {
+    #[command(flatten)]
+    pub(crate) place: Place,
+    #[arg(long)]
+    pub(crate) mount: Option<PathBuf>,
+    /// Where systemd reads units from.
+    pub(crate) dir: PathBuf,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct GoOn {
+    pub(crate) state: PathBuf,
+    pub(crate) mount: PathBuf,
+    pub(crate) tier_ram: u64,
+    /// Only join it.
+    #[arg(long)]
+    pub(crate) prepare: bool,
+}

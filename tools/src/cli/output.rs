@@ -1,0 +1,132 @@
+//! What a command prints, and how it ends: exit codes, failures and confirmations.
+
+use crate::config;
+use kos_fuse::SessionKind;
+use std::ffi::OsStr;
+use std::fmt::Display;
+use std::io::{IsTerminal, Write};
+use std::path::Path;
+use std::process::ExitCode;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Exit {
+    Done,
+    Failed,
+    NotRunning,
+    Degraded,
+    /// What a job ended with.
+    Job(u8),
+}
+
+impl From<Exit> for ExitCode {
+    fn from(exit: Exit) -> Self {
+        Self::from(match exit {
+            Exit::Done => 0,
+            Exit::Failed => 1,
+            Exit::NotRunning => 3,
+            Exit::Degraded => 4,
+            Exit::Job(status) => status,
+        })
+    }
+}
+
+/// Why a command ended otherwise than asked: one line that says what happened and what to do.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    pub(crate) exit: Exit,
+    pub(crate) line: String,
+    /// Only the right was missing.
+    pub(crate) denied: bool,
+}
+
+pub(crate) type Outcome<T = Exit> = Result<T, Failure>;
+
+impl Failure {
+    pub(crate) fn new(line: impl Into<String>) -> Self {
+        Self { exit: Exit::Failed, line: line.into(), denied: false }
+    }
+
+    pub(crate) fn not_running(line: impl Into<String>) -> Self {
+        Self { exit: Exit::NotRunning, line: line.into(), denied: false }
+    }
+
+    /// An error at a path. Where only the right is missing, the line to type says so.
+    pub(crate) fn at(doing: &str, path: &Path, error: &std::io::Error) -> Self {
+        let denied =
+            error.kind() == std::io::ErrorKind::PermissionDenied && !rustix::process::geteuid().is_root();
+        let advice = if denied { format!("; try: {}", sudo_line()) } else { String::new() };
+        let line = format!("cannot {doing} {}: {error}{advice}", path.display());
+        Self { exit: Exit::Failed, line, denied }
+    }
+}
+
+/// Prints one line; a reader that has gone away is no failure.
+pub(crate) fn say(line: impl Display) {
+    let _unheard = writeln!(std::io::stdout(), "{line}");
+}
+
+/// Prints one line about what went wrong; a closed stderr is no reason to stop, or to lose the exit code.
+pub(crate) fn complain(line: impl Display) {
+    let _unheard = writeln!(std::io::stderr(), "kos: {line}");
+}
+
+/// Whether who sits at the terminal agrees. Where nobody does, nobody is asked.
+pub(crate) fn confirms(question: &str) -> bool {
+    if !(std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
+        return true;
+    }
+    let _unheard = write!(std::io::stderr(), "kos: {question} [y/N] ");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer).is_ok()
+        && matches!(answer.trim(), "y" | "Y" | "yes" | "Yes" | "YES")
+}
+
+/// The command line as root would have to type it, with the settings that sudo would drop.
+pub(crate) fn sudo_line() -> String {
+    let mut words = vec!["sudo".to_owned()];
+    let kept: Vec<String> = ["KOS_MOUNT", "KOS_STATE", config::VARIABLE, SessionKind::VARIABLE]
+        .iter()
+        .filter_map(|name| std::env::var_os(name).map(|value| format!("{name}={}", shell_word(&value))))
+        .collect();
+    if !kept.is_empty() {
+        words.push("env".to_owned());
+        words.extend(kept);
+    }
+    words.push(program_word());
+    words.extend(std::env::args_os().skip(1).map(|word| shell_word(&word)));
+    words.join(" ")
+}
+
+/// `kos`, or its whole path where root's PATH would not find it.
+fn program_word() -> String {
+    const FOUND_BY_ROOT: [&str; 4] = ["/usr/local/bin", "/usr/bin", "/bin", "/usr/local/sbin"];
+    match std::env::current_exe() {
+        Ok(path) if !FOUND_BY_ROOT.iter().any(|dir| path.parent() == Some(Path::new(dir))) => {
+            shell_word(path.as_os_str())
+        }
+        _ => "kos".to_owned(),
+    }
+}
+
+/// Quotes a word for a POSIX shell where it needs it.
+pub(crate) fn shell_word(word: &OsStr) -> String {
+    let text = word.to_string_lossy();
+    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-=:,@%+".contains(c);
+    if !text.is_empty() && text.chars().all(plain) {
+        return text.into_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_survive_the_shell() {
+        assert_eq!(shell_word(OsStr::new("/var/lib/kosfs")), "/var/lib/kosfs");
+        assert_eq!(shell_word(OsStr::new("")), "''");
+        assert_eq!(shell_word(OsStr::new("a b")), "'a b'");
+        assert_eq!(shell_word(OsStr::new("it's")), r"'it'\''s'");
+    }
+}

@@ -1,0 +1,261 @@
+//! The job keys that `kos submit` accepts as options, with their descriptions. The daemon validates the values.
+
+/// One job key as a command-line option.
+#[derive(Debug)]
+pub(super) struct JobOption {
+    pub(super) key: &'static str,
+    /// The placeholder for the value in the help.
+    pub(super) value: &'static str,
+    pub(super) help: &'static str,
+}
+
+/// Returns every option with the heading under which the help lists it.
+pub(super) fn job_options() -> impl Iterator<Item = (&'static str, &'static JobOption)> {
+    SECTIONS.iter().flat_map(|&(heading, options)| options.iter().map(move |option| (heading, option)))
+}
+
+const SECTIONS: &[(&str, &[JobOption])] = &[
+    (
+        "Job program",
+        &[
+            JobOption {
+                key: "name",
+                value: "NAME",
+                help: "Name of the job [default: the name of the program]",
+            },
+            JobOption {
+                key: "image",
+                value: "PATH",
+                help: "Container image to run in: a directory, a Docker or OCI archive, or an Apptainer \
+                       .sif file on kosfs",
+            },
+            JobOption {
+                key: "env",
+                value: "NAME=VALUE",
+                help: "Set an environment variable. Repeat the option for several variables",
+            },
+            JobOption {
+                key: "output",
+                value: "FILE",
+                help: "Also write stdout to this file, and stderr too unless `--error` is set. Accepts \
+                       Slurm patterns such as %a.out. A relative path is in the job's work directory",
+            },
+            JobOption {
+                key: "error",
+                value: "FILE",
+                help: "Also write stderr to this file. Accepts the same patterns as `--output`",
+            },
+            JobOption {
+                key: "callback",
+                value: "URL",
+                help: "HTTP or HTTPS URL that receives a JSON POST request when the job finishes",
+            },
+        ],
+    ),
+    (
+        "Job resources",
+        &[
+            JobOption {
+                key: "time",
+                value: "DURATION",
+                help: "Time limit per task: seconds, 10m, 2h, 1d or HH:MM:SS [default: no limit]",
+            },
+            JobOption {
+                key: "cpus",
+                value: "N",
+                help: "Cores per task. Without this option, a task counts as one core and can use idle \
+                       cores",
+            },
+            JobOption {
+                key: "mem",
+                value: "SIZE",
+                help: "Memory limit per task, including its /tmp, such as 512M or 2G",
+            },
+            JobOption { key: "gpus", value: "N", help: "GPUs per task, for its exclusive use [default: 0]" },
+            JobOption {
+                key: "pids",
+                value: "N",
+                help: "Maximum number of processes and threads per task [default: 4096]",
+            },
+            JobOption {
+                key: "fuel",
+                value: "N",
+                help: "Maximum number of instructions per task of a WebAssembly program",
+            },
+        ],
+    ),
+    (
+        "Parallel jobs",
+        &[
+            JobOption {
+                key: "array",
+                value: "RANGE",
+                help: "Run many tasks: a count, or FIRST-LAST[:STEP][%MAX_RUNNING] such as 1-100:10%4. Each \
+                       task finds its index in $KOS_TASK",
+            },
+            JobOption {
+                key: "batch",
+                value: "N",
+                help: "Array indexes per process. The program handles $KOS_TASK to $KOS_TASK_LAST in steps \
+                       of $KOS_TASK_STEP [default: 1]",
+            },
+            JobOption {
+                key: "gang",
+                value: "yes|no",
+                help: "Start all tasks at the same time, or none [default: no]",
+            },
+            JobOption {
+                key: "ranks",
+                value: "N",
+                help: "Run N ranks of a distributed program, with $RANK, $WORLD_SIZE and $MASTER_ADDR set \
+                       as PyTorch expects. If one rank fails, all ranks stop",
+            },
+        ],
+    ),
+    (
+        "Job scheduling",
+        &[
+            JobOption {
+                key: "priority",
+                value: "1-10",
+                help: "Priority under the `priority` scheduling policy. Higher numbers run first",
+            },
+            JobOption {
+                key: "type",
+                value: "TYPE",
+                help: "Job type in /kos/sched/quotas, which selects a quota and a default priority \
+                       [default: USER]",
+            },
+            JobOption {
+                key: "after",
+                value: "JOB,…",
+                help: "Start after these jobs (IDs or names) have finished, successfully or not",
+            },
+            JobOption { key: "afterok", value: "JOB,…", help: "Start after these jobs have succeeded" },
+            JobOption { key: "afternotok", value: "JOB,…", help: "Start after these jobs have failed" },
+            JobOption {
+                key: "preempt",
+                value: "MODE",
+                help: "How the scheduler may preempt a task: freeze pauses it, requeue stops it and queues \
+                       it again, never forbids preemption [default: freeze]",
+            },
+            JobOption {
+                key: "on",
+                value: "LABEL,…",
+                help: "Run only on workers with these labels, such as node=node-2, host=NAME or \
+                       arch=x86_64. A leading ! excludes a label",
+            },
+            JobOption {
+                key: "with",
+                value: "NAME,…",
+                help: "Prefer a node that runs the jobs with these names",
+            },
+            JobOption {
+                key: "apart",
+                value: "NAME,…",
+                help: "Do not run on the same node as the jobs with these names",
+            },
+        ],
+    ),
+    (
+        "Job failure handling",
+        &[
+            JobOption {
+                key: "retries",
+                value: "N",
+                help: "Number of times to retry a failed task, up to 100 [default: 0]",
+            },
+            JobOption {
+                key: "backoff",
+                value: "DURATION",
+                help: "Delay before the first retry. It doubles with each retry, up to one hour [default: \
+                       1s]",
+            },
+            JobOption {
+                key: "restart",
+                value: "yes|no",
+                help: "Restart a task when its worker is lost. Use `no` for a job that must not run twice \
+                       [default: yes]",
+            },
+            JobOption {
+                key: "checkpoint",
+                value: "SIGNAL:DURATION",
+                help: "Send this signal at this interval, such as USR1:10m, so that the program can save a \
+                       checkpoint for its next attempt",
+            },
+        ],
+    ),
+    (
+        "Job sandbox",
+        &[
+            JobOption {
+                key: "reads",
+                value: "PATH",
+                help: "File or directory on kosfs that the job reads; repeatable. With `--reads` or \
+                       `--writes`, the job can open no other paths on kosfs, and it prefers nodes that \
+                       cache the named files",
+            },
+            JobOption {
+                key: "writes",
+                value: "PATH",
+                help: "File or directory on kosfs that the job writes; repeatable. See `--reads`",
+            },
+            JobOption {
+                key: "network",
+                value: "yes|no",
+                help: "Give the job access to the machine's network [default: no]",
+            },
+            JobOption {
+                key: "sandbox",
+                value: "full|light",
+                help: "Isolation level. The light sandbox starts faster, but shares the machine's processes \
+                       and /tmp and does not enforce `--cpus` or `--pids` [default: full]",
+            },
+        ],
+    ),
+    (
+        "Services and actors",
+        &[
+            JobOption {
+                key: "port",
+                value: "PORT",
+                help: "Run the job as a service whose program listens on this port. The file \
+                       /kos/jobs/ID/address holds the load-balanced address",
+            },
+            JobOption {
+                key: "health",
+                value: "PATH",
+                help: "URL path for the service's HTTP health check, such as /ready [default: check that \
+                       the port accepts connections]",
+            },
+            JobOption {
+                key: "copies",
+                value: "N",
+                help: "Number of service replicas, up to 64 [default: 1]",
+            },
+            JobOption {
+                key: "actor",
+                value: "PATH",
+                help: "Run the job as an actor that keeps its state in this file. The actor receives each \
+                       line appended to /kos/jobs/ID/inbox on stdin",
+            },
+        ],
+    ),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kos_core::job::spec::{KERNEL_KEYS, KEYS};
+
+    #[test]
+    fn every_job_key_of_a_program_is_an_option() {
+        // The command and its arguments follow `--`, and a kernel replaces the command.
+        let is_option = |key: &&str| !["command", "args"].contains(key) && !KERNEL_KEYS.contains(key);
+        let mut keys: Vec<&str> = KEYS.split(", ").filter(is_option).collect();
+        let mut options: Vec<&str> = job_options().map(|(_, option)| option.key).collect();
+        keys.sort_unstable();
+        options.sort_unstable();
+        assert_eq!(options, keys);
+    }
+}
