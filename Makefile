@@ -44,11 +44,14 @@ TEST_DEPS += nftables# a cable that loses some of what goes over it
 TEST_DEPS += python3-numpy# examples: arrays mapped from regions
 TEST_DEPS += squashfs-tools# packs images as Apptainer does
 TEST_DEPS += chromium fonts-dejavu-core tmux# the console in a browser and in a terminal
+TEST_DEPS += e2fsprogs# the disks of the chaos suite's machines
+TEST_DEPS += procps# pgrep finds the processes that the chaos suite stops
+TEST_DEPS += shellcheck# lints shell scripts
+TEST_DEPS += python3-venv# installs ruff and mypy, and the Python tools of the long suites
 TEST_DEPS += googletest# an example: a real C++ project to compile
 # For the long suites only: it is large, and brings a server of its own
 SOAK_DEPS += postgresql# initdb, pgbench, recovery and checksums
 SOAK_DEPS += systemd-container mmdebstrap# a Debian of its own that boots with the package
-SOAK_DEPS += python3-venv# workflow tools that call Slurm's commands, and the linter of manifests
 SOAK_DEPS += prometheus# scrapes the console, with the rules and the board's queries
 SOAK_DEPS += nfs-ganesha nfs-ganesha-vfs libnfs-utils# exports a mount, and reads that
 SOAK_DEPS += openmpi-bin libopenmpi-dev python3-torch# programs over several machines
@@ -142,6 +145,7 @@ test: test-deps rocksdb
 	@$(STEP) format cargo fmt --all --check
 	@$(STEP) format-fuzz cargo fmt --manifest-path tests/fuzz/Cargo.toml --check
 	@$(STEP) licences tools/deny.py
+	@$(STEP) script-lints tools/lint-scripts.sh
 	@$(STEP) build cargo build --release --locked --workspace
 	@$(STEP) lints tools/lint.sh
 	@$(STEP) faults cargo build --release --locked --workspace --features fabricd/faults --bin fabricd-faults
@@ -186,6 +190,7 @@ soak: build
 	@$(STEP) many-jobs env KOS_JOBS=100000 $(TEST) --test jobs pages_of_many
 	@$(STEP) console $(TEST) --test console -- --ignored --nocapture --test-threads 1
 	@$(STEP) firsts env KOS_FIRSTS=200 $(TEST) --test cli each_machine
+	@$(STEP) machines $(TEST) --test cli -- --ignored --test-threads 1 soak
 	@$(STEP) memory env KOS_SCALE=5 $(TEST) --test node footprint::
 	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- --skip inplace --skip fstab
 	@$(STEP) changes env KOS_STEPS=20000 $(TEST) --test socket random
