@@ -31,7 +31,7 @@ impl Machine {
     }
 
     /// Have a backup of the metadata made.
-    fn back_up(&self) {
+    pub(super) fn back_up(&self) {
         self.expect(&["sh", "-ec", "echo backup > /kos/nodes/$(hostname)/ctl"]);
         wait_for("a backup", || self.expect(&["cat", "/kos/sys/events"]).contains("the metadata is in"));
     }

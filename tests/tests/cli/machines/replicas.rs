@@ -132,6 +132,35 @@ fn recover_on_a_stale_machine_continues_from_the_newest_reachable_replica() {
 }
 
 #[test]
+fn file_whose_shards_moved_after_the_backup_can_be_rescued_after_restoring_it() {
+    let (machines, _switch) = cluster(3);
+    let (first, data) = (&machines[0], Rng::new(56).bytes(LEN));
+    await_health(&machines, 3);
+    first.write("untouched", &data);
+    first.back_up();
+    first.shell("for node in 2 3; do echo drain > /kos/nodes/node-$node/ctl; done");
+    wait_for("the drain", || first.shell("cat /kos/sys/events").matches("is empty").count() >= 2);
+    for machine in machines.iter().rev() {
+        machine.kos(&["down"]);
+        machine.shell("rm -r /var/lib/kosfs/first/meta");
+    }
+    let at_terminal =
+        format!("echo n | script -qec '{} recover --from-backup' /dev/null", binary("kos").display());
+    let (code, said) = first.run(&["sh", "-c", &at_terminal]);
+    assert!(code == Some(1) && said.contains("give up all changes since the backup"), "{said}");
+    first.kos(&["recover", "--from-backup"]);
+    start_all(&machines);
+    // The moved shards are either set aside or adopted back into the stripe.
+    wait_for("the comparison", || {
+        !first.listed_aside("shards").is_empty()
+            || first.run(&["cp", "/kos/mem/untouched", "/dev/null"]).0 == Some(0)
+    });
+    first.kos(&["down"]);
+    first.kos(&["rescue", "/var/lib/kosfs", "--to", "/mnt/files"]);
+    assert!(fs::read(first.root().join("mnt/files/mem/untouched")).expect("the file") == data);
+}
+
+#[test]
 fn bad_block_in_the_replica_of_a_leader_or_follower_is_repaired_by_a_resync() {
     const FLIP: &str = "import glob, os
 file = open(max(glob.glob('/var/lib/kosfs/first/meta/*.sst'), key=os.path.getsize), 'r+b')
