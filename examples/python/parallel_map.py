@@ -27,7 +27,7 @@ with open(os.environ["KOS_RESULT"] + f"/{{first}}", "wb") as results:
 
 
 def parallel_map(function: Callable[[Any], Any], items: Sequence[Any], batch: int = 1) -> list[Any]:
-    """The results in order. Each process runs the function's module anew and takes a batch of items."""
+    """The results in order. Each process runs the function's module again and takes a batch of items."""
     source = Path(inspect.getfile(function)).read_text()
     name = f"map-{os.getpid()}-{time.time_ns()}"
     call = MOUNT / "mem" / name
