@@ -146,12 +146,13 @@ test: test-deps rocksdb
 	@$(STEP) format-fuzz cargo fmt --manifest-path tests/fuzz/Cargo.toml --check
 	@$(STEP) licences tools/deny.py
 	@$(STEP) script-lints tools/lint-scripts.sh
+	@$(STEP) chaos-oracle python3 -m unittest discover -s tests/chaos
 	@$(STEP) build cargo build --release --locked --workspace
 	@$(STEP) lints tools/lint.sh
 	@$(STEP) faults cargo build --release --locked --workspace --features fabricd/faults --bin fabricd-faults
 	@$(STEP) programs cargo test --release --locked --workspace --no-run
 	@$(MAKE) --no-print-directory -j test-own test-others test-fuzz || { $(STEP) end; exit 1; }
-	@$(STEP) chaos $(CHAOS) --pause 2 --faults $(FAULTS)
+	@$(STEP) chaos $(CHAOS) --pause 2 --rebuild-delay 10 --faults $(FAULTS)
 	@$(STEP) end
 
 # Most of the time these wait, and so two go on at once.
@@ -174,7 +175,7 @@ test-others:
 test-fuzz:
 	@$(STEP) --aside fuzz tests/fuzz/run.sh 3
 
-# Some five hours on four cores (docs/TESTING.md).
+# More than five hours on four cores (docs/TESTING.md).
 soak: build
 	@tools/deps.sh $(TEST_DEPS) $(SOAK_DEPS)
 	@$(STEP) begin
@@ -196,6 +197,9 @@ soak: build
 	@$(STEP) changes env KOS_STEPS=20000 $(TEST) --test socket random
 	@$(STEP) million env KOS_ENTRIES=1000000 $(TEST) --test node limits::
 	@$(STEP) chaos $(CHAOS) --minutes 30
+	@$(STEP) chaos-five $(CHAOS) --machines 5 --minutes 15 --rebuild-delay 10
+	@$(STEP) chaos-seven $(CHAOS) --machines 7 --rebuild-delay 10 --faults long,second-fault,old-image,clone,recover,flip-bits
+	@$(STEP) chaos-overload $(CHAOS) --overload --minutes 15 --rebuild-delay 10 --faults kill-daemon,cut-5,slow-disk,halt,second-fault
 	@$(STEP) before tests/chaos/before.sh "$(CARGO_TARGET_DIR)/before"
 	@$(STEP) versions $(CHAOS) --before "$(CARGO_TARGET_DIR)/before/release" --faults upgrade,kill-daemon --minutes 4
 	@$(STEP) workflows $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" tests/slurm/workflows.py

@@ -28,10 +28,20 @@ class Fault(NamedTuple):
     machine: int
     start: float
     end: float
+    # Machines whose mount was killed, stopped or lost power.
+    crashed: frozenset[int] = frozenset()
+    # Machines whose mount may have lost contact with the leader.
+    silent: frozenset[int] = frozenset()
+    # A silent machine may have lost a lock, and with it all its buffered data.
+    may_lose_locks: bool = False
 
     def hits(self, machine: int) -> bool:
         """Whether programs there may see errors."""
-        return self.machine in (machine, 0) and self.name not in ("drain", "upgrade")
+        return machine in self.crashed or machine in self.silent
+
+    def may_discard(self, machine: int) -> bool:
+        """Whether the machine may lose data that was neither closed nor synced."""
+        return machine in self.crashed or (machine in self.silent and self.may_lose_locks)
 
 
 def body(tag: str) -> bytes:

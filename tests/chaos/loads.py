@@ -5,7 +5,6 @@ A line goes out before each operation, and one with its answer afterwards.
 """
 
 import contextlib
-import errno
 import fcntl
 import mmap
 import os
@@ -14,43 +13,21 @@ import struct
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import BinaryIO
 
 from history import body, tag_of
+from lock_gate import gated
+from oplog import HOME, STOP, Here, op
+from safety_loads import followers, guarded, journals, results
 
-HOME = Path("/kos/mem/chaos")
 SIZES = 120, 3000, 5000, 70000
 MIB = 1 << 20
-STOP = Path("/tmp/stop")
 JOB = (
     "i=0; while [ $i -lt 8 ]; do read up _ </proc/uptime; "
     f"echo $up $KOS_ATTEMPT $i >>{HOME}/jobs/$KOS_JOB_ID.$KOS_TASK; i=$((i+1)); sleep 0.25; done"
 )
-
-
-class Here(NamedTuple):
-    """Who works, beside how many others, and whether anything is synced."""
-
-    machine: int
-    machines: int
-    syncs: bool
-
-
-@contextlib.contextmanager
-def op(kind: str, key: str = "-", value: str = "-") -> Iterator[list[str]]:
-    """Say what is done; what its answer is goes into the list."""
-    start, got = time.monotonic(), list[str]()
-    os.write(1, f"{kind} {key} {value} {start:.5f} - -\n".encode())
-    try:
-        yield got
-    except (OSError, subprocess.SubprocessError) as error:
-        number = getattr(error, "errno", None) or 0
-        got[:] = ["!" + errno.errorcode.get(number, type(error).__name__)]
-        time.sleep(0.2)
-    answer = got[0] if got else "ok"
-    os.write(1, f"{kind} {key} {value} {start:.5f} {time.monotonic():.5f} {answer}\n".encode())
 
 
 def new_tag(name: str) -> str:
@@ -108,6 +85,7 @@ def appends(here: Here) -> None:
         os.fsync(file.fileno())
 
 
+@gated
 def locks(_: Here) -> None:
     """A counter under a lock, of each kind."""
     how = random.choice(("flock", "lockf"))
@@ -224,7 +202,8 @@ def jobs(here: Here) -> None:
 
 
 LOADS: dict[str, Callable[[Here], None]] = {
-    load.__name__: load for load in (registers, looks, appends, locks, names, maps, large, jobs)
+    load.__name__: load
+    for load in (registers, looks, appends, locks, names, maps, large, jobs, journals, followers, guarded, results)
 }
 
 

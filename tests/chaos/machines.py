@@ -29,6 +29,8 @@ class Machines:
         self.environment = os.environ | {"CLUSTER": str(directory)}
         # Programs of an earlier build, and the machines that have them.
         self.before, self.old = before, set[int]()
+        # Multiplies the time limit of every command.
+        self.patience = 1
 
     def run(self, *words: object, limit: float = 60) -> subprocess.CompletedProcess[str]:
         """Call a function of the script."""
@@ -40,7 +42,7 @@ class Machines:
                 env=self.environment,
                 capture_output=True,
                 text=True,
-                timeout=limit,
+                timeout=limit * self.patience,
                 stdin=subprocess.DEVNULL,
             )
         except subprocess.TimeoutExpired:
@@ -116,8 +118,14 @@ class Machines:
                 done = self.on(machine, f"{done.stdout.split('sudo ')[-1].strip()} --tier-ram {MEMORY}", 100)
             if done.returncode:
                 raise RuntimeError(f"they do not come together: {done.stderr}")
-        copies = "has a copy of it now"
-        self.wait(lambda: self.on(first, "cat /kos/sys/events").stdout.count(copies) >= len(others[:2]), 60)
+        wanted = 5 if len(self.all) >= 5 else min(3, len(self.all))
+        if not self.wait(lambda: len(self.replicas()) >= wanted, 120):
+            raise RuntimeError(f"only machines {self.replicas()} have a metadata replica")
+
+    def replicas(self) -> list[int]:
+        """The machines whose metadata replica is in sync."""
+        nodes = self.status(self.all[0]).get("nodes", [])
+        return [int(node["host"].removeprefix("machine")) for node in nodes if node.get("copy") == "in sync"]
 
     @staticmethod
     def wait(holds: Callable[[], bool], limit: float) -> bool:

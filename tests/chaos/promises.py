@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import rules
 from history import Fault, Op, tag_of
 
 # What a program that found another one's work gets, whatever happens to machines.
@@ -69,6 +70,8 @@ class Check:
         parts = (
             self.registers(), self.errors(), self.appends(), self.locks(), self.large(),
             self.names(), self.jobs(), self.programs(),
+            rules.journals(self.ops, self.faults, self.files / "journals"),
+            rules.results(self.ops, self.faults, self.files / "results"),
         )  # fmt: skip
         return list(itertools.chain(*parts))
 
@@ -81,15 +84,14 @@ class Check:
             yield from linearizable(key, ops)
 
     def errors(self) -> Iterator[str]:
-        """Programs on machines that nothing happened to see none."""
+        """Rules 2 and 5. `rules.journals` checks the errors of journals."""
         for op in self.ops:
-            is_hit = any(
-                fault.hits(op.machine) and fault.start - 1 < op.end and op.start < fault.end + 5
-                for fault in self.faults
-            )
+            if not op.answer.startswith("!") or op.kind.startswith("journal-"):
+                continue
             is_due = op.answer in RACES.get(op.kind, ()) or self.is_of_killed_mount(op)
-            if op.answer.startswith("!") and not is_hit and not is_due:
-                yield f"an error: {op}"
+            rule = rules.error_rule(op.kind, op.machine, rules.during(self.faults, op.start, op.end))
+            if rule and not is_due:
+                yield f"{rule}: an error: {op}"
 
     def made(self, tag: str) -> float:
         return int(tag.split(":")[1]) / 1e9 - self.began
@@ -111,7 +113,7 @@ class Check:
                 yield f"append: {line} is lost, {op}"
 
     def locks(self) -> Iterator[str]:
-        for how in ("flock", "lockf"):
+        for how in ("flock", "lockf", "guarded"):
             counts = [op for op in self.by["count"] if op.key == how]
             told = Counter(op.answer for op in counts if op.is_done())
             for number, times in told.items():
@@ -127,11 +129,10 @@ class Check:
                 yield f"large: {op}"
 
     def is_excused(self, tag: str, got: str | None) -> bool:
-        """Its machine had a fault before the bytes were flushed."""
+        """Rule 1: a closed file may be incomplete only after a power cut of all machines."""
         if "c:" not in tag or not str(got).startswith(("part", "empty")):
             return False
-        made, machine = self.made(tag), int(tag.split(".")[0])
-        return any(fault.hits(machine) and fault.start - 8 < made < fault.end for fault in self.faults)
+        return rules.unsynced_at_power_cut(self.faults, self.made(tag))
 
     def met_power_cut(self, op: Op) -> bool:
         """All machines lost power before anybody's fsync had made it stable."""

@@ -7,6 +7,7 @@ which goes unless something was not kept. With `--loads names` nothing is ever s
 """
 
 import argparse
+import contextlib
 import random
 import shutil
 import subprocess
@@ -15,12 +16,15 @@ import tempfile
 import time
 from pathlib import Path
 
+import lock_gate
+import overload
 import timeline
-from faults import FAULTS
+from audit import Audit
 from history import Fault, Op, history
 from loads import HOME, LOADS, STOP
 from machines import HERE, Machines
 from promises import Check, standstills
+from scenarios import CATALOG, SCENARIOS, Effect, Scene
 
 SHOWN = 60
 # For all to be well after a fault.
@@ -31,19 +35,21 @@ COPY = "/tmp/copy"
 def chosen(names: list[str], said: str) -> list[str]:
     """Those that begin with one of the words."""
     found = [name for name in names if name.startswith(tuple(said.split(",")))]
-    if not found:
+    if not all(any(name.startswith(word) for name in names) for word in said.split(",")):
         sys.exit(f"{said}: there are {', '.join(names)}")
     return found
 
 
 class Run:
-    def __init__(self, machines: Machines, seed: int, loads: list[str]) -> None:
+    def __init__(self, machines: Machines, seed: int, loads: list[str], rebuild_delay: int) -> None:
         self.machines, self.seed, self.loads = machines, seed, loads
         self.began = time.monotonic()
         self.logs = {machine: machines.directory / f"{machine}.ops" for machine in machines.all}
         self.working: dict[int, subprocess.Popen[bytes]] = {}
         self.faults = list[Fault]()
         self.stuck = list[str]()
+        self.audit, self.rebuild_delay = Audit(machines), rebuild_delay
+        machines.environment["KOS_TEST_REBUILD_DELAY"] = str(rebuild_delay)
 
     def note(self, *words: object) -> None:
         print(f"{time.monotonic() - self.began:6.1f}", time.strftime("%T", time.gmtime()), *words, flush=True)
@@ -61,14 +67,15 @@ class Run:
         tags = " ".join(f"r{key}:0:120" for key in range(4))
         made = self.machines.on(
             first,
-            f"mkdir -p {HOME}/reg {HOME}/names {HOME}/large {HOME}/jobs && cd {HOME} && printf %9d 0 | tee flock >lockf"
-            " && : >log && truncate -s 4096 page"
+            f"mkdir -p {HOME}/reg {HOME}/names {HOME}/large {HOME}/jobs && cd {HOME} && printf %9d 0 | tee flock guarded >lockf"
+            " && mkdir journals witnesses && : >guard && : >log && truncate -s 4096 page"
             f" && for m in $(seq {len(self.machines.all)}); do mkdir seen$m && touch -d @0 seen$m/file; done"
             f" && for tag in {tags}; do yes $tag | head -c 120 >reg/${{tag%%:*}}; done && kos sync",
         )
         if made.returncode:
             raise RuntimeError(f"nothing can be written: {made.stderr}")
         self.machines.wait(self.machines.are_well, WELL)
+        self.audit.write(first, "start")
         self.note("the machines are there, and have copies of the metadata")
 
     def work(self) -> None:
@@ -109,16 +116,37 @@ class Run:
         victim = random.choice(others) if len(self.faults) % 2 else first
         hits_all = name == "all-halt"
         self.note(name, "on", "all" if hits_all else victim, "(leads)" if victim == first else "")
-        start = time.monotonic() - self.began
-        if name == "down":
-            self.rest(victim, 20)
-        FAULTS[name](self.machines, victim)
-        for machine in self.machines.all if hits_all else [victim]:
-            self.mend(machine)
-        if not self.machines.wait(self.machines.are_well, WELL):
-            self.stuck.append(f"{name} on {victim}: not well after {WELL:.0f} s")
-            self.note("  STUCK")
-        self.faults.append(Fault(name, 0 if hits_all else victim, start, time.monotonic() - self.began))
+        effect, inject = CATALOG[name]
+        scene = Scene(self.machines, victim, self.audit, self.rebuild_delay, self.rest, self.mend)
+        if effect is Effect.CRASH:
+            scene.crashed.update(self.machines.all if hits_all else [victim])
+        if name in SCENARIOS:
+            self.audit.write(victim, name)
+        # In every third fault the victim holds a lock that the other machines want. Otherwise it holds none.
+        holds_lock = len(self.faults) % 3 == 2 and "guarded" in self.loads
+        with (lock_gate.held if holds_lock else lock_gate.paused)(self.machines.tree(victim)) as is_ready:
+            if not is_ready:
+                self.stuck.append(f"the lock workloads on machine {victim} hang before {name}")
+            start = time.monotonic() - self.began
+            if name == "down":
+                self.rest(victim, 20)
+            inject(scene)
+            for machine in sorted(scene.crashed | {victim}):
+                self.mend(machine)
+            limit = WELL * self.machines.patience
+            if not self.machines.wait(self.machines.are_well, limit):
+                self.stuck.append(f"{name} on {victim}: not well after {limit:.0f} s")
+                self.note("  STUCK", self.machines.on(victim, "kos status").stdout)
+        silent = self.machines.all if scene.lost_quorum else [victim] if effect is Effect.SILENCE else []
+        self.faults.append(
+            Fault(
+                name, 0 if hits_all else victim, start, time.monotonic() - self.began,
+                frozenset(scene.crashed), frozenset(silent), holds_lock or scene.lost_quorum,
+            )
+        )  # fmt: skip
+        # A file that a mount can read is on the disks, so the expensive rescue runs only to classify a miss.
+        if name in SCENARIOS and not self.audit.check_mount(victim, f"after {name}"):
+            self.audit.check_disks(self.machines.all, f"after {name}")
 
     def end(self) -> tuple[list[Op], list[str]]:
         """Have all end. Answers what was done, and what was not kept."""
@@ -126,11 +154,17 @@ class Run:
             if not self.rest(machine, 60):
                 self.stuck.append(f"programs on {machine} do not end")
         last = self.machines.all[-1]
+        self.audit.check_mount(last, "at the end")
+        self.audit.check_disks(random.sample(self.machines.all, len(self.machines.all) - 1), "at the end")
+        self.stuck += self.audit.violations
         copied = self.machines.on(
             last,
             "for i in $(seq 60); do kos ps | grep -q root || break; sleep 1; done; kos sync && rm -rf"
-            f" {COPY} && mkdir {COPY} && cd {HOME} && cp -r log flock lockf names jobs {COPY}",
-            150,
+            f" {COPY} && mkdir {COPY} && cd {HOME} && cp -r log flock lockf guarded names jobs journals {COPY}"
+            f" && mkdir {COPY}/results && cd /kos/jobs && for job in [0-9]*; do [ -d $job ] || continue;"
+            f" mkdir {COPY}/results/$job; for file in status stdout result; do [ ! -e $job/$file ]"
+            f" || cp -r $job/$file {COPY}/results/$job || exit; done; done",
+            300,
         )
         if copied.returncode:
             self.stuck.append(f"the files cannot be read: {copied.stderr}")
@@ -142,12 +176,17 @@ class Run:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--machines", type=int, default=3)
+    parser.add_argument("--machines", type=int, default=3, choices=(3, 5, 7))
+    parser.add_argument(
+        "--rebuild-delay", type=int, default=60, choices=range(1, 61), metavar="1..60",
+        help="seconds until the shards of an absent machine are rebuilt",
+    )  # fmt: skip
+    parser.add_argument("--overload", action="store_true", help="overload the host during all faults")
     parser.add_argument("--minutes", type=float, default=0.0, help="go on for so long; each fault comes once at least")
     parser.add_argument("--pause", type=float, default=4.0, help="seconds between two faults")
     parser.add_argument("--seed", type=int, default=int(time.time()))
     parser.add_argument(
-        "--faults", default="", help="their names, or what those begin with, with commas: " + ", ".join(FAULTS)
+        "--faults", default="", help="their names, or what those begin with, with commas: " + ", ".join(CATALOG)
     )
     parser.add_argument("--loads", default="", help="the same of what programs do: " + ", ".join(LOADS))
     parser.add_argument(
@@ -158,22 +197,26 @@ def main() -> None:
     parser.add_argument("--keep", action="store_true", help="leave the machines as they are")
     parser.add_argument("--logs", action="store_true", help="leave operations and logs, too, where all was kept")
     args = parser.parse_args()
-    names, loads = chosen(list(FAULTS), args.faults), chosen(list(LOADS), args.loads)
+    names, loads = chosen(list(CATALOG), args.faults), chosen(list(LOADS), args.loads)
+    if args.overload:
+        names = [name for name in names if name != "overload"] or parser.error("--overload needs another fault")
     random.seed(args.seed)
     directory = Path(tempfile.mkdtemp(prefix="kos-chaos."))
     machines = Machines(directory, args.machines, args.before)
     bad = ["it did not come to an end"]
     try:
-        run = Run(machines, args.seed, loads)
+        run = Run(machines, args.seed, loads, args.rebuild_delay)
         run.set_up()
         run.work()
         time.sleep(args.pause)
         until, queue = time.monotonic() + args.minutes * 60, names[::-1]
-        while len(run.faults) < len(names) or time.monotonic() < until:
-            queue = queue or random.sample(names, len(names))
-            run.fault(queue.pop())
-            run.work()
-            time.sleep(args.pause)
+        machines.patience = 5 if args.overload else 1
+        with overload.running(directory) if args.overload else contextlib.nullcontext():
+            while len(run.faults) < len(names) or time.monotonic() < until:
+                queue = queue or random.sample(names, len(names))
+                run.fault(queue.pop())
+                run.work()
+                time.sleep(args.pause)
         ops, bad = run.end()
         print(*standstills(ops, run.faults, machines.all), sep="\n")
         done = sum(op.is_done() for op in ops)

@@ -1,0 +1,190 @@
+"""Faults with several steps, and the effect that each fault may have on programs."""
+
+import random
+import subprocess
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from pathlib import Path
+
+import faults
+import overload
+from audit import Audit
+from machines import STATE, Machines
+from oplog import HOME
+
+# Seconds for failure detection and the start of a rebuild, in addition to the rebuild delay.
+REBUILD_MARGIN = 6
+
+
+class Effect(Enum):
+    """What programs on the faulted machine may see."""
+
+    NONE = auto()  # no errors
+    SILENCE = auto()  # errors, but only on files and locks that other machines use
+    CRASH = auto()  # errors, and the loss of data that was neither closed nor synced
+
+
+@dataclass
+class Scene:
+    """A fault in progress. The runner restarts the machines in `crashed` and the victim afterwards."""
+
+    machines: Machines
+    victim: int
+    audit: Audit
+    rebuild_delay: int
+    stop_programs: Callable[[int, float], bool]
+    restart: Callable[[int], None]
+    crashed: set[int] = field(default_factory=set)
+    lost_quorum: bool = False
+
+    def others(self) -> list[int]:
+        return [machine for machine in self.machines.all if machine != self.victim]
+
+    def halt(self, *machines: int) -> None:
+        self.crashed.update(machines)
+        self.machines.halt(*machines)
+
+    def outlast_rebuild_delay(self) -> None:
+        until = time.monotonic() + self.rebuild_delay + REBUILD_MARGIN
+        self.audit.write(random.choice(self.others()), "degraded")
+        time.sleep(max(0, until - time.monotonic()))
+
+    def copy_disk(self, to: Path) -> None:
+        """Takes a crash-consistent image of the victim's disk, as a hypervisor's snapshot does."""
+        mounted, disk = f"{self.machines.root(self.victim)}{STATE}", self.machines.tree(self.victim) / "disk"
+        subprocess.run(["fsfreeze", "--freeze", mounted], check=True)
+        try:
+            subprocess.run(["cp", "--sparse=always", disk, to], check=True)
+        finally:
+            subprocess.run(["fsfreeze", "--unfreeze", mounted], check=True)
+
+
+def long_cut(scene: Scene) -> None:
+    scene.machines.run("unplug", scene.victim)
+    scene.outlast_rebuild_delay()
+    scene.machines.run("plug", scene.victim)
+
+
+def long_halt(scene: Scene) -> None:
+    scene.halt(scene.victim)
+    scene.outlast_rebuild_delay()
+    scene.machines.boot(scene.victim)
+
+
+def second_fault(scene: Scene) -> None:
+    """A second machine fails during a long outage of the victim. The victim's return must make all files readable."""
+    second = random.choice(scene.others())
+    survivors = [machine for machine in scene.machines.all if machine != second]
+    scene.halt(scene.victim)
+    scene.outlast_rebuild_delay()
+    scene.lost_quorum = True
+    scene.halt(second)
+    scene.machines.boot(scene.victim)
+    scene.restart(scene.victim)
+    # Leaves the cluster time to free shards that it wrongly considers surplus.
+    time.sleep(REBUILD_MARGIN)
+    scene.audit.check_mount(scene.victim, f"while machine {second} is off")
+    scene.audit.check_disks(survivors, f"while machine {second} is off")
+    scene.machines.boot(second)
+
+
+def old_image(scene: Scene) -> None:
+    image, disk = scene.machines.directory / "image", scene.machines.tree(scene.victim) / "disk"
+    scene.copy_disk(image)
+    scene.audit.write(scene.victim, "after-image")
+    scene.halt(scene.victim)
+    image.replace(disk)
+    scene.machines.boot(scene.victim)
+
+
+def clone(scene: Scene) -> None:
+    """Starts a copy of the victim at another address. The copy may refuse to start, but must not replace the victim."""
+    machines, twin = scene.machines, len(scene.machines.all) + 1
+    disk = machines.tree(twin) / "disk"
+    disk.parent.mkdir(parents=True, exist_ok=True)
+    scene.copy_disk(disk)
+    machines.boot(twin)
+    print(f"  {machines.up(twin) or 'the clone started'}", flush=True)
+    scene.audit.write(scene.victim, "cloned")
+    time.sleep(3)
+    if scene.victim not in (members := [machine for machine, _, _ in machines.nodes()]):
+        scene.audit.violations.append(f"a clone replaced machine {scene.victim}: the members are {members}")
+    machines.halt(twin)
+    disk.unlink()
+
+
+def recover(scene: Scene) -> None:
+    """A majority of the metadata replicas loses power, the leader included, and returns after `kos recover`."""
+    machines, leader = scene.machines, scene.machines.leading()
+    followers = [machine for machine in machines.replicas() if machine != leader]
+    random.shuffle(followers)
+    survivor, lost = followers[0], [leader, *followers[len(followers) // 2 :]]
+    scene.lost_quorum = True
+    scene.halt(*lost)
+    done = machines.on(survivor, "kos recover", 120)
+    if done.returncode:
+        scene.audit.violations.append(f"kos recover fails on machine {survivor}: {done.stderr.strip()}")
+    for machine in lost:
+        machines.boot(machine)
+
+
+def flip_bit(path: Path) -> None:
+    with path.open("r+b") as file:
+        offset = file.seek(0, 2) // 2
+        file.seek(offset)
+        byte = file.read(1)[0]
+        file.seek(offset)
+        file.write(bytes([byte ^ 4]))
+
+
+def flip_bits(scene: Scene) -> None:
+    """Stops the cluster, the leader last so that it leads again, and flips a bit in the leader's largest table."""
+    machines, leader = scene.machines, scene.machines.leading()
+    order = [leader, *(machine for machine in machines.all if machine != leader)]
+    scene.crashed.update(order)
+    with ThreadPoolExecutor(len(order)) as pool:
+        list(pool.map(lambda machine: scene.stop_programs(machine, 30), order))
+    for machine in reversed(order):
+        machines.on(machine, "kos down", 100)
+    tables = Path(f"{machines.root(leader)}{STATE}/first/meta").glob("*.sst")
+    flip_bit(max(tables, key=lambda table: table.stat().st_size))
+    with ThreadPoolExecutor(len(order)) as pool:
+        list(pool.map(scene.restart, order))
+    done = machines.on(order[-1], f"find {HOME}/names {HOME}/journals -type f -exec cat {{}} + >/dev/null", 300)
+    if done.returncode:
+        scene.audit.violations.append(f"rule 4: a flipped bit on machine {leader} causes errors: {done.stderr[-300:]}")
+
+
+def overloaded(scene: Scene) -> None:
+    with overload.running(scene.machines.directory):
+        time.sleep(15)
+
+
+Entry = tuple[Effect, Callable[[Scene], None]]
+
+# The runner writes witnesses before each of these faults and checks them afterwards.
+SCENARIOS: dict[str, Entry] = {
+    "long-cut": (Effect.SILENCE, long_cut),
+    "long-halt": (Effect.CRASH, long_halt),
+    "second-fault": (Effect.CRASH, second_fault),
+    "old-image": (Effect.CRASH, old_image),
+    "clone": (Effect.NONE, clone),
+    "recover": (Effect.SILENCE, recover),
+    "flip-bits": (Effect.CRASH, flip_bits),
+    "overload": (Effect.NONE, overloaded),
+}
+
+
+def simple(name: str) -> Entry:
+    effect = Effect.SILENCE
+    if name in ("kill-mount", "flicker", "halt", "all-halt", "down"):
+        effect = Effect.CRASH
+    elif name.startswith(("slow-disk", "hung-disk", "drain", "upgrade")):
+        effect = Effect.NONE
+    return effect, lambda scene: faults.FAULTS[name](scene.machines, scene.victim)
+
+
+CATALOG = {name: simple(name) for name in faults.FAULTS} | SCENARIOS
