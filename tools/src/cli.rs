@@ -14,8 +14,9 @@ pub(crate) use files::*;
 pub(crate) use node::*;
 pub(crate) use output::*;
 pub(crate) use services::*;
+pub(crate) use values::parse_size;
 
-use crate::{jobs, slurm, snap};
+use crate::{drain, du, info, jobs, policy, quota, slurm, snap, warm};
 use clap::{Parser, Subcommand};
 
 pub(crate) const MOUNT_DEFAULT: &str = "/kos";
@@ -86,6 +87,57 @@ pub(crate) enum Command {
     Unseal(Seal),
     /// Cache sealed files on this machine and show which nodes cache them
     Near(Near),
+    /// Load sealed files into the RAM cache of this machine or of all machines
+    ///
+    /// The command waits until the cached copies are complete. It searches directories recursively and skips unsealed
+    /// files in them. Files smaller than 64 KiB are only read into this machine's page cache.
+    Warm(warm::Warm),
+    /// Set the storage policies of a file or directory
+    ///
+    /// A directory's policies apply to everything below it that has no setting of its own. They affect new writes at
+    /// once, and existing data at the next compaction. If one setting fails, the other settings are undone.
+    ///
+    /// `durability=disk|memory|scratch` chooses where data is stored. `memory` and `scratch` use RAM and do not survive
+    /// a power failure; `scratch` also has no parity.
+    ///
+    /// `ec=K+M` sets the erasure code: K data shards (1 to 16) and M parity shards (0 to 4).
+    ///
+    /// `compress=auto|lz4|none` controls LZ4 compression. `auto` compresses only if a sample of the data shrinks.
+    ///
+    /// `pin=ram|none` keeps `memory` and `scratch` files from spilling to disk (root only).
+    ///
+    /// `seal=on-close|0` seals each file in a directory when its last writer closes it.
+    ///
+    /// `near=all|readers|NODE,…` chooses the nodes that cache sealed files before anyone reads them.
+    ///
+    /// `tier=gpu|none` seals files when they are closed and loads them into GPU memory.
+    ///
+    /// `consistency=strong|release|eventual` chooses how soon other mounts see writes.
+    ///
+    /// `type=NAME` applies a memory type from /kos/sched/quotas (root only).
+    Set(policy::Set),
+    /// Show the policies, redundancy and cached copies of a path
+    ///
+    /// Placement and redundancy are derived from the policies. Data that was written before a policy changed keeps its
+    /// old layout until the next compaction.
+    Info(info::Info),
+    /// Show how much space directories use
+    ///
+    /// The sizes exclude holes and parity. For a directory that has a quota, the command reads the daemon's counters,
+    /// which do not include unflushed writes. Other directories are walked.
+    Du(du::Du),
+    /// Show or set the quotas of directories and users
+    ///
+    /// Without arguments, the command lists the usage of all users and of all directories that have a quota. Setting
+    /// one limit leaves the other limit unchanged.
+    Quota(quota::Quota),
+    /// Move all data off a node and wait until you can stop it
+    ///
+    /// The node receives no new data or jobs. The command waits until the other nodes hold its data and its running jobs
+    /// have finished; a service keeps running until you cancel it. Ctrl-C stops the waiting, not the draining.
+    Drain(drain::Drain),
+    /// Let a drained node receive data and jobs again
+    Undrain(drain::Target),
     /// List the versions of a file in snapshots
     ///
     /// The command also works for a deleted file. A version that several snapshots share is listed once, under the
@@ -96,7 +148,7 @@ pub(crate) enum Command {
     /// If PATH still exists, it is renamed to PATH.before-restore. The restored files share their data with the
     /// snapshot, so they need no extra space.
     Restore(Restore),
-    /// Send and receive snapshots
+    /// Create, list, delete, send and receive snapshots
     Snap(snap::Snap),
     /// Copy files out of data directories when kosfs cannot start
     ///

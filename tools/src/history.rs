@@ -26,7 +26,7 @@ pub(crate) fn run(args: &cli::History) -> Outcome {
         newer = found;
     }
     if rows.len() == 1 {
-        return Err(Failure::new(format!("{} is in no snapshot", past.path.display())));
+        return Err(past.in_no_snapshot());
     }
     say(table::text(&rows, None));
     Ok(Exit::Done)
@@ -35,7 +35,7 @@ pub(crate) fn run(args: &cli::History) -> Outcome {
 fn look(path: &Path) -> Outcome<Option<Metadata>> {
     match fs::symlink_metadata(path) {
         Err(error) if is_gone(&error) => Ok(None),
-        found => found.map(Some).map_err(|error| Failure::at("look at", path, &error)),
+        found => found.map(Some).map_err(|error| Failure::at("access", path, &error)),
     }
 }
 

@@ -14,6 +14,9 @@ mod daemon;
 mod disk;
 mod disks;
 mod down;
+mod drain;
+mod du;
+mod files;
 mod finish;
 mod flush;
 mod forget;
@@ -21,6 +24,7 @@ mod go_on;
 mod gpu_memory;
 mod ground;
 mod history;
+mod info;
 mod init;
 mod jobs;
 mod join;
@@ -31,6 +35,9 @@ mod netns;
 mod nodes;
 mod notify;
 mod past;
+mod policy;
+mod progress;
+mod quota;
 mod rack;
 mod recover;
 mod rejoin;
@@ -47,6 +54,7 @@ mod sync;
 mod units;
 mod up;
 mod upgrade;
+mod warm;
 
 use cli::{Args, Command, Outcome, Sched};
 use std::process::ExitCode;
@@ -84,6 +92,13 @@ fn run(args: Args) -> Outcome {
         Command::Seal(args) => seal::run(&args, true),
         Command::Unseal(args) => seal::run(&args, false),
         Command::Near(args) => near::run(&args),
+        Command::Warm(args) => warm::run(&args),
+        Command::Set(args) => policy::run(&args),
+        Command::Info(args) => info::run(&args),
+        Command::Du(args) => du::run(&args),
+        Command::Quota(args) => quota::run(&args),
+        Command::Drain(args) => drain::drain(&args),
+        Command::Undrain(args) => drain::undrain(&args),
         Command::History(args) => history::run(&args),
         Command::Restore(args) => restore::run(&args),
         Command::Snap(args) => snap::run(&args),

@@ -1,43 +1,36 @@
 //! `kos near`: which machines have a whole copy of a sealed file in memory, and one for this machine.
 
-use crate::cli::{self, Exit, Outcome, complain, say};
-use rustix::fs::getxattr;
-use rustix::io::Errno;
-use std::fs::File;
-use std::io;
+use crate::cli::{self, Exit, Failure, Outcome, complain, say};
+use crate::files::attribute;
+use crate::warm::{self, CACHED_BYTES_MIN};
 use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::{io, slice};
 
 const COPIES: &str = "user.kos.copies";
-/// Bytes of an answer: sixty-four nodes.
-const ANSWER_MAX: usize = 4096;
-/// A smaller file has no copies.
-const BYTES_MIN: u64 = 64 << 10;
-/// Between two looks at how far a copy is.
-const POLL: Duration = Duration::from_millis(50);
-/// A copy that does not begin or go on for so long is not waited for.
-const STILL_MAX: Duration = Duration::from_secs(10);
 
 /// Where copies of a file are, as the attribute says it.
 #[derive(Debug, PartialEq, Eq)]
-struct Copies {
+pub(crate) struct Copies {
     /// The node of this machine, if it keeps data.
-    own: Option<String>,
+    pub(crate) own: Option<String>,
     /// Of each node its name, and bytes that it has.
-    all: Vec<(String, u64)>,
+    pub(crate) all: Vec<(String, u64)>,
     size: u64,
 }
 
 impl Copies {
-    fn read(path: &Path) -> io::Result<Self> {
-        let mut text = [0_u8; ANSWER_MAX];
-        let len = getxattr(path, COPIES, &mut text)?;
-        Self::parse(&String::from_utf8_lossy(&text[..len]), path.metadata()?.len())
+    pub(crate) fn of(path: &Path) -> Outcome<Self> {
+        let unsealed =
+            || Failure::new(format!("{} is no longer sealed; run `kos seal` again", path.display()));
+        let text = attribute(path, COPIES)?.ok_or_else(unsealed)?;
+        let copies = path.metadata().and_then(|metadata| Self::parse(&text, metadata.len()));
+        copies.map_err(|error| Failure::at("find the cached copies of", path, &error))
     }
 
     fn parse(text: &str, size: u64) -> io::Result<Self> {
-        let wrong = || io::Error::new(io::ErrorKind::InvalidData, format!("{COPIES} says {text:?}"));
+        let wrong = || {
+            io::Error::new(io::ErrorKind::InvalidData, format!("{COPIES} has the unexpected value {text:?}"))
+        };
         let mut copies = Self { own: None, all: Vec::new(), size };
         for word in text.split_whitespace() {
             let (name, value) = word.split_once('=').ok_or_else(wrong)?;
@@ -52,7 +45,7 @@ impl Copies {
     }
 
     /// How far that of this machine is.
-    fn here(&self) -> u64 {
+    pub(crate) fn here(&self) -> u64 {
         self.all.iter().find(|(name, _)| Some(name) == self.own.as_ref()).map_or(0, |(_, has)| *has)
     }
 
@@ -60,7 +53,7 @@ impl Copies {
         has >= self.size
     }
 
-    fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let one = |(name, has): &(String, u64)| {
             let here = if Some(name) == self.own.as_ref() { " (here)" } else { "" };
             let part = if self.is_whole(*has) {
@@ -81,64 +74,38 @@ impl Copies {
 pub(crate) fn run(args: &cli::Near) -> Outcome {
     let mut exit = Exit::Done;
     for path in &args.paths {
-        let done = if args.list { Copies::read(path) } else { fetch(path) };
-        match done {
-            Ok(copies) => say(format_args!("{}: {}", path.display(), copies.text())),
-            Err(e) => {
-                complain(format_args!("{}: {}", path.display(), why(&e)));
-                exit = Exit::Failed;
-            }
+        if let Err(failure) = show(path, !args.list) {
+            complain(failure.line);
+            exit = Exit::Failed;
         }
     }
     Ok(exit)
 }
 
-/// Have this machine draw a copy, and wait until it is whole.
-fn fetch(path: &Path) -> io::Result<Copies> {
-    let (mut moved, mut before) = (Instant::now(), 0);
-    loop {
-        let copies = Copies::read(path)?;
-        let has = copies.here();
-        if copies.is_whole(has) {
-            return Ok(copies);
-        }
-        if copies.size < BYTES_MIN {
-            return Err(io::Error::other(
-                "is below 64 KiB: each machine keeps it in the page cache, once it is read",
-            ));
-        }
-        if copies.own.is_none() {
-            return Err(io::Error::other(format!(
-                "this machine only mounts, and keeps no copies; it is on: {}",
-                copies.text()
-            )));
-        }
-        if has == 0 {
-            // Who opens a file again and again gets one, as any program.
-            drop(File::open(path)?);
-        }
-        if has > before {
-            (moved, before) = (Instant::now(), has);
-        }
-        if moved.elapsed() > STILL_MAX {
-            return Err(io::Error::other(format!(
-                "no copy is made here: there is no room in this machine's memory tier; it is on: {}",
-                copies.text()
-            )));
-        }
-        thread::sleep(POLL);
+/// Prints the nodes that cache each sealed file at or below `path`, optionally after caching the files here.
+fn show(path: &Path, caches: bool) -> Outcome<()> {
+    let mut files = Vec::new();
+    warm::find_sealed(path, &mut files)?;
+    if path.is_dir() {
+        files.retain(|file| file.size >= CACHED_BYTES_MIN);
+        files.sort_by(|one, other| one.path.cmp(&other.path));
     }
-}
-
-/// What an error means here.
-fn why(e: &io::Error) -> String {
-    match e.raw_os_error().map(Errno::from_raw_os_error) {
-        Some(Errno::NODATA) => {
-            "is not sealed: only files that do not change have copies; type: kos seal".to_owned()
-        }
-        Some(Errno::OPNOTSUPP) => "is not a file of kosfs: name one below its mount".to_owned(),
-        _ => e.to_string(),
+    if files.is_empty() || (caches && files.iter().any(|file| (1..CACHED_BYTES_MIN).contains(&file.size))) {
+        return Err(Failure::new(format!(
+            "{}: nodes do not cache files smaller than 64 KiB; `kos warm` reads such files into the page cache",
+            path.display()
+        )));
     }
+    if caches {
+        files
+            .iter()
+            .filter(|file| file.size > 0)
+            .try_for_each(|file| warm::cache(slice::from_ref(file), &[]))?;
+    }
+    for file in &files {
+        say(format_args!("{}: {}", file.path.display(), Copies::of(&file.path)?.text()));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Where a file or directory of a mount is in snapshots, also one that is gone.
 
-use crate::cli::{Failure, Outcome};
+use crate::cli::{Failure, Outcome, shell_word};
 use crate::mounts::{self, Mount};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 /// The tree that snapshots show, and where they are.
 const TREE: &str = "mem";
-const SNAPSHOTS: &str = "snap";
+pub(crate) const SNAPSHOTS: &str = "snap";
 
 pub(crate) struct Past {
     /// Its path now, without symbolic links on the way.
@@ -39,7 +39,8 @@ impl Past {
             Some((below, point.join(SNAPSHOTS)))
         });
         let Some((below, snapshots)) = parts.filter(|(_, snapshots)| snapshots.is_dir()) else {
-            let what = "is in no snapshot: these are of what is below mem/ of a whole mount, as /kos/mem";
+            let what =
+                "has no snapshots: they cover only the mem directory of a full kosfs mount, such as /kos/mem";
             return Err(Failure::new(format!("{} {what}", whole.display())));
         };
         Ok(Self { path: whole, below, snapshots })
@@ -47,32 +48,62 @@ impl Past {
 
     /// All snapshots, the newest first.
     pub(crate) fn snapshots(&self) -> Outcome<Vec<Snapshot>> {
-        let read = || {
-            let mut all = Vec::new();
-            for entry in fs::read_dir(&self.snapshots)? {
-                let entry = entry?;
-                match entry.metadata() {
-                    Ok(found) => {
-                        all.push(Snapshot {
-                            name: entry.file_name(),
-                            taken: (found.ctime(), found.ctime_nsec()),
-                        });
-                    }
-                    // It was dropped meanwhile.
-                    Err(error) if is_gone(&error) => {}
-                    Err(error) => return Err(error),
-                }
+        snapshots(&self.snapshots)
+    }
+
+    /// Returns the name of the newest snapshot that contains the path.
+    pub(crate) fn newest(&self) -> Outcome<OsString> {
+        for Snapshot { name, .. } in self.snapshots()? {
+            let path = self.in_snapshot(&name);
+            match fs::symlink_metadata(&path) {
+                Ok(_) => return Ok(name),
+                Err(error) if is_gone(&error) => {}
+                Err(error) => return Err(Failure::at("access", &path, &error)),
             }
-            all.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.taken));
-            Ok(all)
-        };
-        read().map_err(|error| Failure::at("read", &self.snapshots, &error))
+        }
+        Err(self.in_no_snapshot())
+    }
+
+    pub(crate) fn in_no_snapshot(&self) -> Failure {
+        let path = self.path.display();
+        Failure::new(format!("no snapshot contains {path}; check the path, or run `kos snap list`"))
     }
 
     /// Where it is in a snapshot, if it is there.
     pub(crate) fn in_snapshot(&self, name: &OsString) -> PathBuf {
         self.snapshots.join(name).join(&self.below)
     }
+}
+
+/// Lists a snapshot directory, newest first.
+pub(crate) fn snapshots(dir: &Path) -> Outcome<Vec<Snapshot>> {
+    let read = || {
+        let mut all = Vec::new();
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            match entry.metadata() {
+                Ok(found) => {
+                    all.push(Snapshot {
+                        name: entry.file_name(),
+                        taken: (found.ctime(), found.ctime_nsec()),
+                    });
+                }
+                // It was dropped meanwhile.
+                Err(error) if is_gone(&error) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        all.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.taken));
+        Ok(all)
+    };
+    read().map_err(|error| Failure::at("read", dir, &error))
+}
+
+pub(crate) fn no_such_snapshot(name: &OsStr) -> Failure {
+    Failure::new(format!(
+        "there is no snapshot {}; run `kos snap list` to see the snapshots",
+        shell_word(name)
+    ))
 }
 
 /// Whether something, or the way there, does not exist.

@@ -18,15 +18,16 @@ const NAMES_MAX: u32 = 1000;
 
 pub(crate) fn run(args: &cli::Restore) -> Outcome {
     let past = Past::of(&args.path)?;
-    let from = past.in_snapshot(&args.from);
+    let snapshot = args.from.clone().map_or_else(|| past.newest(), Ok)?;
+    let from = past.in_snapshot(&snapshot);
     if let Err(error) = fs::symlink_metadata(&from) {
         let advice = format!("kos history {}", shell_word(past.path.as_os_str()));
         return Err(match is_gone(&error) {
             true => Failure::new(format!(
-                "{} is not there; which snapshots have it says: {advice}",
+                "cannot restore from {}: it does not exist; run `{advice}` to see which snapshots contain the path",
                 from.display()
             )),
-            false => Failure::at("look at", &from, &error),
+            false => Failure::at("access", &from, &error),
         });
     }
     if past.below.as_os_str().is_empty() && args.to.is_none() {
@@ -34,9 +35,9 @@ pub(crate) fn run(args: &cli::Restore) -> Outcome {
     }
     let to = args.to.as_ref().unwrap_or(&past.path);
     if let Some(before) = one(&from, to)? {
-        say(format_args!("what was there is now {}", before.display()));
+        say(format_args!("renamed the current version to {}", before.display()));
     }
-    say(format_args!("{} is as it was in {}", to.display(), args.from.to_string_lossy()));
+    say(format_args!("restored {} from the snapshot {}", to.display(), snapshot.to_string_lossy()));
     Ok(Exit::Done)
 }
 
@@ -54,8 +55,9 @@ fn all(from: &Path, to: &Path) -> Outcome {
         }
     }
     say(format_args!(
-        "{back} files and directories of {} are back; {left} were there and are left",
-        to.display()
+        "{back} files and directories restored to {} from {}; {left} already existed and were not changed",
+        to.display(),
+        from.display()
     ));
     Ok(Exit::Done)
 }
@@ -69,9 +71,11 @@ fn one(from: &Path, to: &Path) -> Outcome<Option<PathBuf>> {
         let is_dir = fs::symlink_metadata(&part).is_ok_and(|found| found.is_dir());
         drop(if is_dir { fs::remove_dir_all(&part) } else { fs::remove_file(&part) });
         match to.parent() {
-            Some(dir) if is_gone(&error) && !dir.exists() => {
-                Failure::new(format!("{} is gone too: restore that", dir.display()))
-            }
+            Some(dir) if is_gone(&error) && !dir.exists() => Failure::new(format!(
+                "cannot restore {}: the directory {} does not exist; restore or create it first",
+                to.display(),
+                dir.display()
+            )),
             _ => Failure::at("restore", to, &error),
         }
     })
@@ -84,7 +88,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let copied =
         Command::new("cp").args(["--archive", "--no-target-directory", "--"]).arg(from).arg(to).status()?;
     if !copied.success() {
-        return Err(io::Error::other("cp could not copy all of it"));
+        return Err(io::Error::other("cp failed; see its messages above"));
     }
     seal_as(from, to)
 }

@@ -49,7 +49,7 @@ fn run(workload: &Workload) -> Result<Vec<Run<'_>>, String> {
         let mut sim = Sim::new(&workload.loads, workload.nodes.clone());
         if !sim.run(&policy) {
             return Err(format!(
-                "{name}: {} tasks would never run: they want more than a node has; say more --cpus or --nodes",
+                "{name}: {} tasks would never run: they need more cores than the simulated nodes have; raise --cpus or --nodes",
                 sim.active.len()
             ));
         }

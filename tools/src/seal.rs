@@ -1,30 +1,30 @@
 //! `kos seal` and `kos unseal`: the attribute `user.kos.seal` of files. Every path is tried, each failure is told.
 
 use crate::cli::{self, Exit, Outcome, complain, say};
+use crate::progress::{Progress, Unit};
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
 use std::fs::{self, DirEntry, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 pub(crate) const SEAL: &str = "user.kos.seal";
-/// Between two lines about a long job.
-const PROGRESS: Duration = Duration::from_secs(5);
 
 struct Job {
     seals: bool,
     recursive: bool,
     done: u64,
     failed: u64,
-    told: Instant,
+    progress: Progress,
 }
 
 pub(crate) fn run(args: &cli::Seal, seals: bool) -> Outcome {
-    let mut job = Job { seals, recursive: args.recursive, done: 0, failed: 0, told: Instant::now() };
+    let progress = Progress::new(if seals { "sealing" } else { "unsealing" }, Unit::Items("files"));
+    let mut job = Job { seals, recursive: args.recursive, done: 0, failed: 0, progress };
     for path in &args.paths {
         job.path(path);
     }
+    job.progress.clear();
     if args.recursive {
         let word = if seals { "sealed" } else { "unsealed" };
         say(format_args!("{word}: {} files", job.done));
@@ -36,7 +36,7 @@ impl Job {
     fn path(&mut self, path: &Path) {
         match fs::metadata(path) {
             Ok(kind) if kind.is_dir() && self.recursive => self.below(path),
-            Ok(kind) if kind.is_dir() => self.fail(path, "is a directory: add -r for the files below it"),
+            Ok(kind) if kind.is_dir() => self.fail(path, "is a directory; add -r to include the files in it"),
             Ok(_) => self.change(path),
             Err(e) => self.fail(path, &e.to_string()),
         }
@@ -68,10 +68,7 @@ impl Job {
             Ok(()) => self.done += 1,
             Err(e) => self.fail(path, &why(&e)),
         }
-        if self.told.elapsed() >= PROGRESS {
-            self.told = Instant::now();
-            say(format_args!("{} files so far, now {}", self.done, path.display()));
-        }
+        self.progress.update(self.done, 0);
     }
 
     fn file(&self, path: &Path) -> io::Result<()> {
@@ -88,6 +85,7 @@ impl Job {
 
     fn fail(&mut self, path: &Path, why: &str) {
         self.failed += 1;
+        self.progress.clear();
         complain(format_args!("{}: {why}", path.display()));
     }
 }
@@ -101,11 +99,9 @@ pub(crate) fn seal(path: &Path) -> io::Result<()> {
 fn why(e: &io::Error) -> String {
     match e.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::NODATA | Errno::OPNOTSUPP) => {
-            "is not a file of kosfs: name one below its mount".to_owned()
+            "is not on kosfs; use a path under a kosfs mount, such as /kos/mem".to_owned()
         }
-        Some(Errno::BUSY) => {
-            "is in use: open for writing, or read as memory; close it, and try again".to_owned()
-        }
+        Some(Errno::BUSY) => "is in use: a program has it open or mapped; close it and try again".to_owned(),
         _ => e.to_string(),
     }
 }

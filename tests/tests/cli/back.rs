@@ -123,7 +123,10 @@ fn files_come_back_from_a_snapshot_as_they_were() {
         "{said}"
     );
     let said = place.exactly(&["restore", &text, "--from", "monday"], 1);
-    assert!(said.contains(&format!("{whole} is gone too: restore that")), "{said}");
+    assert!(
+        said.contains(&format!("the directory {whole} does not exist; restore or create it first")),
+        "{said}"
+    );
     let bytes = written(&place);
     place.exactly(&["restore", &whole, "--from", "monday"], 0);
     assert_eq!(tree(&project), before);
@@ -143,9 +146,9 @@ fn files_come_back_from_a_snapshot_as_they_were() {
     assert_eq!((tree(&project), fs::read(place.mem("new")).expect("reads")), (before, b"stays".to_vec()));
 
     for (args, why) in [
-        (vec!["restore", &*text, "--from", "friday"], "which snapshots have it says: kos history"),
-        (vec!["history", &*word(&place.mem("never"))], "is in no snapshot"),
-        (vec!["history", "/etc/passwd"], "below mem/ of a whole mount"),
+        (vec!["restore", &*text, "--from", "friday"], "it does not exist; run `kos history"),
+        (vec!["history", &*word(&place.mem("never"))], "no snapshot contains"),
+        (vec!["history", "/etc/passwd"], "only the mem directory of a full kosfs mount"),
     ] {
         let said = place.exactly(&args, 1);
         assert!(said.contains(why), "{said}");

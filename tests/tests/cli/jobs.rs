@@ -49,7 +49,7 @@ fn a_submitted_file_runs_and_its_exit_status_is_ours() {
     let place = started();
     file(&place, "seven", "#!/bin/sh\necho out\necho err >&2\nexit 7\n");
     let said = kos(&place, &["submit", "--wait", "seven"], 7);
-    assert_eq!(said, "1\nkos: job 1: it failed with exit status 7; see kos logs --err 1\n");
+    assert_eq!(said, "1\nkos: job 1 failed with exit status 7; run `kos logs --err 1` to see its output\n");
     assert_eq!(kos(&place, &["logs", "seven"], 0), "out\n");
     assert_eq!(kos(&place, &["logs", "--err", "1"], 0), "err\n");
     file(&place, "good", "#!/bin/sh\n");
@@ -91,7 +91,7 @@ fn what_is_refused_is_told_and_the_others_run() {
     let said = kos(&place, &["submit", "--wait", "bad", "copy.tmp", "12", "none", "empty", "good"], 1);
     let why = fs::read_to_string(place.mount().join("jobs/rejected/bad.error")).expect("why");
     assert!(said.contains(&format!("bad: refused: {why}")), "{said}");
-    assert_eq!(kos(&place, &["logs", "bad"], 1), format!("kos: bad: it was refused: {why}"));
+    assert_eq!(kos(&place, &["logs", "bad"], 1), format!("kos: bad: the job file was rejected: {why}"));
     for told in
         ["copy.tmp: ", "12: a number", "none: No such file", "kos submit -- ", "empty: the file is empty"]
     {
@@ -174,7 +174,7 @@ fn jobs_are_listed_suspended_and_cancelled() {
     let said = kos(&place, &["cancel", "none", "patient"], 1);
     assert!(said.contains("none: there is no such job"), "{said}");
     kos(&place, &["wait", "patient"], 143);
-    assert!(kos(&place, &["cancel", id], 1).contains("has ended: it is cancelled"));
+    assert!(kos(&place, &["cancel", id], 1).contains("has already finished; its state is cancelled"));
     assert_eq!(kos(&place, &["ps"], 0).lines().count(), 1, "only the head");
     assert!(is(&place, "patient", "cancelled"));
     for (options, count) in [
@@ -203,7 +203,7 @@ fn jobs_that_have_ended_are_removed_and_others_stay() {
     let said = kos(&place, &["submit", "--cpus=4000", "--", "/bin/true"], 0);
     assert!(said.starts_with("4\n") && said.contains("job 4 waits: no node is large enough"), "{said}");
     assert_eq!(kos(&place, &["logs", "-n", "2", "3"], 0), "8\n9\n");
-    assert!(kos(&place, &["rm", "4", "1"], 1).contains("job 4 has not ended; to end it: kos cancel 4"));
+    assert!(kos(&place, &["rm", "4", "1"], 1).contains("job 4: it has not finished; run `kos cancel 4`"));
     let jobs = || [1, 2, 3, 4].map(|id| place.mount().join(format!("jobs/{id}")).exists());
     assert_eq!(jobs(), [false, true, true, true]);
     kos(&place, &["rm", "--all"], 0);
@@ -255,7 +255,7 @@ fn each_task_may_have_a_log_of_its_own() {
     kos(&place, &[&["submit", "--wait", "--array=2"], &task[..]].concat(), 0);
     assert!(kos(&place, &["logs", "--task=1", "2"], 1).contains("output=%a.out"));
     kos(&place, &["submit", "--wait", "--", "/bin/sh", "-c", "echo no >&2"], 0);
-    assert_eq!(kos(&place, &["logs", "3"], 0), "kos: job 3 printed errors alone: kos logs --err 3\n");
+    assert_eq!(kos(&place, &["logs", "3"], 0), "kos: job 3 wrote only to stderr; run `kos logs --err 3`\n");
     place.expect(&["down"], 0);
 }
 
@@ -265,7 +265,10 @@ fn the_newest_of_a_name_is_meant_and_the_others_are_told() {
     for _ in 0..2 {
         kos(&place, &["submit", "--cpus=4000", "--name=same", "--", "/bin/true"], 0);
     }
-    assert_eq!(kos(&place, &["cancel", "same"], 0), "kos: same is job 2 here; others of that name: 1\n");
+    assert_eq!(
+        kos(&place, &["cancel", "same"], 0),
+        "kos: chose job 2; other unfinished jobs named same: 1\n"
+    );
     assert!(is(&place, "same", "ready"));
     assert_eq!(kos(&place, &["cancel", "1"], 0), "");
     place.expect(&["down"], 0);

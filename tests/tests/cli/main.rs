@@ -3,6 +3,7 @@
 mod back;
 mod backups;
 mod cluster;
+mod commands;
 mod config;
 mod disk;
 mod gpu_memory;

@@ -59,7 +59,7 @@ fn named_nodes_have_copies_before_anybody_reads() {
     // Without a seal there is none, and nothing of them is left.
     unseal(&file).expect("unseal");
     let said = near(&[], &file, 1);
-    assert!(said.contains("type: kos seal"), "{said}");
+    assert!(said.contains("run `kos seal"), "{said}");
     fs::write(&file, b"other bytes").expect("write");
     unseal(&below).expect("unseal");
     for node in ["2", "3"] {

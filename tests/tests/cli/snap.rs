@@ -53,7 +53,7 @@ impl Sites {
     /// Have only so many bytes of it arrive. Answers the line that goes on.
     fn break_off(&self, bytes: u64) -> String {
         let said = self.sh(&format!("head -c {bytes} stream > part; kos snap receive $COPY < part"), 1);
-        said.trim_end().split_once("to go on: ").unwrap_or_else(|| panic!("{said}")).1.to_owned()
+        said.trim_end().split_once("to resume, run: ").unwrap_or_else(|| panic!("{said}")).1.to_owned()
     }
 
     fn has(&self, name: &str) {
@@ -120,21 +120,24 @@ fn all_arrives_as_it_was_and_then_only_what_has_changed() {
     open(&copy.join("text")).write_all_at(b"there", 300_000).expect("write");
     sites.send("three", "--since two");
     let said = sites.sh("kos snap receive $COPY < stream", 1);
-    assert!(said.contains("files/text: somebody has changed it here"), "{said}");
+    assert!(said.contains("files/text: the file was modified at the destination"), "{said}");
     sites.sh("cat mnt/snap/two/files/text > $COPY/files/text; kos snap receive $COPY < stream", 0);
     sites.has("three");
 
     for (line, why) in [
-        ("kos snap send four", "no snapshot four; which there are says: ls mnt/snap"),
+        ("kos snap send four", "no snapshot four; run `kos snap list`"),
         ("kos snap send ..", "no snapshot .."),
-        ("kos snap send one --mount /etc", "/etc is no whole mount of kosfs"),
-        ("kos snap send one --resume 999:0", "--resume is of another stream"),
-        ("kos snap send one | kos snap receive $COPY", "has three; type: kos snap send one --since three"),
-        ("kos snap send one | kos snap receive $COPY/files", "is not empty, and has received nothing"),
-        ("kos snap receive $COPY/../new < stream", "does not have two: send that first"),
-        ("kos snap send one --resume 2:0 | kos snap receive $COPY/../new", "leave --resume out"),
-        ("kos snap receive $COPY < /etc/passwd", "nothing that kos snap send wrote"),
-        ("flock $COPY $KOS snap receive $COPY < stream", "another kos snap receive works there"),
+        ("kos snap send one --mount /etc", "/etc is not a full kosfs mount"),
+        ("kos snap send one --resume 999:0", "--resume position belongs to another stream"),
+        ("kos snap send one | kos snap receive $COPY", "has three; run: kos snap send one --since three"),
+        (
+            "kos snap send one | kos snap receive $COPY/files",
+            "is not empty and has never received a snapshot",
+        ),
+        ("kos snap receive $COPY/../new < stream", "does not have two; send that snapshot first"),
+        ("kos snap send one --resume 2:0 | kos snap receive $COPY/../new", "omit --resume"),
+        ("kos snap receive $COPY < /etc/passwd", "not a stream from `kos snap send`"),
+        ("flock $COPY $KOS snap receive $COPY < stream", "another `kos snap receive` is using"),
     ] {
         let said = sites.sh(line, 1);
         assert!(said.contains(why), "{line}: {said}");
@@ -155,7 +158,7 @@ fn what_came_before_a_break_or_damage_is_not_sent_again() {
     let damaged = open(&sites.here.root.path().join("damaged"));
     damaged.write_all_at(b"some other bytes", rest / 2).expect("damage");
     let said = sites.sh("kos snap receive $COPY < damaged", 1);
-    assert!(said.contains("the stream is damaged; to go on: ") && !said.contains(&line), "{said}");
+    assert!(said.contains("the stream is damaged; to resume, run: ") && !said.contains(&line), "{said}");
     sites.sh("kos snap receive $COPY < rest", 0);
     sites.has("one");
 }

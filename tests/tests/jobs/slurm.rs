@@ -256,7 +256,8 @@ fn a_name_means_a_job_that_can_still_be_cancelled() {
     let state = || value(&fs::read_to_string(jobs.dir.join("1/status")).expect("status"), "state");
     wait_for("the end", || state() == "\"cancelled\"");
     assert!(
-        said(&kos(&jobs, Path::new("/"), &[], &["cancel", "same"])).contains("job 2 has ended: it is done")
+        said(&kos(&jobs, Path::new("/"), &[], &["cancel", "same"]))
+            .contains("job 2 has already finished; its state is done")
     );
     // Its link is only a link.
     assert!(sh("rm done/*", &jobs.dir).status.success());

@@ -15,7 +15,7 @@ pub(crate) struct Seal {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Near {
-    /// Sealed files
+    /// Sealed files, or directories to search for sealed files
     #[arg(required = true, value_name = "FILE")]
     pub(crate) paths: Vec<PathBuf>,
     /// Only show which nodes cache the files
@@ -35,9 +35,9 @@ pub(crate) struct Restore {
     /// Original path under /kos/mem. For /kos/mem itself, only the missing top-level entries are restored
     #[arg(value_name = "PATH")]
     pub(crate) path: PathBuf,
-    /// Snapshot to restore from, as listed by `kos history`
+    /// Snapshot to restore from, as listed by `kos history` [default: the newest snapshot that contains PATH]
     #[arg(long, value_name = "SNAPSHOT")]
-    pub(crate) from: OsString,
+    pub(crate) from: Option<OsString>,
     /// Restore to this path instead of the original path
     #[arg(long, value_name = "PATH")]
     pub(crate) to: Option<PathBuf>,

@@ -50,6 +50,14 @@ impl Failure {
         Self { exit: Exit::NotRunning, line: line.into(), denied: false }
     }
 
+    /// No working kosfs mount was found at `mount`.
+    pub(crate) fn not_mounted(mount: &Path) -> Self {
+        Self::not_running(format!(
+            "kosfs is not mounted at {}; start it with `kos up`, or give its mount point with --mount or KOS_MOUNT",
+            mount.display()
+        ))
+    }
+
     /// An error at a path. Where only the right is missing, the line to type says so.
     pub(crate) fn at(doing: &str, path: &Path, error: &std::io::Error) -> Self {
         let denied =

@@ -62,6 +62,9 @@ pub(crate) struct Submit {
     /// Wait for the jobs to finish, and exit with their highest exit status
     #[arg(long)]
     pub(crate) wait: bool,
+    /// Start the command in the current directory, which must be on the kosfs mount. With `--image`, the image must contain /bin/sh
+    #[arg(long, requires = COMMAND, conflicts_with = FILES)]
+    pub(crate) here: bool,
     #[command(flatten)]
     pub(crate) place: Place,
     #[command(flatten)]
@@ -109,7 +112,13 @@ pub(crate) struct Logs {
     /// Print stderr instead of stdout
     #[arg(long)]
     pub(crate) err: bool,
-    /// Start with this many lines from the end
+    /// Print both stdout and stderr. Lines stay whole, but their order across the two streams is not recorded
+    #[arg(long, conflicts_with = "err")]
+    pub(crate) merge: bool,
+    /// Start each line with its rank or task index. A job with several tasks must have one output file per task, such as `output=%a.out`
+    #[arg(long)]
+    pub(crate) label: bool,
+    /// Start with this many lines from the end of each output file
     #[arg(short = 'n', long, value_name = "LINES")]
     pub(crate) tail: Option<usize>,
     /// Print the output of one task. The job must have one output file per task, such as `output=%a.out`

@@ -19,9 +19,10 @@ pub(crate) struct Meant {
 pub(crate) fn find(tree: &Tree, word: &str) -> Outcome<Job> {
     match find_task(tree, word)? {
         Meant { job, task: None } => Ok(job),
-        Meant { job, .. } => {
-            Err(Failure::new(format!("{word}: a task of job {}; kos logs and kos cancel take one", job.id)))
-        }
+        Meant { job, .. } => Err(Failure::new(format!(
+            "{word} is a task of job {}; name the job instead (only `kos logs` and `kos cancel` accept a task)",
+            job.id
+        ))),
     }
 }
 
@@ -36,8 +37,9 @@ pub(crate) fn find_task(tree: &Tree, word: &str) -> Outcome<Meant> {
     };
     found.ok_or_else(|| {
         let refused = tree.why_refused(OsStr::new(word));
-        let told = refused.map(|why| format!("it was refused: {}", why.trim_end()));
-        let told = told.unwrap_or_else(|| "there is no such job; see kos ps -a".to_owned());
+        let told = refused.map(|why| format!("the job file was rejected: {}", why.trim_end()));
+        let told =
+            told.unwrap_or_else(|| "there is no such job; run `kos ps -a` to list the jobs".to_owned());
         Failure::new(format!("{word}: {told}"))
     })
 }
@@ -89,7 +91,10 @@ pub(crate) fn name_others(tree: &Tree, meant: &[(&str, u64)]) {
         let others = jobs.iter().filter(|job| job.word("name") == *name && job.count("id") != *id);
         let others: Vec<_> = others.map(|job| job.word("id")).collect();
         if !others.is_empty() {
-            complain(format_args!("{name} is job {id} here; others of that name: {}", others.join(", ")));
+            complain(format_args!(
+                "chose job {id}; other unfinished jobs named {name}: {}",
+                others.join(", ")
+            ));
         }
     }
 }

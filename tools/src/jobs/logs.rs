@@ -2,6 +2,7 @@
 
 use super::args::Logs;
 use super::find::{Meant, find_task};
+use super::merge;
 use super::ps::users;
 use super::tree::{Job, Tree};
 use crate::cli::{Exit, Failure, Outcome, complain};
@@ -13,20 +14,23 @@ use std::path::PathBuf;
 
 /// Between two looks for more.
 const PERIOD: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
-const CHUNK: usize = 1 << 20;
+pub(super) const CHUNK: usize = 1 << 20;
 
 pub(super) fn run(args: &Logs) -> Outcome {
     let Meant { job, task } = find_task(&Tree::of(&args.place)?, &args.job)?;
     let stream = if args.err { "stderr" } else { "stdout" };
-    let path = match (args.task, task) {
-        (None, None) => job.dir.join(stream),
-        (Some(number), _) => {
-            let task = job.spec()?.array.index(number);
-            let task = task.ok_or_else(|| Failure::new(format!("job {} has no task {number}", job.id)))?;
-            of_task(&job, task, args.err)?
+    let task = match args.task {
+        Some(number) => {
+            let missing =
+                || Failure::new(format!("job {} has no task {number}; check its `array` or `ranks`", job.id));
+            Some(job.spec()?.array.index(number).ok_or_else(missing)?)
         }
-        (None, Some(task)) => of_task(&job, task, args.err)?,
+        None => task,
     };
+    if args.merge || args.label {
+        return merge::run(&job, task, args);
+    }
+    let path = task.map_or_else(|| Ok(job.dir.join(stream)), |task| of_task(&job, task, args.err))?;
     let failed = |e: io::Error| Failure::at("read", &path, &e);
     let mut file = File::open(&path).map_err(failed)?;
     if let Some(lines) = args.tail {
@@ -53,13 +57,13 @@ pub(super) fn run(args: &Logs) -> Outcome {
         }
     }
     if is_silent && !args.err && fs::metadata(job.dir.join("stderr")).is_ok_and(|errors| errors.len() > 0) {
-        complain(format_args!("job {0} printed errors alone: kos logs --err {0}", job.id));
+        complain(format_args!("job {0} wrote only to stderr; run `kos logs --err {0}`", job.id));
     }
     Ok(Exit::Done)
 }
 
 /// The file that the task at a position prints to, if each has one.
-fn of_task(job: &Job, task: u32, errors: bool) -> Outcome<PathBuf> {
+pub(super) fn of_task(job: &Job, task: u32, errors: bool) -> Outcome<PathBuf> {
     let spec = job.spec()?;
     let file = if errors { spec.error.or(spec.output) } else { spec.output };
     let status = job.status()?;
@@ -77,14 +81,14 @@ fn of_task(job: &Job, task: u32, errors: bool) -> Outcome<PathBuf> {
             Ok(job.dir.join("work").join(file))
         }
         _ => Err(Failure::new(format!(
-            "the tasks of job {} print to one file; for one of each, submit it with output=%a.out",
+            "cannot separate the tasks of job {}: they share one output file; submit the job with output=%a.out",
             job.id
         ))),
     }
 }
 
 /// Where the last lines begin, read from behind.
-fn start_of_last(file: &mut (impl Read + Seek), lines: usize) -> io::Result<u64> {
+pub(super) fn start_of_last(file: &mut (impl Read + Seek), lines: usize) -> io::Result<u64> {
     let end = file.seek(SeekFrom::End(0))?;
     let (mut start, mut ends) = (end, 0);
     while start > 0 && lines > 0 {
@@ -105,17 +109,17 @@ fn start_of_last(file: &mut (impl Read + Seek), lines: usize) -> io::Result<u64>
 }
 
 /// False when nobody reads it any more.
-fn print(bytes: &[u8]) -> Outcome<bool> {
+pub(super) fn print(bytes: &[u8]) -> Outcome<bool> {
     let mut out = io::stdout();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(e) if e.kind() == ErrorKind::BrokenPipe => Ok(false),
-        Err(e) => Err(Failure::new(format!("cannot print it: {e}"))),
+        Err(e) => Err(Failure::new(format!("cannot write to stdout: {e}"))),
     }
 }
 
 /// Waits a moment. False when the other end of a pipe is closed meanwhile: no write would tell while the job is silent.
-fn pause() -> bool {
+pub(super) fn pause() -> bool {
     let out = io::stdout();
     let mut watched = [PollFd::new(&out, PollFlags::empty())];
     // A signal only makes it shorter.

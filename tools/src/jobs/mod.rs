@@ -3,7 +3,9 @@
 
 mod args;
 pub(crate) mod find;
+mod here;
 mod logs;
+mod merge;
 mod options;
 mod progress;
 pub(crate) mod ps;
@@ -75,7 +77,9 @@ fn tell(place: &Place, jobs: &[String], word: &str) -> Outcome {
             match found.task {
                 None => found.job.tell(word),
                 Some(task) if word == CANCEL => found.job.tell(&format!("{word} {task}")),
-                Some(_) => Err(Failure::new(format!("{name}: one task alone can only be cancelled"))),
+                Some(_) => Err(Failure::new(format!(
+                    "cannot {word} {name}: it is a single task; name the whole job instead"
+                ))),
             }
         });
         if let Err(failure) = told {
@@ -110,7 +114,7 @@ fn each(jobs: impl Iterator<Item = Outcome<Job>>, act: impl Fn(&Job) -> Outcome<
 }
 
 /// Columns of the terminal that this is, if it is one.
-fn columns(of: &(impl AsFd + IsTerminal)) -> Option<usize> {
+pub(crate) fn columns(of: &(impl AsFd + IsTerminal)) -> Option<usize> {
     const UNKNOWN: usize = 80;
     let size = || tcgetwinsize(of).ok().map(|size| size.ws_col.into()).filter(|&columns| columns > 0);
     of.is_terminal().then(|| size().unwrap_or(UNKNOWN))

@@ -1,9 +1,9 @@
 //! One line about how far jobs are.
 
 use super::status::{Status, span};
+use crate::progress::bar;
 use std::time::SystemTime;
 
-const BAR: usize = 20;
 const SPINNER: [char; 4] = ['|', '/', '-', '\\'];
 
 pub(super) fn line(jobs: &[Status], turns: usize, now: SystemTime) -> String {
@@ -13,9 +13,8 @@ pub(super) fn line(jobs: &[Status], turns: usize, now: SystemTime) -> String {
     if let ([job], 0..=1) = (jobs, total) {
         return format!("{} {} {time}", SPINNER[turns % SPINNER.len()], job.word("state"));
     }
-    let full = (done + failed) * BAR as u64 / total.max(1);
-    let bar: String = (0..BAR as u64).map(|at| if at < full { '#' } else { '.' }).collect();
-    format!("[{bar}] {done} of {total} done, {} running, {failed} failed, {time}", sum("tasks_running"))
+    let bar = bar(done + failed, total);
+    format!("{bar} {done} of {total} done, {} running, {failed} failed, {time}", sum("tasks_running"))
 }
 
 #[cfg(test)]

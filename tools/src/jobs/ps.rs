@@ -60,7 +60,10 @@ pub(super) fn run(args: &Ps) -> Outcome {
         (jobs, left_out)
     };
     if left_out > 0 {
-        complain(format_args!("{left_out} older jobs are left out: add -n {}", jobs.len() + left_out));
+        complain(format_args!(
+            "{left_out} older jobs are not shown; to list them, add -n {}",
+            jobs.len() + left_out
+        ));
     }
     if args.json {
         let jobs: Value = jobs.into_iter().map(|job| Value::Object(job.0)).collect();
@@ -167,6 +170,6 @@ fn row(job: &Status, users: &HashMap<String, String>, now: SystemTime) -> [Strin
 
 /// The number of a user who is named, or given by number.
 pub(crate) fn uid_of(user: &str, users: &HashMap<String, String>) -> Outcome<u64> {
-    let none = || Failure::new(format!("{user}: no such user here; give the number"));
+    let none = || Failure::new(format!("{user}: no such user on this machine; use the numeric user ID"));
     kos_view::uid_of(user, users).ok_or_else(none)
 }

@@ -19,7 +19,10 @@ pub(super) fn run(args: &Chosen) -> Outcome {
 
 fn remove(job: &Job) -> Outcome<()> {
     if !job.status()?.has_ended() {
-        return Err(Failure::new(format!("job {0} has not ended; to end it: kos cancel {0}", job.id)));
+        return Err(Failure::new(format!(
+            "cannot remove job {0}: it has not finished; run `kos cancel {0}` first",
+            job.id
+        )));
     }
     fs::remove_dir_all(&job.dir).map_err(|e| Failure::at("remove", &job.dir, &e))
 }

@@ -2,7 +2,7 @@
 
 use super::args::Submit;
 use super::tree::{Job, Tree};
-use super::{spec, wait};
+use super::{here, spec, wait};
 use crate::cli::{Exit, Failure, Outcome, complain, say};
 use kos_core::job::sched::is_nowhere;
 use kos_types::limits::JOB_SPEC_BYTES_MAX;
@@ -65,7 +65,10 @@ pub(super) fn copy(tree: &Tree, path: &Path) -> Outcome<Job> {
     }
     for (number, line) in (1..).zip(text.split(|&byte| byte == b'\n')) {
         if line.starts_with(b"# KOS --") {
-            complain(format_args!("{}:{number}: this is a comment; options begin with #KOS", path.display()));
+            complain(format_args!(
+                "{}:{number}: this is a comment, not an option; write #KOS without a space",
+                path.display()
+            ));
         }
     }
     submit(tree, path, &text, mode)
@@ -75,7 +78,13 @@ fn command(tree: &Tree, args: &Submit) -> Outcome<Job> {
     let options = &args.options.0;
     let name = options.iter().find(|(key, _)| *key == "name").and_then(|(_, names)| names.last());
     let name = name.or_else(|| args.command.first()).map(String::as_str).unwrap_or_default();
-    submit(tree, Path::new(name), spec::text(options, &args.command).as_bytes(), 0o666)
+    let command = if args.here {
+        here::wrap(&args.place.dir()?, &args.command)?
+    } else {
+        here::warn_about_relative_paths(&args.command);
+        args.command.clone()
+    };
+    submit(tree, Path::new(name), spec::text(options, &command).as_bytes(), 0o666)
 }
 
 /// Drops a text under the last name of a path.
@@ -84,16 +93,17 @@ fn command(tree: &Tree, args: &Submit) -> Outcome<Job> {
 /// second one nobody else can drop a file of that name, and the newest job of that name is ours.
 pub(crate) fn submit(tree: &Tree, path: &Path, text: &[u8], mode: u32) -> Outcome<Job> {
     let refused = |why: String| Failure::new(format!("{}: {why}", path.display()));
-    let name = path.file_name().ok_or_else(|| refused("names no file".to_owned()))?;
+    let name = path.file_name().ok_or_else(|| refused("not a valid job name; use a file name".to_owned()))?;
     let dropped = tree.dir.join(name);
     let failed = |e: io::Error| Failure::at("write", &dropped, &e);
     let mut file = create(&dropped, mode).map_err(|e| match e.kind() {
         ErrorKind::InvalidInput => {
-            refused("a number names a job's directory: give it another name".to_owned())
+            refused("a number is reserved for a job ID; choose another name".to_owned())
         }
-        ErrorKind::AlreadyExists => {
-            refused(format!("{} is still being written: remove it", dropped.display()))
-        }
+        ErrorKind::AlreadyExists => refused(format!(
+            "{} is still being written by another program; wait, or remove that file",
+            dropped.display()
+        )),
         _ => failed(e),
     })?;
     let written = file.try_clone().and_then(|copy| file.write_all(text).map(|()| copy));
@@ -108,7 +118,9 @@ pub(crate) fn submit(tree: &Tree, path: &Path, text: &[u8], mode: u32) -> Outcom
     })?;
     let Some(job) = tree.named(Path::new(name)) else {
         fs::remove_file(&dropped).map_err(failed)?;
-        return Err(refused("copiers use such names for unfinished files: give it another name".to_owned()));
+        return Err(refused(
+            "names like .*, *~, *.tmp and *.part mark unfinished files; choose another name".to_owned(),
+        ));
     };
     close(last).map_err(failed)?;
     Ok(job)

@@ -25,13 +25,9 @@ impl Tree {
         match fs::metadata(&dir) {
             Ok(_) => Ok(Self { dir }),
             Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotConnected) => {
-                let line = format!(
-                    "no node answers at {}: start it (kos up), or say where it is mounted (--mount, KOS_MOUNT)",
-                    mount.display()
-                );
-                Err(Failure::not_running(line))
+                Err(Failure::not_mounted(&mount))
             }
-            Err(e) => Err(Failure::at("look at", &dir, &e)),
+            Err(e) => Err(Failure::at("access", &dir, &e)),
         }
     }
 
@@ -101,7 +97,7 @@ impl Job {
         let status = self.status()?;
         if status.has_ended() {
             let state = status.word("state");
-            return Err(Failure::new(format!("job {} has ended: it is {state}", self.id)));
+            return Err(Failure::new(format!("job {} has already finished; its state is {state}", self.id)));
         }
         self.write(word)
     }

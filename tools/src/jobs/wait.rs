@@ -6,7 +6,8 @@ use super::status::Status;
 use super::tree::{Job, Tree};
 use super::{columns, progress};
 use crate::cli::{Exit, Outcome, complain};
-use std::io::{self, Write};
+use crate::progress::draw;
+use std::io;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, SystemTime};
 use std::{fs, panic, thread};
@@ -37,18 +38,18 @@ pub(crate) fn until_end(jobs: &[Job]) -> Outcome<u8> {
                 let has_errors = fs::metadata(job.dir.join("stderr")).is_ok_and(|errors| errors.len() > 0);
                 let errors = if has_errors { "--err " } else { "" };
                 complain(format_args!(
-                    "job {id}: it failed with exit status {exit}; see kos logs {errors}{id}"
+                    "job {id} failed with exit status {exit}; run `kos logs {errors}{id}` to see its output"
                 ));
             } else {
                 let how = match status.word("state").as_str() {
-                    "failed" => "it failed".to_owned(),
-                    other => format!("it was {other}"),
+                    "failed" => "failed".to_owned(),
+                    other => format!("was {other}"),
                 };
                 let why = match status.word("reason").as_str() {
                     "-" => String::new(),
                     reason => format!(": {reason}"),
                 };
-                complain(format_args!("job {}: {how}{why}", job.id));
+                complain(format_args!("job {} {how}{why}", job.id));
             }
             highest = highest.max(u8::try_from(exit).unwrap_or(u8::MAX).max(1));
         }
@@ -85,10 +86,4 @@ fn look(jobs: &[Job], seen: &mut [Status]) {
             *seen = Status::parse(&text);
         }
     }
-}
-
-/// In place of the last line; a closed stderr is no reason to stop.
-fn draw(line: &str) {
-    const CLEAR_REST: &str = "\x1b[K";
-    let _unseen = write!(io::stderr(), "\r{line}{CLEAR_REST}");
 }

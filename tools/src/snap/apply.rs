@@ -70,7 +70,7 @@ fn open_file(path: &Path, how: OFlags) -> io::Result<File> {
     // A pipe in its place would wait.
     let how = how | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(open(path, how, Mode::RUSR | Mode::WUSR)?);
-    if file.metadata()?.is_file() { Ok(file) } else { Err(refused("it is no file")) }
+    if file.metadata()?.is_file() { Ok(file) } else { Err(refused("it is not a regular file")) }
 }
 
 impl Target {
@@ -89,7 +89,7 @@ impl Target {
         let mut dir = self.top.try_clone()?;
         let mut names: Vec<&[u8]> = below.split(|byte| *byte == b'/').collect();
         if !below.is_empty() && names.iter().any(|name| matches!(*name, b"" | b"." | b"..")) {
-            return Err(refused("the stream names something outside of the directory"));
+            return Err(refused("the stream contains a path outside of the directory"));
         }
         let last = names.pop().filter(|last| !last.is_empty()).unwrap_or(b".");
         for name in names {
@@ -140,9 +140,9 @@ impl Target {
             Op::Sum(sum) if bytes::sum(&open_file(&self.current()?.name.path, OFlags::RDONLY)?)? == *sum => {
                 Ok(())
             }
-            Op::Sum(_) => {
-                Err(refused("somebody has changed it here: put it back as it was, or as it is to be"))
-            }
+            Op::Sum(_) => Err(refused(
+                "the file was modified at the destination; restore its previous contents and receive the stream again",
+            )),
             Op::Attributes(path, wanted) => {
                 self.current = None;
                 attributes::give(&self.name(path)?.path, wanted)
@@ -192,7 +192,7 @@ impl Target {
     }
 
     fn current(&mut self) -> io::Result<&mut Current> {
-        self.current.as_mut().ok_or_else(|| refused("the stream has bytes of no file"))
+        self.current.as_mut().ok_or_else(|| refused("the stream is malformed: it has data before any file"))
     }
 
     fn writer(&mut self) -> io::Result<&File> {

@@ -2,11 +2,12 @@
 //! and no daemon.
 //!
 //! `tree` lists a snapshot, `plan` decides the steps from one to the next, `send` says them as `stream` has it; `receive` knows how far
-//! it is, and `apply` does each.
+//! it is, and `apply` does each. `manage` creates, lists and deletes snapshots.
 
 mod apply;
 mod attributes;
 mod bytes;
+mod manage;
 mod plan;
 mod receive;
 mod send;
@@ -29,6 +30,15 @@ pub(crate) struct Snap {
 
 #[derive(Debug, clap::Subcommand)]
 enum Way {
+    /// Take a snapshot of /kos/mem and print its name
+    ///
+    /// A snapshot is a read-only view under /kos/snap/NAME. It shares data with the live files and stays until you
+    /// delete it.
+    Create(manage::Create),
+    /// List the snapshots, newest first
+    List(manage::List),
+    /// Delete snapshots
+    Rm(manage::Remove),
     /// Write a snapshot to standard output as a stream
     ///
     /// Store the stream in a file, or pipe it to `kos snap receive` on another cluster. The stream includes owners,
@@ -63,6 +73,9 @@ struct Receive {
 
 pub(crate) fn run(args: &Snap) -> Outcome {
     match &args.way {
+        Way::Create(create) => manage::create(&args.mount, create),
+        Way::List(list) => manage::list(&args.mount, list),
+        Way::Rm(remove) => manage::remove(&args.mount, remove),
         Way::Send(send) => send::run(&args.mount, send),
         Way::Receive(receive) => receive::run(&receive.dir),
     }

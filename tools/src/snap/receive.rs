@@ -38,7 +38,7 @@ enum Verdict {
 /// The line that goes on.
 fn resume(head: &Head) -> String {
     let since = head.since.as_ref().map(|since| format!(" --since {since}")).unwrap_or_default();
-    format!("to go on: kos snap send {}{since} --resume {}", head.snapshot, head.from)
+    format!("to resume, run: kos snap send {}{since} --resume {}", head.snapshot, head.from)
 }
 
 fn judge(mark: Option<&Mark>, is_empty: bool, head: &Head) -> Verdict {
@@ -47,17 +47,23 @@ fn judge(mark: Option<&Mark>, is_empty: bool, head: &Head) -> Verdict {
         (Some(Mark::Gets(begun)), _) if begun.plan == head.plan && head.from <= begun.from => {
             return Verdict::Take(begun.from);
         }
-        (Some(Mark::Gets(begun)), _) => format!("has a part of {}; {}", begun.snapshot, resume(begun)),
+        (Some(Mark::Gets(begun)), _) => {
+            format!("has an incomplete transfer of {}; {}", begun.snapshot, resume(begun))
+        }
         (Some(Mark::Has(has)), _) if has == snapshot => return Verdict::IsThere,
         (Some(Mark::Has(has)), Some(since)) if has != since && has.name == since.name => {
-            format!("has another snapshot that was called {has}: leave --since out, and name a new directory")
+            format!(
+                "holds a different snapshot that was also named {has}; omit --since and use a new directory"
+            )
         }
         (Some(Mark::Has(has)), since) if since.as_ref() != Some(has) => {
-            format!("has {has}; type: kos snap send {snapshot} --since {has}, or name a new directory")
+            format!("has {has}; run: kos snap send {snapshot} --since {has}, or use a new directory")
         }
-        (None, _) if !is_empty => "is not empty, and has received nothing: name a new directory".to_owned(),
-        (None, Some(since)) => format!("does not have {since}: send that first, or leave --since out"),
-        _ if head.from != start => "has nothing of this stream: leave --resume out".to_owned(),
+        (None, _) if !is_empty => {
+            "is not empty and has never received a snapshot; use a new directory".to_owned()
+        }
+        (None, Some(since)) => format!("does not have {since}; send that snapshot first, or omit --since"),
+        _ if head.from != start => "has no partial transfer of this stream; omit --resume".to_owned(),
         _ => return Verdict::Take(start),
     };
     Verdict::Refuse(why)
@@ -66,14 +72,14 @@ fn judge(mark: Option<&Mark>, is_empty: bool, head: &Head) -> Verdict {
 pub(super) fn run(dir: &Path) -> Outcome {
     let (shown, failed) = (dir.display(), |error: io::Error| Failure::at("receive into", dir, &error));
     let begun = match io::stdin().is_terminal() {
-        true => Err(io::Error::other("it is a terminal; type: kos snap send NAME | kos snap receive DIR")),
+        true => Err(io::Error::other("it is a terminal; run: kos snap send NAME | kos snap receive DIR")),
         false => Reader::begin(io::stdin().lock()),
     };
     let (mut stream, head) = begun.map_err(|error| {
         // So whoever has lost the last words of a stream is told them again.
         let more = match mark(dir) {
             Ok(Some(Mark::Gets(begun))) => {
-                format!("; {shown} has a part of {}; {}", begun.snapshot, resume(&begun))
+                format!("; {shown} has an incomplete transfer of {}; {}", begun.snapshot, resume(&begun))
             }
             Ok(Some(Mark::Has(has))) => format!("; {shown} has {has}"),
             _ => String::new(),
@@ -100,7 +106,8 @@ pub(super) fn run(dir: &Path) -> Outcome {
     let_owner_in(&by_descriptor(&receiver.top).join(".")).and_then(|()| receiver.note()).map_err(failed)?;
     if let Err(error) = receiver.all(&mut stream) {
         let path = dir.join(OsStr::from_bytes(&receiver.subject));
-        let unnoted = receiver.note().err().map(|error| format!("; the last bytes are not stable: {error}"));
+        let unnoted =
+            receiver.note().err().map(|error| format!("; the last bytes could not be synced: {error}"));
         let goes_on = resume(&Head { from: receiver.noted, ..receiver.head });
         return Err(Failure::new(format!(
             "{}: {error}{}; {goes_on}",
@@ -108,7 +115,7 @@ pub(super) fn run(dir: &Path) -> Outcome {
             unnoted.unwrap_or_default()
         )));
     }
-    say(format_args!("{shown} is as {} was", receiver.head.snapshot));
+    say(format_args!("{shown} now matches the snapshot {}", receiver.head.snapshot));
     Ok(Exit::Done)
 }
 
@@ -121,14 +128,18 @@ fn take(dir: &Path) -> io::Result<File> {
     let top = File::open(dir.join("."))?;
     match top.try_lock() {
         Err(TryLockError::WouldBlock) => {
-            Err(io::Error::other("another kos snap receive works there: wait, or end it"))
+            Err(io::Error::other("another `kos snap receive` is using the directory; wait for it or stop it"))
         }
         locked => locked.map(|()| top).map_err(io::Error::from),
     }
 }
 
 fn mark(dir: &Path) -> io::Result<Option<Mark>> {
-    let unknown = |_| io::Error::other(format!("its attribute {MARK} is of another version of kosfs"));
+    let unknown = |_| {
+        io::Error::other(format!(
+            "its attribute {MARK} was written by another version of kosfs; use a new directory"
+        ))
+    };
     let bytes = attributes::value(&dir.join("."), MARK.as_bytes())?;
     bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(unknown)).transpose()
 }

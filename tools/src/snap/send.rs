@@ -5,6 +5,7 @@ use super::stream::{Hash, Head, Op, Position, Snapshot, Writer};
 use super::tree::Tree;
 use super::{Send, attributes, bytes};
 use crate::cli::{Exit, Failure, Outcome, shell_word};
+use crate::past::{SNAPSHOTS, no_such_snapshot};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal as _};
@@ -13,8 +14,6 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
-/// Where a mount has them.
-const SNAPSHOTS: &str = "snap";
 /// Small frames are written together.
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -25,7 +24,7 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
         let name = shell_word(&args.name);
         let how =
             format!("kos snap send {name} > FILE, or kos snap send {name} | ssh HOST kos snap receive DIR");
-        return Err(Failure::new(format!("a snapshot is nothing for a terminal; type: {how}")));
+        return Err(Failure::new(format!("refusing to write a binary stream to a terminal; use: {how}")));
     }
     let old = since.as_ref().map(|(_, top)| Tree::read(top)).transpose()?.unwrap_or_default();
     let new = Tree::read(&top)?;
@@ -33,7 +32,7 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
     let (from, since) = (args.resume.unwrap_or_default(), since.map(|(since, _)| since));
     if from.step > steps.len() as u64 {
         return Err(Failure::new(
-            "--resume is of another stream: type the whole line that kos snap receive said",
+            "the --resume position belongs to another stream; run the exact command that `kos snap receive` printed",
         ));
     }
     let head = Head { plan: hash(&snapshot, since.as_ref(), &steps), snapshot, since, from };
@@ -55,7 +54,7 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
     for sent in head.since.iter().chain([&head.snapshot]) {
         if find(mount, OsStr::from_bytes(&sent.name))?.0 != *sent {
             return Err(Failure::new(format!(
-                "{sent} is another snapshot by now: receive it into a new directory"
+                "the snapshot {sent} was replaced during the transfer; send it again, into a new directory"
             )));
         }
     }
@@ -66,20 +65,19 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
 /// The snapshot of this name, and its top.
 fn find(mount: &Path, name: &OsStr) -> Outcome<(Snapshot, PathBuf)> {
     let (all, mut parts) = (mount.join(SNAPSHOTS), Path::new(name).components());
-    let none = || {
-        Failure::new(format!("no snapshot {}; which there are says: ls {}", shell_word(name), all.display()))
-    };
+    let none = || no_such_snapshot(name);
     let (Some(Component::Normal(name)), None) = (parts.next(), parts.next()) else { return Err(none()) };
     let top = all.join(name);
     match fs::metadata(&top) {
         Ok(found) => {
             Ok((Snapshot { name: name.as_bytes().to_vec(), taken: (found.ctime(), found.ctime_nsec()) }, top))
         }
-        Err(_) if !all.exists() => {
-            Err(Failure::new(format!("{} is no whole mount of kosfs: name one by --mount", mount.display())))
-        }
+        Err(_) if !all.exists() => Err(Failure::new(format!(
+            "{} is not a full kosfs mount; give the mount point with --mount",
+            mount.display()
+        ))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(none()),
-        Err(error) => Err(Failure::at("look at", &top, &error)),
+        Err(error) => Err(Failure::at("access", &top, &error)),
     }
 }
 

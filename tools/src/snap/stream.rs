@@ -162,7 +162,7 @@ impl<R: Read> Reader<R> {
     pub(super) fn begin(from: R) -> io::Result<(Self, Head)> {
         let mut reader = Self { from, hash: Hash::default(), data: Vec::new() };
         if reader.bytes(BEGIN.len())? != BEGIN {
-            return Err(invalid("this is nothing that kos snap send wrote, or a later version of it did"));
+            return Err(invalid("it is not a stream from `kos snap send`, or it comes from a newer version"));
         }
         reader.frame().map(|head| (reader, head))
     }

@@ -239,7 +239,7 @@ fn the_command_seals_files_and_trees() {
     fs::write(&outside, b"x").expect("write");
     let (code, said) = kos(&["unseal", "-r"], &[&dir, &outside, &dir.join("none")]);
     assert!(code == Some(1) && said.contains("unsealed: 3 files"), "{said}");
-    assert!(said.contains("not a file of kosfs") && said.contains("No such file"), "{said}");
+    assert!(said.contains("is not on kosfs") && said.contains("No such file"), "{said}");
     assert!(files.iter().all(|file| get(file, SEAL) == "0"));
     let _writer = OpenOptions::new().write(true).open(&files[1]).expect("open");
     let (code, said) = kos(&["seal", "-r"], &[&dir]);

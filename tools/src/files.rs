@@ -1,0 +1,88 @@
+//! Access to files under a mount, shared by the commands that manage them: extended attributes and directory walks.
+
+use crate::cli::{Failure, Outcome};
+use crate::mounts;
+use crate::past::is_gone;
+use rustix::fs::{getxattr, listxattr};
+use rustix::io::Errno;
+use serde_json::Value;
+use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+/// The kernel's limit for one attribute value and for the list of names.
+const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+
+/// An existing path on kosfs.
+pub(crate) struct Located {
+    /// The absolute path without symbolic links.
+    pub(crate) path: PathBuf,
+    pub(crate) mount: PathBuf,
+}
+
+/// Finds the kosfs mount of a path. Any other filesystem would silently store kosfs attributes, so it is refused.
+pub(crate) fn locate(given: &Path) -> Outcome<Located> {
+    let path = given.canonicalize().map_err(|error| Failure::at("access", given, &error))?;
+    let table = mounts::table().map_err(|error| Failure::at("find the mount of", given, &error))?;
+    let around = table.into_iter().filter(|mount| path.starts_with(&mount.point));
+    match around.max_by_key(|mount| mount.point.as_os_str().len()) {
+        Some(mount) if mount.is_kosfs() => Ok(Located { path, mount: mount.point }),
+        _ => Err(Failure::new(format!(
+            "{} is not on kosfs; use a path under a kosfs mount, such as /kos/mem",
+            given.display()
+        ))),
+    }
+}
+
+/// Returns the value of an extended attribute, or `None` if the attribute has no value.
+pub(crate) fn attribute(path: &Path, name: &str) -> Outcome<Option<String>> {
+    let mut value = vec![0; ATTRIBUTE_BYTES_MAX];
+    match getxattr(path, name, &mut value[..]) {
+        Ok(len) => Ok(Some(String::from_utf8_lossy(&value[..len]).into_owned())),
+        Err(Errno::NODATA) => Ok(None),
+        Err(error) => Err(Failure::at(&format!("read {name} of"), path, &error.into())),
+    }
+}
+
+/// Returns true if the attribute is set on the path itself rather than inherited.
+pub(crate) fn has_own_attribute(path: &Path, name: &str) -> Outcome<bool> {
+    let mut names = vec![0_u8; ATTRIBUTE_BYTES_MAX];
+    let len = listxattr(path, &mut names[..])
+        .map_err(|error| Failure::at("list the attributes of", path, &error.into()))?;
+    Ok(names[..len].split(|&byte| byte == 0).any(|own| own == name.as_bytes()))
+}
+
+/// Reads the cluster's status from a mount.
+pub(crate) fn cluster_status(mount: &Path) -> Outcome<Value> {
+    let path = mount.join("sys/status");
+    let text = fs::read(&path).map_err(|error| Failure::at("read", &path, &error))?;
+    serde_json::from_slice(&text).map_err(|error| Failure::at("parse", &path, &error.into()))
+}
+
+/// Visits `top` and everything below it. Skips other filesystems and entries that are deleted during the walk, and
+/// follows no symbolic links below `top`.
+pub(crate) fn walk(top: &Path, mut visit: impl FnMut(&Path, &Metadata) -> Outcome<()>) -> Outcome<()> {
+    let root = fs::metadata(top).map_err(|error| Failure::at("access", top, &error))?;
+    visit(top, &root)?;
+    let mut dirs: Vec<PathBuf> = root.is_dir().then(|| top.to_owned()).into_iter().collect();
+    while let Some(dir) = dirs.pop() {
+        let entries = match fs::read_dir(&dir) {
+            Err(error) if is_gone(&error) => continue,
+            entries => entries.map_err(|error| Failure::at("list", &dir, &error))?,
+        };
+        for entry in entries {
+            let path = entry.map_err(|error| Failure::at("list", &dir, &error))?.path();
+            let metadata = match fs::symlink_metadata(&path) {
+                Err(error) if is_gone(&error) => continue,
+                metadata => metadata.map_err(|error| Failure::at("access", &path, &error))?,
+            };
+            if metadata.dev() == root.dev() {
+                visit(&path, &metadata)?;
+                if metadata.is_dir() {
+                    dirs.push(path);
+                }
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,39 @@
+//! `kos submit --here`: starts a command in the submitter's current directory instead of the job's work directory.
+
+use crate::cli::{Failure, Outcome, complain};
+use std::path::Path;
+
+/// The job finds the directory through `KOS_MOUNT`, because the mount point can differ between machines.
+const CHANGE_DIRECTORY: &str = r#"cd "$KOS_MOUNT/$1" && shift && exec "$@""#;
+
+/// Returns a command that runs `command` in the current directory, which must be under `mount`.
+pub(super) fn wrap(mount: &Path, command: &[String]) -> Outcome<Vec<String>> {
+    let current = std::env::current_dir().map_err(|error| Failure::at("access", Path::new("."), &error))?;
+    let mount = mount.canonicalize().map_err(|error| Failure::at("access", mount, &error))?;
+    let refused = |why: &str| Failure::new(format!("cannot start the job in {}: {why}", current.display()));
+    let Ok(relative) = current.strip_prefix(&mount) else {
+        let shared = mount.join("mem");
+        return Err(refused(&format!("it is not on the kosfs mount; work under {}", shared.display())));
+    };
+    let relative = relative.to_str().ok_or_else(|| refused("the path is not UTF-8; rename the directory"))?;
+    if command.first().is_some_and(|program| program.ends_with(".wasm")) {
+        return Err(refused("--here does not support WebAssembly programs; use absolute paths instead"));
+    }
+    let shell = ["/bin/sh", "-c", CHANGE_DIRECTORY, "kos-here", relative].map(str::to_owned);
+    Ok(shell.into_iter().chain(command.iter().cloned()).collect())
+}
+
+/// Warns about the first word that names a file relative to the current directory, which the job will not find.
+pub(super) fn warn_about_relative_paths(command: &[String]) {
+    // A program name without a slash is looked up in PATH, not in the current directory.
+    let skipped = usize::from(command.first().is_some_and(|program| !program.contains('/')));
+    let is_relative_file = |word: &&String| {
+        let path = Path::new(word);
+        path.is_relative() && path.file_name().is_some() && path.exists()
+    };
+    if let Some(word) = command.iter().skip(skipped).find(is_relative_file) {
+        complain(format_args!(
+            "warning: the job starts in its own directory and will not find {word:?}; add --here or use an absolute path"
+        ));
+    }
+}

@@ -1,0 +1,122 @@
+//! `kos logs --merge` and `--label`: prints several output files of a job as one stream, line by line.
+
+use super::args::Logs;
+use super::logs::{CHUNK, of_task, pause, print, start_of_last};
+use super::tree::Job;
+use crate::cli::{Exit, Failure, Outcome};
+use std::fs::File;
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::path::PathBuf;
+
+/// The number of tasks whose output is merged; also the largest number of ranks.
+const TASKS_MAX: u64 = 1024;
+
+/// One output file. It is opened for each read, so that many tasks need no more than one descriptor.
+struct Source {
+    path: PathBuf,
+    prefix: String,
+    /// The start of the first line that has not been printed; `None` before the first read.
+    offset: Option<u64>,
+}
+
+/// `task` is the position of the only task to print.
+pub(super) fn run(job: &Job, task: Option<u32>, args: &Logs) -> Outcome {
+    let mut sources = sources(job, task, args)?;
+    loop {
+        let is_last = !args.follow || job.status()?.has_ended();
+        for source in &mut sources {
+            loop {
+                let lines =
+                    source.read(args.tail, is_last).map_err(|e| Failure::at("read", &source.path, &e))?;
+                if lines.is_empty() {
+                    break;
+                }
+                if !print(&lines)? {
+                    return Ok(Exit::Done);
+                }
+            }
+        }
+        if is_last || !pause() {
+            return Ok(Exit::Done);
+        }
+    }
+}
+
+fn sources(job: &Job, task: Option<u32>, args: &Logs) -> Outcome<Vec<Source>> {
+    let count = job.status()?.count("tasks");
+    let tasks: Vec<Option<u32>> = match task {
+        None if args.label && count > TASKS_MAX => {
+            return Err(Failure::new(format!(
+                "cannot label the output of job {}: it has more than {TASKS_MAX} tasks; choose one with --task",
+                job.id
+            )));
+        }
+        None if args.label && count > 1 => (0..count as u32).map(Some).collect(),
+        task => vec![task],
+    };
+    let array = job.spec()?.array;
+    let streams: &[bool] = if args.merge { &[false, true] } else { &[args.err] };
+    let mut sources: Vec<Source> = Vec::new();
+    for task in tasks {
+        for &is_stderr in streams {
+            let path = match task {
+                Some(task) => of_task(job, task, is_stderr)?,
+                None => job.dir.join(if is_stderr { "stderr" } else { "stdout" }),
+            };
+            let prefix =
+                if args.label { format!("{}: ", array.number(task.unwrap_or(0))) } else { String::new() };
+            // Without the `error` key, both streams of a task are in one file.
+            if sources.last().is_none_or(|last| last.path != path) {
+                sources.push(Source { path, prefix, offset: None });
+            }
+        }
+    }
+    Ok(sources)
+}
+
+impl Source {
+    /// Returns the next complete lines with their prefix. An unfinished line is returned only if `is_last`, or if it
+    /// fills a whole chunk.
+    fn read(&mut self, tail: Option<usize>, is_last: bool) -> io::Result<Vec<u8>> {
+        let mut file = match File::open(&self.path) {
+            // The task has not started yet.
+            Err(e) if e.kind() == ErrorKind::NotFound => {
+                self.offset = Some(0);
+                return Ok(Vec::new());
+            }
+            file => file?,
+        };
+        let offset = match (self.offset, tail) {
+            (None, Some(lines)) => start_of_last(&mut file, lines)?,
+            (offset, _) => offset.unwrap_or(0),
+        };
+        file.seek(SeekFrom::Start(offset))?;
+        let mut chunk = Vec::new();
+        file.take(CHUNK as u64).read_to_end(&mut chunk)?;
+        let unfinished = if is_last || chunk.len() == CHUNK { chunk.len() } else { 0 };
+        let len = chunk.iter().rposition(|&byte| byte == b'\n').map_or(unfinished, |at| at + 1);
+        self.offset = Some(offset + len as u64);
+        let mut lines = Vec::new();
+        for line in chunk[..len].split_inclusive(|&byte| byte == b'\n') {
+            lines.extend([self.prefix.as_bytes(), line.strip_suffix(b"\n").unwrap_or(line), b"\n"].concat());
+        }
+        Ok(lines)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unfinished_line_is_held_back_until_the_last_read() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let mut source = Source { path: dir.path().join("out"), prefix: "3: ".to_owned(), offset: None };
+        assert_eq!(source.read(None, false).expect("missing file"), b"");
+        std::fs::write(&source.path, "one\ntw").expect("write");
+        assert_eq!(source.read(None, false).expect("read"), b"3: one\n");
+        assert_eq!(source.read(None, false).expect("read"), b"");
+        std::fs::write(&source.path, "one\ntwo").expect("write");
+        assert_eq!(source.read(None, true).expect("read"), b"3: two\n");
+    }
+}
