@@ -7,6 +7,8 @@ mod files;
 pub(crate) mod help;
 mod node;
 mod output;
+#[cfg(test)]
+mod reference;
 mod services;
 mod values;
 
