@@ -1,0 +1,14 @@
+//! Scheduling priority for the threads whose delay would look like a failure: heartbeats, session renewals and Raft.
+
+/// The niceness of such a thread. The kernel gives it about nine times the CPU share of an ordinary thread.
+const NICENESS: i32 = -10;
+
+/// Raises the priority of the calling thread. Threads and processes that it starts afterwards inherit the priority.
+///
+/// Only a process with `CAP_SYS_NICE` may do this. Any other keeps its priority, which is slower under load but still correct.
+pub fn raise_thread_priority() {
+    match rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICENESS) {
+        Ok(()) | Err(rustix::io::Errno::ACCESS | rustix::io::Errno::PERM) => {}
+        Err(e) => crate::log!("cannot raise the priority of a thread: {e}"),
+    }
+}
