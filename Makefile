@@ -48,6 +48,7 @@ TEST_DEPS += e2fsprogs# the disks of the chaos suite's machines
 TEST_DEPS += procps# pgrep finds the processes that the chaos suite stops
 TEST_DEPS += shellcheck# lints shell scripts
 TEST_DEPS += python3-venv# installs ruff and mypy, and the Python tools of the long suites
+TEST_DEPS += sudo# the tutorials run as an ordinary user
 TEST_DEPS += googletest# an example: a real C++ project to compile
 # For the long suites only: it is large, and brings a server of its own
 SOAK_DEPS += postgresql# initdb, pgbench, recovery and checksums
@@ -70,6 +71,7 @@ TEST += --config 'target."cfg(unix)".runner = ["sudo", "-E", "env", "PATH=$(PATH
 endif
 
 MACHINES := $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)"
+TUTORIALS := $(MACHINES) tests/tutorials/run.py
 CHAOS := $(MACHINES) tests/chaos/run.py
 # One of each kind.
 FAULTS := kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-disk-8,full,flicker,down,drain,upgrade
@@ -166,6 +168,7 @@ test-others:
 	@$(STEP) suites-programs tests/suites/tools.sh
 	@$(STEP) machines $(TEST) --test cli -- --test-threads 2 machines::
 	@$(STEP) demo $(MACHINES) examples/serve/machines.sh
+	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/{one-machine,three-machines}.md docs/{JOBS,KERNELS}.md docs/guides/{slurm,services,small-file-datasets}.md
 	@$(STEP) suites tests/suites/run.sh
 	@$(STEP) suites-cluster tests/suites/run.sh --nodes 6 --lose pjdfstest fio fsx-two-mounts sqlite-two-mounts
 	@$(STEP) suites-fuser env KOS_SESSION=fuser tests/suites/run.sh pjdfstest fsx
@@ -205,6 +208,7 @@ soak: build
 	@$(STEP) workflows $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" tests/slurm/workflows.py
 	@$(STEP) manifests tests/suites/manifests.sh
 	@$(STEP) parallel $(MACHINES) tests/slurm/parallel.sh
+	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/distributed-training.md docs/guides/{python-environments,huggingface-cache}.md
 	@$(STEP) package tools/package.sh
 	@$(STEP) boot tests/boot/run.sh kosfs_*.deb
 	@$(STEP) one-mount tests/suites/run.sh --long one-mount & one=$$!; two=0; \
