@@ -48,7 +48,7 @@ class Run:
         self.working: dict[int, subprocess.Popen[bytes]] = {}
         self.faults = list[Fault]()
         self.stuck = list[str]()
-        self.audit, self.rebuild_delay = Audit(machines), rebuild_delay
+        self.audit = Audit(machines)
         machines.environment["KOS_TEST_REBUILD_DELAY"] = str(rebuild_delay)
 
     def note(self, *words: object) -> None:
@@ -117,7 +117,7 @@ class Run:
         hits_all = name == "all-halt"
         self.note(name, "on", "all" if hits_all else victim, "(leads)" if victim == first else "")
         effect, inject = CATALOG[name]
-        scene = Scene(self.machines, victim, self.audit, self.rebuild_delay, self.rest, self.mend)
+        scene = Scene(self.machines, victim, self.audit, self.rest, self.mend)
         if effect is Effect.CRASH:
             scene.crashed.update(self.machines.all if hits_all else [victim])
         if name in SCENARIOS:

@@ -1,6 +1,7 @@
 """Faults with several steps, and the effect that each fault may have on programs."""
 
 import random
+import re
 import subprocess
 import time
 from collections.abc import Callable
@@ -15,8 +16,10 @@ from audit import Audit
 from machines import STATE, Machines
 from oplog import HOME
 
-# Seconds for failure detection and the start of a rebuild, in addition to the rebuild delay.
-REBUILD_MARGIN = 6
+# Seconds that the cluster gets to rebuild or free shards.
+REPAIR_TIME = 4
+# Seconds until the leader must give up on an absent machine, with the longest rebuild delay.
+AWAY_LIMIT = 120
 
 
 class Effect(Enum):
@@ -34,7 +37,6 @@ class Scene:
     machines: Machines
     victim: int
     audit: Audit
-    rebuild_delay: int
     stop_programs: Callable[[int, float], bool]
     restart: Callable[[int], None]
     crashed: set[int] = field(default_factory=set)
@@ -48,9 +50,17 @@ class Scene:
         self.machines.halt(*machines)
 
     def outlast_rebuild_delay(self) -> None:
-        until = time.monotonic() + self.rebuild_delay + REBUILD_MARGIN
+        """Writes witnesses and waits until the leader logs that the victim's rebuild delay has expired."""
+        event = re.compile(rf"10\.77\.0\.{self.victim}:\d+ stays away")
+
+        def expiries() -> int:
+            return len(event.findall((self.machines.directory / "timeline").read_text(errors="replace")))
+
+        before = expiries()
         self.audit.write(random.choice(self.others()), "degraded")
-        time.sleep(max(0, until - time.monotonic()))
+        if not self.machines.wait(lambda: expiries() > before, AWAY_LIMIT * self.machines.patience):
+            self.audit.violations.append(f"the rebuild delay of machine {self.victim} does not expire")
+        time.sleep(REPAIR_TIME)
 
     def copy_disk(self, to: Path) -> None:
         """Takes a crash-consistent image of the victim's disk, as a hypervisor's snapshot does."""
@@ -85,7 +95,7 @@ def second_fault(scene: Scene) -> None:
     scene.machines.boot(scene.victim)
     scene.restart(scene.victim)
     # Leaves the cluster time to free shards that it wrongly considers surplus.
-    time.sleep(REBUILD_MARGIN)
+    time.sleep(REPAIR_TIME)
     scene.audit.check_mount(scene.victim, f"while machine {second} is off")
     scene.audit.check_disks(survivors, f"while machine {second} is off")
     scene.machines.boot(second)
