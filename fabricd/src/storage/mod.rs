@@ -15,6 +15,7 @@ pub(crate) mod memory_shares;
 pub(crate) mod memory_tier;
 pub(crate) mod near;
 pub(crate) mod nodes;
+mod rebuild_delay;
 pub(crate) mod redundancy;
 pub(crate) mod repair;
 pub(crate) mod reservations;

@@ -11,9 +11,10 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_rpc::{Asked, Identity, MachinePart, Member, ShardClient, ShardName, ShardStatus, is_rack, rack};
-use kos_types::{Error, Kind, NodeId, Policy, Result, lock, patience};
+use kos_types::{Error, Kind, NodeId, Policy, Result, lock};
 
 use super::location::{PlaceId, ShardLocation, TierId};
+use super::rebuild_delay;
 use super::stragglers::{SYNC_LIMIT, Stragglers};
 use crate::status::Away;
 
@@ -40,8 +41,6 @@ const LOOK: Duration = Duration::from_millis(100);
 const SLOW_TIMES: u32 = 32;
 const SLOW_MIN: Duration = Duration::from_millis(100);
 const SLOW_MAX: Duration = Duration::from_secs(2);
-/// What a node has is written anew when it was away for so long.
-const LOST_AFTER: Duration = Duration::from_mins(1);
 
 /// One of them.
 pub(crate) struct OtherNode {
@@ -71,6 +70,8 @@ pub(crate) struct OtherNode {
     is_empty: AtomicBool,
     /// When it answered last, or the start.
     heard: Mutex<Instant>,
+    /// The node's shards are rebuilt elsewhere after it has been unreachable for this long.
+    rebuild_delay: Duration,
     away: Mutex<Option<Away>>,
     /// Microseconds that a read takes lately.
     usual: AtomicU64,
@@ -138,6 +139,7 @@ impl OtherNode {
             is_drained: AtomicBool::new(false),
             is_empty: AtomicBool::new(false),
             heard: Mutex::new(Instant::now()),
+            rebuild_delay: rebuild_delay::configured()?,
             away: Mutex::default(),
             usual: AtomicU64::new(0),
             status: Mutex::default(),
@@ -267,7 +269,7 @@ impl OtherNode {
                 self.is_missed(&e);
                 let answered = self.answers.swap(false, Ordering::Relaxed);
                 self.client.hang_up();
-                if lock(&self.heard).elapsed() < patience(LOST_AFTER) {
+                if lock(&self.heard).elapsed() < self.rebuild_delay {
                     return if answered { News::Silent } else { News::None };
                 }
                 if self.is_lost.swap(true, Ordering::Relaxed) { News::None } else { News::Lost }
