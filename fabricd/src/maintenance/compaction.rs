@@ -15,6 +15,7 @@ use kos_types::{Error, ExtentPut, Ino, Kind, Op, Origin, Pin, Policy, Result, Se
 use crate::committer::NodeState;
 use crate::maintenance::destage::destage;
 use crate::storage::reservations::coded;
+use crate::storage::safety::tolerates_a_loss;
 use crate::sync::thread::{Stop, Worker};
 
 /// Time between looks at whether a pass is due.
@@ -127,12 +128,23 @@ impl Pass<'_> {
                     run.end()
                 } else {
                     let sparse = used.get(&put.stripe).is_some_and(|used| used * 2 < stripe.len);
-                    let due = stripe.policy != policy || (sparse && !is_held(stripe.birth));
+                    let due =
+                        self.needs_recoding(stripe.policy, policy) || (sparse && !is_held(stripe.birth));
                     run.add(put, due)
                 };
                 Ok(going && self.rewrite_all(file, ended)?)
             })?;
         Ok(done && self.rewrite_all(file, run.end())?)
+    }
+
+    /// Whether a stripe is stored otherwise than its file's policy says. The code that is used while a member is away is no
+    /// reason to rewrite older stripes.
+    fn needs_recoding(&self, stored: Policy, wanted: Policy) -> bool {
+        if (Policy { geometry: wanted.geometry, ..stored }) != wanted {
+            return true;
+        }
+        let tiers = self.node.stripes.tiers();
+        stored != wanted && (tiers.geometry_now() == tiers.geometry() || tiers.nodes.members() <= 2)
     }
 
     /// Every extent that has one with its stripe, in the order of files and offsets; answers false when `act`
@@ -193,6 +205,14 @@ impl Pass<'_> {
     }
 
     fn rewrite(&self, ino: Ino, policy: Policy, extents: Vec<ExtentPut>, bytes: &mut u64) -> Result<()> {
+        let live = self.node.stripes.tiers().live();
+        if tolerates_a_loss(policy.geometry, live.members) && !tolerates_a_loss(policy.geometry, live.nodes())
+        {
+            return Err(Error::new(
+                Kind::Busy,
+                "compact: the new stripe would not survive the loss of a node",
+            ));
+        }
         let len = extents.iter().map(|put| put.len).sum::<u64>();
         // No write has asked for them.
         if policy.pin == Pin::Ram

@@ -52,7 +52,7 @@ impl Owner for NodeState {
     }
 
     fn has_taken(&self) {
-        self.policies.code_as(self.stripes.tiers().geometry());
+        self.policies.code_as(self.stripes.tiers().geometry_now());
     }
 
     fn spread(&self, stop: &Stop) -> Result<()> {

@@ -1,5 +1,6 @@
 //! Disks that do not answer: told, and what they hold is rebuilt on the others when it takes long.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -33,7 +34,13 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         let (mut dirs, mut all) = (Vec::new(), Vec::new());
         let mut metadata = Seen::default();
         let mut judge = false;
+        let mut silent_nodes = BTreeSet::new();
         while stop.sleep(PERIOD) {
+            // The default code and the counts of stripes follow the nodes that answer.
+            let tiers = node.stripes.tiers();
+            node.policies.code_as(tiers.geometry_now());
+            let before = std::mem::replace(&mut silent_nodes, tiers.nodes.silent());
+            judge |= !silent_nodes.is_subset(&before);
             let what = "Changes and fsync fail until it has answered";
             // A commit that nobody waited for any more has brought stripes that are not judged.
             let answered = look(&node, &mut metadata, &node.db.status(), what);

@@ -27,12 +27,26 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         while stop.sleep(PERIOD) {
             if tried.elapsed() >= RETRY {
                 node.stripes.defects.unpark();
+                if let Err(e) = recount_lost(&node) {
+                    kos_types::log!(
+                        "fabricd: cannot list the stripes of snapshots: {e}; retrying in {RETRY:?}"
+                    );
+                }
                 tried = Instant::now();
             }
             round(&node, stop, &mut said);
             *lock(&node.rebuilding) = None;
         }
     })
+}
+
+/// Stops counting lost stripes that only automatic snapshots reference: their files were removed or overwritten.
+fn recount_lost(node: &NodeState) -> Result<()> {
+    if node.stripes.defects.has_lost() {
+        let held = kos_core::automatic::held(&*node.db)?;
+        node.stripes.defects.set_uncounted(held.stripes.into_iter().map(|(_, id, _)| id));
+    }
+    Ok(())
 }
 
 /// Go through the list until what is left cannot be helped now.

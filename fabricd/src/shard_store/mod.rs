@@ -383,6 +383,12 @@ impl Shelf for Inner {
         let new = self.shards.tiers.append(Target::from(kept), first_place(name), &beside, &[bytes])?;
         let stays = new.tier == TierId::Memory && kept.1 == Pin::Ram;
         let record = if stays { new.encode_pinned() } else { new.encode() };
+        // A power cut must leave the old copy or the new one: the old one may be the last good copy.
+        let replaces_durable = self.shards.spot(name.0, name.1)?.is_some_and(|old| old.tier == TierId::Disk);
+        if replaces_durable && new.tier == TierId::Disk {
+            let synced = self.shards.tiers.sync(&BTreeSet::from([new.place]));
+            synced.into_iter().try_for_each(|(_, synced)| synced)?;
+        }
         let old = {
             let _alone = lock(&self.indexing);
             let old = self.shards.spot(name.0, name.1)?;
@@ -391,6 +397,9 @@ impl Shelf for Inner {
             old
         };
         self.shards.forget(name.0, name.1);
+        if replaces_durable {
+            self.sync_index()?;
+        }
         if let Some(old) = old {
             self.shards.tiers.free(&old)?;
         }

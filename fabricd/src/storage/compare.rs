@@ -2,7 +2,7 @@
 //! written anew.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kos_core::{Tables, keys, record};
 use kos_rpc::ShardName;
@@ -10,19 +10,23 @@ use kos_types::{Result, StripeId};
 
 use super::Log;
 use super::nodes::OtherNode;
+use super::repair::Move;
+use super::safety::Surplus;
 use super::stripes::Stripes;
 
 /// Shards compared at once.
 const SHARDS_MAX: usize = 8192;
 /// What the node may take for a list of them.
 const LIST_LIMIT: Duration = Duration::from_secs(10);
+/// One batch verifies surplus shards for this long; the rest wait for the next batch.
+const VERIFY_LIMIT: Duration = Duration::from_secs(1);
 
 /// What came of it.
 #[derive(Debug, Default)]
 pub(crate) struct Compared {
     /// Shards that nothing named any more.
     pub(crate) freed: u64,
-    /// Shards that nothing names yet, and that something may be about to name.
+    /// Shards that nothing names yet, and that something may be about to name; and surplus shards that may be needed.
     pub(crate) undecided: Vec<ShardName>,
     /// Shards that it should have.
     pub(crate) lacking: u64,
@@ -97,7 +101,7 @@ impl Stripes {
         }
     }
 
-    /// Have a node free those that nothing names or is about to name.
+    /// Has a node free the shards of dead stripes, and the surplus shards that live stripes do not need.
     fn free_extra(
         &self,
         node: &OtherNode,
@@ -108,34 +112,63 @@ impl Stripes {
         if extra.is_empty() {
             return Ok(());
         }
+        let mut mine = BTreeSet::new();
+        let settled = self.settle(node, extra, log, (&mut mine, compared));
+        self.repairing().retain(|id| !mine.contains(id));
+        settled
+    }
+
+    /// Frees, adopts or postpones each shard. `mine` collects the stripes that were locked against repairs.
+    fn settle(
+        &self,
+        node: &OtherNode,
+        extra: &[ShardName],
+        log: &dyn Log,
+        (mine, compared): (&mut BTreeSet<StripeId>, &mut Compared),
+    ) -> Result<()> {
         // In this order: what is committed is named before it is no more under way.
         let under_way = self.uncommitted.under_way();
-        let (mut mine, mut free) = (BTreeSet::new(), Vec::new());
+        let (began, holder) = (Instant::now(), node.client.node());
+        let (mut free, mut adopted) = (Vec::new(), Vec::<Move>::new());
         for &(id, index) in extra {
+            let name = (id, index);
+            // Checked before the stripe is locked, so that a shard that stays does not delay the stripe's rebuild.
+            let stripe = kos_core::read::stripe(&*self.db, id)?;
+            let must_wait = match stripe.filter(|stripe| stripe.placement.node(index) != holder) {
+                Some(stripe) => {
+                    began.elapsed() > VERIFY_LIMIT
+                        || adopted.last().is_some_and(|adoption| adoption.id == id)
+                        || self.decide_surplus(holder, name, &stripe)? == Surplus::Keep
+                }
+                None => false,
+            };
             // Whoever repairs it may be putting it there.
-            if under_way.contains(&id) || !mine.contains(&id) && !self.repairing().insert(id) {
-                compared.undecided.push((id, index));
+            if must_wait || under_way.contains(&id) || !mine.contains(&id) && !self.repairing().insert(id) {
+                compared.undecided.push(name);
                 continue;
             }
             mine.insert(id);
-            let stripe = kos_core::read::stripe(&*self.db, id)?;
-            if stripe.is_none_or(|stripe| stripe.placement.node(index) != node.client.node()) {
-                free.push((id, index));
+            match kos_core::read::stripe(&*self.db, id)? {
+                None => free.push(name),
+                Some(stripe) if stripe.placement.node(index) == holder => {}
+                Some(stripe) => match self.decide_surplus(holder, name, &stripe)? {
+                    Surplus::Free if self.confirm_redundancy(name, &stripe)? => free.push(name),
+                    Surplus::Adopt => match self.adoption(holder, name, &stripe)? {
+                        Some(adoption) => adopted.push(adoption),
+                        None => compared.undecided.push(name),
+                    },
+                    Surplus::Free | Surplus::Keep => compared.undecided.push(name),
+                },
             }
         }
-        // A power cut must not bring back what names them, nor may another machine's tables: these were there before it is asked.
-        let is_sure = || log.sync().and_then(|()| log.confirm_lead());
-        let freed = if free.is_empty() {
-            Ok(())
-        } else {
-            is_sure().and_then(|()| self.release(node, &free, LIST_LIMIT))
-        };
-        let mut repairing = self.repairing();
-        for id in mine {
-            repairing.remove(&id);
+        self.adopt(adopted, log)?;
+        if !free.is_empty() {
+            // A power cut must not bring back what names them, nor may another machine's tables: these were there before it is asked.
+            log.sync().and_then(|()| log.confirm_lead())?;
+            self.release(node, &free, LIST_LIMIT)?;
+            compared.freed += free.len() as u64;
         }
-        drop(repairing);
-        freed.map(|()| compared.freed += free.len() as u64)
+        Ok(())
     }
 
     /// Judge every stripe anew: a node has come or gone. Ends early when `go_on` says so.

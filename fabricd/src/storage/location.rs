@@ -154,9 +154,23 @@ pub(crate) struct WorkingPlaces {
     pub(crate) only_others: bool,
     /// Nodes that are to have none.
     pub(crate) drained: Vec<NodeId>,
+    /// Nodes that do not answer.
+    pub(crate) silent: Vec<NodeId>,
+    /// The number of nodes that are meant to hold shards, whether they answer or not.
+    pub(crate) members: usize,
 }
 
 impl WorkingPlaces {
+    /// The number of nodes that take shards now, including this one.
+    pub(crate) const fn nodes(&self) -> usize {
+        if self.only_others { self.others } else { 1 + self.others }
+    }
+
+    /// Whether a shard is on a node that does not answer.
+    pub(crate) fn is_silent(&self, spot: &ShardLocation) -> bool {
+        spot.elsewhere().is_some_and(|(node, _)| self.silent.contains(&node))
+    }
+
     /// Shards of one stripe that a place may hold, with those that are lost together with it, so that losing one loses as few
     /// as can be.
     pub(crate) fn limit(&self, geometry: Geometry, (tier, place): PlaceId) -> usize {
@@ -181,7 +195,7 @@ impl WorkingPlaces {
 
     /// The same of a node, this one too where it has any.
     pub(crate) const fn limit_of_node(&self, geometry: Geometry) -> usize {
-        let nodes = if self.only_others { self.others } else { 1 + self.others };
+        let nodes = self.nodes();
         geometry.n().div_ceil(if nodes == 0 { 1 } else { nodes })
     }
 }

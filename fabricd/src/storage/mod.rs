@@ -19,11 +19,13 @@ mod rebuild_delay;
 pub(crate) mod redundancy;
 pub(crate) mod repair;
 pub(crate) mod reservations;
+pub(crate) mod safety;
 pub(crate) mod sealed_copies;
 pub(crate) mod shards;
 pub(crate) mod snapshots;
 mod stragglers;
 pub(crate) mod stripes;
+mod surplus;
 pub(crate) mod tiers;
 pub(crate) mod writing;
 

@@ -11,7 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_rpc::{Asked, Identity, MachinePart, Member, ShardClient, ShardName, ShardStatus, is_rack, rack};
-use kos_types::{Error, Kind, NodeId, Policy, Result, lock};
+use kos_types::{Class, Error, Kind, NodeId, Policy, Result, lock};
 
 use super::location::{PlaceId, ShardLocation, TierId};
 use super::rebuild_delay;
@@ -41,6 +41,9 @@ const LOOK: Duration = Duration::from_millis(100);
 const SLOW_TIMES: u32 = 32;
 const SLOW_MIN: Duration = Duration::from_millis(100);
 const SLOW_MAX: Duration = Duration::from_secs(2);
+
+/// Reads of `scratch` data wait for a node that has been unreachable for at most this long: a restart of its process.
+const SCRATCH_GRACE: Duration = Duration::from_secs(12);
 
 /// One of them.
 pub(crate) struct OtherNode {
@@ -468,6 +471,27 @@ impl Nodes {
     /// Whether what is here is to go to others.
     pub(crate) fn is_drained(&self) -> bool {
         self.is_drained.load(Ordering::Relaxed)
+    }
+
+    /// The number of nodes that are meant to hold shards, whether they answer or not.
+    pub(crate) fn members(&self) -> usize {
+        let own = usize::from(!self.is_beside && !self.is_drained());
+        own + self.all.iter().filter(|node| !node.is_drained()).count()
+    }
+
+    /// Has the shards of a node compared with the metadata again.
+    pub(crate) fn request_comparison(&self, node: NodeId) {
+        if let Ok(node) = self.find(node) {
+            node.has_more.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a read of data of this class should wait for a node: it answers, or may still be restarting.
+    pub(crate) fn is_awaited(&self, node: NodeId, class: Class) -> bool {
+        self.find(node).is_ok_and(|node| {
+            let may_return = class != Class::Scratch || lock(&node.heard).elapsed() < SCRATCH_GRACE;
+            node.answers() || may_return && !node.is_lost.load(Ordering::Relaxed)
+        })
     }
 
     /// Whether shards go to others alone.

@@ -6,15 +6,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Mutex, MutexGuard};
 
-use kos_types::{Geometry, StripeId, lock};
+use kos_types::{Geometry, Placement, StripeId, lock};
 
 use super::location::{PlaceId, ShardLocation, TierId, WorkingPlaces};
+use super::safety;
 
 /// The state of a stripe that is not whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Defect {
     /// Shards that are missing or damaged.
     pub(crate) lacking: u8,
+    /// Further shards that are on nodes which do not answer, and that are not rebuilt yet.
+    pub(crate) unreachable: u8,
+    /// The missing shards are not rebuilt, because that would add no fault tolerance.
+    pub(crate) is_postponed: bool,
     /// Shards that may still be lost; below 0 the stripe is lost.
     pub(crate) spare: i8,
     /// Other nodes that may still fail, whichever they are.
@@ -30,7 +35,7 @@ pub(crate) struct Defect {
 impl Defect {
     /// Whether anything can be done about it: how a stripe is coded stays.
     const fn is_mendable(&self) -> bool {
-        self.lacking > 0 || self.crowded
+        self.lacking > 0 && !self.is_postponed || self.crowded
     }
 
     /// What is to be done first: the next loss away from lost before the rest; what is lost last.
@@ -52,10 +57,23 @@ pub(crate) fn judge(
     let crowded = excess(geometry, good, live).is_some();
     let spare = count.cast_signed() - geometry.k() as i8;
     let exposed = geometry.m() > 0 && is_exposed(geometry, good, live);
-    (lacking > 0 || crowded || exposed).then(|| {
+    let unreachable = good.iter().flatten().filter(|spot| live.is_silent(spot)).count() as u8;
+    (lacking > 0 || unreachable > 0 || crowded || exposed).then(|| {
         let nodes_spare = nodes_spare(good, spare);
-        Defect { lacking, spare, nodes_spare, crowded, exposed, damaged }
+        Defect { lacking, unreachable, is_postponed: false, spare, nodes_spare, crowded, exposed, damaged }
     })
+}
+
+/// As [`judge`], for a committed stripe whose placement says which nodes have the missing shards.
+pub(crate) fn judge_placed(
+    geometry: Geometry,
+    placement: &Placement,
+    good: &[Option<ShardLocation>],
+    damaged: u32,
+    live: &WorkingPlaces,
+) -> Option<Defect> {
+    let defect = judge(geometry, good, damaged, live)?;
+    Some(Defect { is_postponed: safety::is_rebuild_useless(geometry, placement, good, live), ..defect })
 }
 
 /// How many other nodes may fail where so many shards may: those first that have the most.
@@ -115,7 +133,7 @@ fn held_here(good: &[Option<ShardLocation>]) -> usize {
 /// How many stripes are not as they should be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Redundancy {
-    /// Stripes with fewer good shards than their geometry says.
+    /// Stripes with fewer good shards on reachable nodes than their geometry says.
     pub under_replicated: u64,
     /// Of these, stripes with fewer good shards than reading them takes.
     pub lost: u64,
@@ -153,6 +171,8 @@ struct State {
     counts: Redundancy,
     /// Those that lack shards and are not lost, by how many more they may lose.
     by_spare: Vec<u64>,
+    /// Lost stripes that only automatic snapshots reference. They are not counted.
+    uncounted: BTreeSet<StripeId>,
 }
 
 impl State {
@@ -160,23 +180,27 @@ impl State {
         if let Some(old) = self.defects.remove(&id) {
             self.queue.remove(&(old.urgency(), id));
             self.parked.remove(&id);
-            self.count(&old, |count, by| *count -= by);
+            self.count(id, &old, |count, by| *count -= by);
         }
         if let Some(new) = defect {
             self.defects.insert(id, new);
             if new.is_mendable() {
                 self.queue.insert((new.urgency(), id));
             }
-            self.count(&new, |count, by| *count += by);
+            self.count(id, &new, |count, by| *count += by);
         }
     }
 
-    fn count(&mut self, defect: &Defect, change: impl Fn(&mut u64, u64)) {
-        change(&mut self.counts.under_replicated, u64::from(defect.lacking > 0));
+    fn count(&mut self, id: StripeId, defect: &Defect, change: impl Fn(&mut u64, u64)) {
+        if defect.spare < 0 && self.uncounted.contains(&id) {
+            return;
+        }
+        let absent = defect.lacking + defect.unreachable;
+        change(&mut self.counts.under_replicated, u64::from(absent > 0));
         change(&mut self.counts.lost, u64::from(defect.spare < 0));
         change(&mut self.counts.under_spread, u64::from(defect.crowded));
         change(&mut self.counts.exposed, u64::from(defect.exposed));
-        if let (Ok(spare), 1..) = (usize::try_from(defect.spare), defect.lacking) {
+        if let (Ok(spare), 1..) = (usize::try_from(defect.spare - defect.unreachable.cast_signed()), absent) {
             self.by_spare.resize(self.by_spare.len().max(spare + 1), 0);
             change(&mut self.by_spare[spare], 1);
         }
@@ -208,7 +232,10 @@ impl Defects {
     /// no more.
     pub(crate) fn nodes_spare(&self) -> Option<u8> {
         let state = self.state();
-        state.defects.values().filter(|defect| defect.spare >= 0).map(|defect| defect.nodes_spare).min()
+        // The caller accounts for nodes that do not answer.
+        let counts =
+            |defect: &&Defect| defect.spare >= 0 && (defect.lacking > 0 || defect.crowded || defect.exposed);
+        state.defects.values().filter(counts).map(|defect| defect.nodes_spare).min()
     }
 
     /// Put a stripe's state down. `judge` is told which shards were known to be damaged, and runs
@@ -223,6 +250,24 @@ impl Defects {
         let defect = judge(damaged)?;
         state.set(id, defect);
         Ok(())
+    }
+
+    /// Whether any stripe is lost, counted or not.
+    pub(crate) fn has_lost(&self) -> bool {
+        let state = self.state();
+        state.counts.lost > 0 || !state.uncounted.is_empty()
+    }
+
+    /// Leaves the lost ones of these stripes out of the counts, and counts all other stripes again.
+    pub(crate) fn set_uncounted(&self, ids: impl Iterator<Item = StripeId>) {
+        let mut state = self.state();
+        let new: BTreeSet<_> =
+            ids.filter(|id| state.defects.get(id).is_some_and(|defect| defect.spare < 0)).collect();
+        let changed = new.symmetric_difference(&state.uncounted);
+        let changed: Vec<_> = changed.filter_map(|id| Some((*id, *state.defects.get(id)?))).collect();
+        changed.iter().for_each(|(id, defect)| state.count(*id, defect, |count, by| *count -= by));
+        state.uncounted = new;
+        changed.iter().for_each(|(id, defect)| state.count(*id, defect, |count, by| *count += by));
     }
 
     /// The stripe is gone.
@@ -370,6 +415,36 @@ mod tests {
     }
 
     #[test]
+    fn shards_on_a_silent_node_are_counted_but_not_rebuilt() {
+        let live = WorkingPlaces {
+            others: 2,
+            only_others: true,
+            silent: vec![NodeId(3)],
+            ..WorkingPlaces::default()
+        };
+        let good = [1, 2, 3, 1, 2, 3].map(|node| Some(ShardLocation::on(NodeId(node), (StripeId(1), 0))));
+        let defects = Defects::default();
+        defects
+            .update(StripeId(1), |_| Ok::<_, ()>(judge(Geometry::DEFAULT, &good, 0, &live)))
+            .expect("judges");
+        assert_eq!((defects.counts().under_replicated, defects.counts().lost), (1, 0));
+        assert_eq!(defects.standing(), (vec![1, 0], 0));
+    }
+
+    #[test]
+    fn lost_stripes_are_uncounted_only_while_listed() {
+        let defects = Defects::default();
+        let one_missing = [None, Some(1), Some(2), Some(3), Some(4), Some(5)];
+        for (id, places) in [(1, [None; 6]), (2, one_missing)] {
+            defects.update(StripeId(id), |_| Ok::<_, ()>(of(&places, 6))).expect("judges");
+        }
+        defects.set_uncounted([StripeId(1), StripeId(2)].into_iter());
+        assert_eq!((defects.counts().under_replicated, defects.counts().lost), (1, 0));
+        defects.set_uncounted(std::iter::empty());
+        assert_eq!((defects.counts().under_replicated, defects.counts().lost), (2, 1));
+    }
+
+    #[test]
     fn moving_the_excess_ends_and_spreads_evenly() {
         for places in 1..=6 {
             let live = &WorkingPlaces { disk: places, ..WorkingPlaces::default() };
@@ -389,7 +464,16 @@ mod tests {
         let set = |id: u64, defect| standings.update(StripeId(id), |_| Ok::<_, ()>(defect)).expect("judges");
         let defect = |lacking, spare| {
             let crowded = lacking == 0;
-            Some(Defect { lacking, spare, nodes_spare: 0, crowded, exposed: false, damaged: 0 })
+            Some(Defect {
+                lacking,
+                unreachable: 0,
+                is_postponed: false,
+                spare,
+                nodes_spare: 0,
+                crowded,
+                exposed: false,
+                damaged: 0,
+            })
         };
         for (id, state) in [(1, defect(0, 2)), (2, defect(1, 1)), (3, defect(3, -1)), (4, defect(2, 0))] {
             set(id, state);

@@ -141,19 +141,18 @@ impl Stripes {
                 self.lru.insert(id);
             }
             self.count(id, policy, good.iter().flatten());
-            self.defects.update(id, |_| Ok(redundancy::judge(geometry, &good, 0, live)))
+            self.defects.update(id, |_| Ok(redundancy::judge_placed(geometry, &placement, &good, 0, live)))
         })
     }
 
     /// Judge a stripe anew; `damage` changes what is known of damaged shards.
     pub(crate) fn rejudge(&self, id: StripeId, damage: impl FnOnce(u32) -> u32) -> Result<()> {
-        let live = &self.tiers().live();
         self.defects.update(id, |damaged| {
             let Some(record) = read::stripe(&*self.db, id)? else { return Ok(None) };
             let (geometry, damaged) = (record.policy.geometry, damage(damaged));
             let good = self.good(id, geometry, damaged)?;
             self.count(id, record.policy, good.iter().flatten());
-            Ok(redundancy::judge(geometry, &good, damaged, live))
+            Ok(redundancy::judge_placed(geometry, &record.placement, &good, damaged, &self.tiers().live()))
         })
     }
 
@@ -345,7 +344,7 @@ impl Stripes {
     pub(crate) fn put(&self, moves: Vec<Move>, log: &dyn Log) -> Result<()> {
         let new: Vec<ShardLocation> = moves.iter().map(|m| m.new).collect();
         if let Err(e) = self.sync_all(&new) {
-            self.free(&new);
+            new.into_iter().try_for_each(|spot| self.retire(spot))?;
             return Err(e);
         }
         // When this fails the index may name the new bytes or the old ones, and a restart shows
@@ -353,6 +352,7 @@ impl Stripes {
         let dead = self.put_in_index(&moves, log)?;
         // Without it the old bytes stay, until the next start finds nobody claiming them.
         log.sync()?;
+        let mut replaced = Vec::new();
         for Move { id, index, old, new, repairs } in moves {
             if dead.contains(&id) {
                 self.free(&[new]);
@@ -360,13 +360,13 @@ impl Stripes {
             }
             // Another node puts a shard in the place of the old one by itself.
             if old != Some(new) {
-                self.free(old.as_slice());
+                replaced.extend(old);
             }
             let count = if repairs { &self.counters.shards_repaired } else { &self.counters.shards_moved };
             count.fetch_add(1, Ordering::Relaxed);
             self.rejudge(id, |damaged| damaged & !(1 << index))?;
         }
-        Ok(())
+        replaced.into_iter().try_for_each(|spot| self.retire(spot))
     }
 
     /// Answers which of the stripes are dead.

@@ -328,6 +328,19 @@ impl Shards {
         })
     }
 
+    /// Whether a copy of a shard, which the placement need not name, can be read whole and belongs to this stripe.
+    pub(crate) fn is_intact_at(&self, name: ShardName, spot: ShardLocation, stripe: &record::Stripe) -> bool {
+        let mut block = [0; HEADER_BYTES];
+        let header = self.tiers.read(&spot, 0, &mut block).and_then(|()| shard::decode_header(&block));
+        header.is_ok_and(|header| {
+            let mut payload = vec![0; header.payload_len as usize];
+            ((header.stripe, header.index), header.geometry, header.layout.user_len as u64)
+                == (name, stripe.policy.geometry, stripe.len)
+                && self.tiers.read(&spot, HEADER_BYTES as u64, &mut payload).is_ok()
+                && shard::verify_whole(&header, &payload)
+        })
+    }
+
     /// Read all of a shard from its place, and check each part; answers its bytes.
     pub(crate) fn check(&self, id: StripeId, index: u8) -> Result<u64> {
         // The header and the table as they are now.

@@ -11,7 +11,7 @@ use kos_code::stripe;
 use kos_core::{read, record};
 use kos_store::{BufferPool, fault};
 use kos_types::limits::BLOCK_BYTES;
-use kos_types::{Cache, Class, Error, Geometry, Kind, Pin, Result, StripeId, lock};
+use kos_types::{Cache, Class, Error, Geometry, Kind, NodeId, Pin, Result, StripeId, lock};
 
 use super::IndexChanges;
 use super::location::ShardLocation;
@@ -129,6 +129,10 @@ impl Stripes {
         let begun = Instant::now();
         while let Err((index, e)) = self.read_shards(id, record, at as usize, out) {
             match self.read_around(id, at as usize, out, (index, e)) {
+                Err(e) if e.kind() == Kind::TimedOut && self.is_out_of_reach(id, index)? => {
+                    let why = format!("read: stripe {:#x} needs shards of nodes that stay unreachable", id.0);
+                    return Err(Error::new(Kind::Io, why));
+                }
                 // Each node was given up as soon as others could do without it; together they are too many.
                 Err(e) if e.kind() == Kind::TimedOut && self.may_wait(begun) => thread::sleep(LATE_PAUSE),
                 read => return read,
@@ -136,6 +140,19 @@ impl Stripes {
         }
         self.counters.bytes_read.fetch_add(out.len() as u64, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Whether neither a shard nor enough others to decode it are on nodes that are worth waiting for.
+    fn is_out_of_reach(&self, id: StripeId, shard: u8) -> Result<bool> {
+        let (record::Stripe { policy, placement, .. }, nodes) = (self.alive(id)?, &self.tiers().nodes);
+        let is_awaited = |index: &u8| match placement.node(*index) {
+            NodeId::NOBODY => false,
+            node => {
+                nodes.is_alone() || nodes.other(node).is_none_or(|node| nodes.is_awaited(node, policy.class))
+            }
+        };
+        let awaited = (0..).take(policy.geometry.n()).filter(is_awaited).count();
+        Ok(!is_awaited(&shard) && awaited < policy.geometry.k())
     }
 
     /// Whether nodes that are slow, or being started again, are to be asked once more.

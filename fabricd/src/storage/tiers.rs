@@ -277,6 +277,8 @@ impl Tiers {
             others: self.nodes.working(),
             only_others: self.nodes.only_others(),
             drained: self.nodes.drained(),
+            silent: self.nodes.silent().into_iter().collect(),
+            members: self.nodes.members(),
         }
     }
 
@@ -288,6 +290,12 @@ impl Tiers {
             _ => self.nodes.places(),
         };
         if places == 2 { Geometry::OF_TWO } else { Geometry::DEFAULT }
+    }
+
+    /// The default code for a write now. While at most two nodes take shards, it survives the loss of either one.
+    pub(crate) fn geometry_now(&self) -> Geometry {
+        let is_reduced = self.nodes.places() > 2 && self.live().nodes() <= 2;
+        if is_reduced { Geometry::OF_TWO } else { self.geometry() }
     }
 
     /// Whether the bytes of a shard are there, as far as can be told without reading them.

@@ -74,7 +74,8 @@ fn the_first_machine_dies_and_another_one_takes_its_place() {
     let is_well = || {
         let status = second.status();
         let why = status["remarks"].to_string();
-        status["under_replicated_stripes"] == 0 && why.contains("no answer from node 1")
+        let counts_its_shards = status["under_replicated_stripes"].as_u64() > Some(0);
+        counts_its_shards && status["lost_stripes"] == 0 && why.contains("no answer from node 1")
     };
     wait_for("all to be well but for that machine", is_well);
     for machine in [&only_mounts, third, second] {

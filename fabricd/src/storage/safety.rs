@@ -1,0 +1,98 @@
+//! Decisions that keep automatic actions from reducing a stripe's fault tolerance. This module does no I/O.
+//!
+//! A *surplus* shard is a shard of a live stripe on a node that the stripe's placement does not name for it.
+
+use std::collections::BTreeMap;
+
+use kos_types::{Geometry, NodeId, Placement};
+
+use super::location::{ShardLocation, WorkingPlaces};
+use super::redundancy::{excess, has_room};
+
+/// What to do with a surplus shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Surplus {
+    /// The stripe has full redundancy without the shard.
+    Free,
+    /// The placement must name this copy instead of the current one.
+    Adopt,
+    /// Adoption would not help now, but the shard may be needed after another fault.
+    Keep,
+}
+
+/// Decides on a surplus copy of shard `index`. `good` lists the placed shards that are not known to be missing or damaged.
+pub(super) fn decide_surplus(
+    geometry: Geometry,
+    good: &[Option<ShardLocation>],
+    (index, surplus): (u8, ShardLocation),
+    live: &WorkingPlaces,
+) -> Surplus {
+    let mut reachable: Vec<_> = good.iter().map(|spot| spot.filter(|spot| !live.is_silent(spot))).collect();
+    let is_complete = reachable.iter().all(Option::is_some);
+    if is_complete && excess(geometry, good, live).is_none() && !is_needlessly_exposed(geometry, good, live) {
+        return Surplus::Free;
+    }
+    let Some(slot) = reachable.get_mut(usize::from(index)) else { return Surplus::Keep };
+    let Some(placed) = slot.take() else { return Surplus::Adopt };
+    let fits = |spot: ShardLocation| has_room(geometry, &reachable, live, spot.at());
+    if !fits(placed) && fits(surplus) { Surplus::Adopt } else { Surplus::Keep }
+}
+
+/// Whether the loss of one node would lose the stripe, although the cluster has enough members to prevent that.
+fn is_needlessly_exposed(geometry: Geometry, shards: &[Option<ShardLocation>], live: &WorkingPlaces) -> bool {
+    tolerates_a_loss(geometry, live.members) && per_node(shards).values().any(|&held| held > geometry.m())
+}
+
+/// Whether a stripe that is spread evenly over this many nodes survives the loss of any one.
+pub(crate) const fn tolerates_a_loss(geometry: Geometry, nodes: usize) -> bool {
+    nodes * geometry.m() >= geometry.n()
+}
+
+/// Whether a rebuild should wait: only unreachable members have the missing shards, and rebuilding them on the other nodes
+/// would not let the stripe survive any additional combination of node failures.
+pub(super) fn is_rebuild_useless(
+    geometry: Geometry,
+    placement: &Placement,
+    good: &[Option<ShardLocation>],
+    live: &WorkingPlaces,
+) -> bool {
+    let may_return = |node: NodeId| live.silent.contains(&node) && !live.drained.contains(&node);
+    let missing: Vec<u8> =
+        (0..).zip(good).filter(|(_, spot)| spot.is_none()).map(|(index, _)| index).collect();
+    let Some(spare) = geometry.m().checked_sub(missing.len()) else { return false };
+    if missing.is_empty() || !missing.iter().all(|&index| may_return(placement.node(index))) {
+        return false;
+    }
+    // The number of shards on each node before and after the rebuild.
+    let (mut targets, mut others) = (Vec::new(), Vec::new());
+    for (node, held) in per_node(good) {
+        let is_out = |node| live.silent.contains(&node) || live.drained.contains(&node);
+        if node.map_or(live.only_others, is_out) { &mut others } else { &mut targets }.push((held, held));
+    }
+    targets.resize(targets.len().max(live.nodes()), (0, 0));
+    for _ in &missing {
+        if let Some((_, after)) = targets.iter_mut().min_by_key(|(_, after)| *after) {
+            *after += 1;
+        }
+    }
+    // most[n]: the most shards that are lost today with a set of nodes that will hold at most n.
+    let mut most = vec![0; geometry.m() + 1];
+    for (before, after) in targets.into_iter().chain(others) {
+        for lost in (after..most.len()).rev() {
+            most[lost] = most[lost].max(most[lost - after] + before);
+        }
+    }
+    most[geometry.m()] <= spare
+}
+
+/// The number of shards on each node; `None` is the local node.
+fn per_node(shards: &[Option<ShardLocation>]) -> BTreeMap<Option<NodeId>, usize> {
+    let mut held = BTreeMap::new();
+    for spot in shards.iter().flatten() {
+        *held.entry(spot.elsewhere().map(|(node, _)| node)).or_default() += 1;
+    }
+    held
+}
+
+#[cfg(test)]
+mod tests;
