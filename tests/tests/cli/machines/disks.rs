@@ -1,5 +1,7 @@
 //! Machines of a cluster that have several disks.
 
+mod redundancy;
+
 use kos_tests::{Rng, wait_for};
 use serde_json::Value;
 
