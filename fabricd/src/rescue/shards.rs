@@ -1,5 +1,6 @@
 //! Shards found by their headers, and stripes made of as many as are whole.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -28,6 +29,9 @@ struct Spot {
     file: u32,
     offset: u64,
 }
+
+/// A file, and the offset and length of a shard in it.
+type Extent<'a> = (&'a Path, u64, u64);
 
 /// All that were found.
 pub(crate) struct Shards {
@@ -67,7 +71,26 @@ impl Shards {
     }
 
     /// The file that has a shard, where it begins there and how long it is. Its bytes are read only where there is a choice.
-    pub(crate) fn place(&self, id: StripeId, index: u8, record: &Stripe) -> Option<(&Path, u64, u64)> {
+    pub(crate) fn place(&self, id: StripeId, index: u8, record: &Stripe) -> Option<Extent<'_>> {
+        self.choose(id, index, |header, spot| is_of(header, spot, record))
+    }
+
+    /// One copy of each shard that was found, chosen as by [`Self::place`] but without a stripe record.
+    pub(crate) fn locations(&self) -> impl Iterator<Item = ((StripeId, u8), Extent<'_>)> {
+        self.stripes().flat_map(move |id| {
+            let indexes: BTreeSet<u8> = self.spots_of(id).map(|spot| spot.index).collect();
+            indexes
+                .into_iter()
+                .filter_map(move |index| Some(((id, index), self.choose(id, index, |_, _| true)?)))
+        })
+    }
+
+    fn choose(
+        &self,
+        id: StripeId,
+        index: u8,
+        fits: impl Fn(&ShardHeader, &Spot) -> bool,
+    ) -> Option<Extent<'_>> {
         let own: Vec<_> = self.spots_of(id).filter(|spot| spot.index == index).collect();
         own.iter().find_map(|spot| {
             let path = &self.files[spot.file as usize];
@@ -76,11 +99,7 @@ impl Shards {
             let is_whole =
                 || self.read(spot).is_ok_and(|(header, payload)| shard::verify_whole(&header, &payload));
             let len = shard::stored_len(header.payload_len as usize) as u64;
-            (is_of(&header, spot, record) && (is_sure || is_whole())).then_some((
-                path.as_path(),
-                spot.offset,
-                len,
-            ))
+            (fits(&header, spot) && (is_sure || is_whole())).then_some((path.as_path(), spot.offset, len))
         })
     }
 

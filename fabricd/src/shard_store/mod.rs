@@ -2,6 +2,7 @@
 //! knows no files; what it has is another node's to name and to free.
 
 mod disks;
+mod index;
 mod near;
 pub(crate) mod older;
 mod owed;
@@ -33,7 +34,6 @@ use crate::events::Events;
 use crate::gpus;
 use crate::machine;
 use crate::maintenance;
-use crate::metadata;
 use crate::metadata::db::{self, By, Db};
 use crate::metadata::group_sync::GroupSync;
 use crate::metadata::leading::{self, Ways};
@@ -111,11 +111,10 @@ impl ShardStore {
         };
         std::fs::create_dir_all(first).map_err(|e| Error::io("open: state directory", &e))?;
         let events = Arc::new(Events::open(&first.join("log/events"))?);
-        let say = |what: &str| events.add("index", what);
-        let db = Arc::new(metadata::open(&options.state, (&[], None), options.accepts_loss, say)?);
-        check_mark(&db, options)?;
+        let (db, index) = index::open(options, first, &events)?;
+        let db = Arc::new(db);
         let volatile = Volatile::attach(first, options.ram_bytes)?;
-        let index = shards::without_lost(&db, shards::all(&db)?, &volatile, &events)?;
+        let index = shards::without_lost(&db, index, &volatile, &events)?;
         let live: Vec<_> = index.iter().map(|&(_, _, spot)| spot).collect();
         let mut old = HashMap::new();
         for spot in live.iter().filter(|spot| spot.tier == TierId::Disk) {
@@ -311,7 +310,7 @@ fn check_mark(db: &Db, options: &Options) -> Result<()> {
         }
         // Without the index every shard would count as garbage.
         None if options.places().iter().any(|place| place.join("lock").exists()) => {
-            refused("there are shards and no index of them: is a directory missing or not mounted?")
+            Err(Error::new(Kind::Io, "open: there are shards and no index of them"))
         }
         None => {
             db.write([(MARK.to_vec(), Some(FORMAT.to_vec()))])?;
@@ -632,6 +631,35 @@ mod tests {
         assert_eq!(store.inner.list(None, 100).expect("lists").len(), 10);
         (0..10).for_each(|id| store.inner.read((StripeId(id), 0), 0, &mut [0; 16]).expect("reads"));
         store.close().expect("closes");
+    }
+
+    #[test]
+    fn a_damaged_or_missing_index_is_rebuilt_from_the_segments() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (options, index) = (options(&dir), dir.path().join("meta"));
+        let store = ShardStore::open(&options).expect("opens");
+        put(&store, 0..20);
+        store.inner.free(&[(StripeId(3), 0)]).expect("frees");
+        let names = store.inner.list(None, 100).expect("lists");
+        store.close().expect("closes");
+        let assert_whole = || {
+            let store = ShardStore::open(&options).expect("opens");
+            assert_eq!(store.inner.list(None, 100).expect("lists"), names);
+            names.iter().for_each(|&(id, index)| _ = store.inner.shards.check(id, index).expect("intact"));
+            store.close().expect("closes");
+        };
+        std::fs::write(index.join("CURRENT"), "damage").expect("writes");
+        assert_whole();
+        std::fs::remove_dir_all(&index).expect("removes");
+        assert_whole();
+
+        // A disk that is not mounted stops the rebuild, and nothing is lost.
+        let (lock, away) = (options.places()[1].join("lock"), dir.path().join("away"));
+        std::fs::remove_dir_all(&index).and_then(|()| std::fs::rename(&lock, &away)).expect("moves");
+        let refused = ShardStore::open(&options).expect_err("a disk is missing");
+        assert!(refused.to_string().contains("mount its disk"), "{refused}");
+        std::fs::rename(&away, &lock).expect("moves");
+        assert_whole();
     }
 
     #[test]

@@ -1,0 +1,114 @@
+//! Opens a node's shard index, and rebuilds a damaged or missing one from the headers in the segment files.
+//!
+//! The store deletes every shard that the index does not name, so an empty index could destroy the last good shards.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use kos_store::Location;
+use kos_types::state_files::TABLES;
+use kos_types::{Error, Kind, Result, gone};
+use rustix::fs::{FlockOperation, flock};
+
+use super::{FORMAT, MARK, check_mark, disks};
+use crate::events::Events;
+use crate::metadata::{self, db::Db};
+use crate::node::Options;
+use crate::rescue::shards::{Shards, segment_number};
+use crate::storage::location::{ShardLocation, TierId};
+use crate::storage::shards::{self, Indexed};
+
+/// The directory of the new index until it is complete.
+const DRAFT: &str = "index.new";
+/// The directory that keeps the most recent damaged index.
+const DAMAGED: &str = "index.damaged";
+/// The number of records in one write.
+const BATCH: usize = 8192;
+
+/// The index and all its entries. `first` is the first state directory.
+pub(super) fn open(options: &Options, first: &Path, events: &Events) -> Result<(Db, Vec<Indexed>)> {
+    let say = |what: &str| events.add("index", what);
+    let read = || -> Result<_> {
+        let db = metadata::open(&options.state, (&[], None), options.accepts_loss, say)?;
+        check_mark(&db, options)?;
+        let index = shards::all(&db)?;
+        Ok((db, index))
+    };
+    match read() {
+        Err(e) if e.kind() == Kind::Io => {
+            let count = rebuild(options, first, &say).map_err(|failed| {
+                Error::new(
+                    failed.kind(),
+                    format!("cannot rebuild the shard index: {failed}; it failed with: {e}"),
+                )
+            })?;
+            say(&format!("the shard index was unreadable and was rebuilt from {count} shard headers"));
+            read()
+        }
+        opened => opened,
+    }
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |e| Error::io(&path.display().to_string(), &e)
+}
+
+/// Replaces the index and returns the number of shards in it. Changes no segment file.
+fn rebuild(options: &Options, first: &Path, say: &dyn Fn(&str)) -> Result<usize> {
+    let (mut locks, mut segments) = (Vec::new(), BTreeMap::new());
+    for (tier, place, dir) in shard_dirs(options, first)? {
+        // The shards of a disk that is not mounted would be deleted when it is mounted again.
+        let path = dir.join("lock");
+        let lock = File::open(&path).map_err(|e| {
+            Error::new(
+                Kind::Io,
+                format!("{}: {e}; mount its disk, or create this file to start empty", path.display()),
+            )
+        })?;
+        flock(&lock, FlockOperation::NonBlockingLockExclusive)
+            .map_err(|e| Error::new(Kind::Busy, format!("{} is in use: {e}", dir.display())))?;
+        locks.push(lock);
+        for entry in fs::read_dir(&dir).map_err(at(&dir))? {
+            let entry = entry.map_err(at(&dir))?;
+            if let Some(segment) = segment_number(&entry.file_name()) {
+                // The scan skips a file that it cannot open.
+                File::open(entry.path()).map_err(at(&entry.path()))?;
+                segments.insert(entry.path(), (tier, place, segment));
+            }
+        }
+    }
+    let found = Shards::find(segments.keys().cloned().collect(), say);
+    let records = found.locations().filter_map(|((id, index), (path, offset, len))| {
+        let &(tier, place, segment) = segments.get(path)?;
+        let spot = ShardLocation { tier, place, location: Location { segment, offset, len } };
+        Some((shards::key(id, index), spot.encode()))
+    });
+    let records: Vec<_> = records.collect();
+
+    let (draft, damaged, own) = (first.join(DRAFT), first.join(DAMAGED), first.join(TABLES));
+    gone(fs::remove_dir_all(&draft)).and_then(|()| fs::create_dir(&draft)).map_err(at(&draft))?;
+    let db = metadata::open(std::slice::from_ref(&draft), (&[], None), false, say)?;
+    records.chunks(BATCH).try_for_each(|batch| db.write(batch.iter().cloned()))?;
+    db.write([(MARK.to_vec(), Some(FORMAT.to_vec()))])?;
+    db.sync_alone()?;
+    db.close(&[]);
+    drop(db);
+    gone(fs::remove_dir_all(&damaged))
+        .and_then(|()| gone(fs::rename(&own, &damaged)))
+        .map_err(at(&damaged))?;
+    fs::rename(draft.join(TABLES), &own).and_then(|()| File::open(first)?.sync_all()).map_err(at(&own))?;
+    fs::remove_dir_all(&draft).map_err(at(&draft))?;
+    Ok(records.len())
+}
+
+/// The shard directories on all disks, and in the memory tier if it is still mounted.
+fn shard_dirs(options: &Options, first: &Path) -> Result<Vec<(TierId, usize, PathBuf)>> {
+    let disks = disks::listed(options)?;
+    let on_disk = disks.all().iter().flat_map(kos_rpc::disks::Disk::places);
+    let in_memory =
+        (0..).map(|place: usize| (TierId::Memory, place, first.join("ram").join(place.to_string())));
+    let in_memory = in_memory.take_while(|(.., dir)| dir.exists());
+    Ok(on_disk.map(|(place, dir)| (TierId::Disk, place, dir)).chain(in_memory).collect())
+}
