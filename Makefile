@@ -208,7 +208,7 @@ soak: build
 	@$(STEP) workflows $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" tests/slurm/workflows.py
 	@$(STEP) manifests tests/suites/manifests.sh
 	@$(STEP) parallel $(MACHINES) tests/slurm/parallel.sh
-	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/distributed-training.md docs/guides/{python-environments,huggingface-cache}.md
+	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/{serve-a-model,distributed-training}.md docs/guides/{python-environments,huggingface-cache}.md
 	@$(STEP) package tools/package.sh
 	@$(STEP) boot tests/boot/run.sh kosfs_*.deb
 	@$(STEP) one-mount tests/suites/run.sh --long one-mount & one=$$!; two=0; \
