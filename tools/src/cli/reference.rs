@@ -87,7 +87,6 @@ fn row(arg: &Arg) -> String {
 }
 
 #[test]
-#[ignore = "the page is not generated yet"]
 fn command_reference_is_current() {
     // Cargo runs the tests of a package in the package's directory.
     let path = Path::new("..").join(PAGE);
