@@ -148,6 +148,7 @@ test: test-deps rocksdb
 	@$(STEP) format-fuzz cargo fmt --manifest-path tests/fuzz/Cargo.toml --check
 	@$(STEP) licences tools/deny.py
 	@$(STEP) script-lints tools/lint-scripts.sh
+	@$(STEP) links tests/docs/links.py
 	@$(STEP) chaos-oracle python3 -m unittest discover -s tests/chaos
 	@$(STEP) build cargo build --release --locked --workspace
 	@$(STEP) lints tools/lint.sh
