@@ -65,10 +65,14 @@ pub(crate) fn main() -> ExitCode {
     {
         return launch(mount.into(), hidden);
     }
-    if let [_, mode, _, dir] = &args[..]
+    if let [_, mode, options @ .., dir] = &args[..]
         && mode == probe::MODE
     {
-        let said = writeln!(io::stdout(), "{}", probe::answer(dir.as_ref(), false));
+        let said = writeln!(
+            io::stdout(),
+            "{}",
+            probe::answer(dir.as_ref(), options.iter().any(|word| word == "--fsync"))
+        );
         return ended(said.map_err(|e| Error::io("probe", &e)));
     }
     if args.get(1).is_some_and(|mode| mode == "--agent") {

@@ -118,7 +118,7 @@ impl Flushed {
     /// Say who did not answer, where it goes on without them.
     pub(crate) fn name_silent(&self) {
         for mount in &self.silent {
-            complain(format_args!("no answer from {mount}: what programs there wrote last is lost"));
+            complain(format_args!("no answer from {mount}: what programs there wrote last may be lost"));
         }
     }
 

@@ -7,6 +7,7 @@ use crate::join::Joined;
 use crate::mounts;
 use crate::state::{Condition, State};
 use kos_fuse::probe::{self, Answer};
+use kos_types::Losses;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -40,6 +41,25 @@ fn mount_of(args: &cli::Sync) -> Outcome<(State, PathBuf)> {
     Ok((node, run.mount))
 }
 
+/// Lists the files whose buffered writes the mount has discarded since the previous sync.
+fn discarded_writes(mount: &Path) -> String {
+    let Losses { since_sync, latest } = match Losses::of_mount(mount) {
+        Ok(losses) if losses.since_sync == 0 => return String::new(),
+        Ok(losses) => losses,
+        Err(error) => return format!("\n{error}"),
+    };
+    let listed = latest.len().min(usize::try_from(since_sync).unwrap_or(usize::MAX));
+    let mut lines = vec!["\nRecent writes to these files were lost:".to_owned()];
+    for loss in &latest[latest.len() - listed..] {
+        let root = if loss.path.starts_with('/') { mount } else { Path::new("") };
+        lines.push(format!("  {}{}", root.display(), loss.path));
+    }
+    if since_sync > listed as u64 {
+        lines.push(format!("  and {} more", since_sync - listed as u64));
+    }
+    lines.join("\n")
+}
+
 fn sync(mount: &Path, node: Option<&State>) -> Outcome {
     let failed = |error: io::Error| Failure::at("sync", mount, &error);
     let dir = mounts::resolve(mount).map_err(failed)?;
@@ -64,7 +84,8 @@ fn sync(mount: &Path, node: Option<&State>) -> Outcome {
         Answer::Other => Err(Failure::new(format!("{shown} was unmounted meanwhile; see kos status"))),
         Answer::Error(errno) => {
             let log = node.map_or_else(String::new, |node| format!("; see {}", node.log_file().display()));
-            Err(Failure::new(format!("not all data of {shown} could be synced: {errno}{log}")))
+            let lost = discarded_writes(&dir);
+            Err(Failure::new(format!("not all data of {shown} could be synced: {errno}{log}{lost}")))
         }
         Answer::Silence => {
             let limit = LIMIT.as_secs();

@@ -55,6 +55,7 @@ pub trait Link: Send + Sync + 'static {
 enum Return {
     Flush(GrantId, Ino, Lane, Span),
     Invalidate(GrantId, Ino, Lane, Span, Mode),
+    FlushAll(GrantId),
 }
 
 /// What is about the session.
@@ -285,6 +286,10 @@ impl Shared {
                     self.returns(state, Return::Invalidate(recall, ino, lane, span, mode));
                     continue;
                 }
+                Output::FlushAll { id } => {
+                    self.returns(state, Return::FlushAll(id));
+                    continue;
+                }
                 Output::Freeze => {
                     self.turns(state, Turn::Freeze);
                     continue;
@@ -326,6 +331,7 @@ impl Shared {
     }
 
     fn keep_time(self: &Arc<Self>) {
+        kos_types::raise_thread_priority();
         let mut state = lock(&self.state);
         while !state.stopping {
             let outputs = state.client.step(now(), Input::Tick);
@@ -374,6 +380,10 @@ impl Shared {
                     self.cache.flush(ino, lane, span);
                     self.step(Input::Flushed { recall });
                 }
+                Return::FlushAll(id) => {
+                    self.cache.flush_all();
+                    self.step(Input::FlushedAll { id });
+                }
                 Return::Invalidate(recall, ino, lane, span, mode) => {
                     self.cache.invalidate(recall, ino, lane, span, mode);
                     self.step(Input::Invalidated { recall });
@@ -403,7 +413,7 @@ impl Shared {
             }
             Turn::Open => {
                 let sent = now();
-                match self.link.open() {
+                match self.link.open().and_then(|opened| self.cache.resume().map(|()| opened)) {
                     Ok(Opened { session, epoch, term }) => {
                         self.step(Input::Opened { session, epoch, term, sent });
                     }

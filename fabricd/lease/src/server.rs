@@ -278,6 +278,11 @@ impl LeaseServer {
         self.shared.step(&mut state, Event::Connected { session, site });
     }
 
+    /// A session's mount understands [`ToClient::Flush`].
+    pub fn flushes(&self, session: SessionId) {
+        self.shared.step(&mut lock(&self.shared.state), Event::Flushes(session));
+    }
+
     /// Sessions on this machine that last only for as long as nobody else can lead.
     #[must_use]
     pub fn beside(&self) -> Vec<SessionId> {

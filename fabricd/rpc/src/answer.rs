@@ -95,6 +95,15 @@ pub(crate) fn answer<H: Host>(
         Request::TestLock(ino, lock) => Answer::Lock(session.test_lock(ino, &lock)?),
         Request::SetLock(ino, lock, wait) => Answer::LockSet(session.set_lock(ino, &lock, wait)?),
         Request::KeepLock(ino, lock) => Answer::LockSet(session.keep_lock(ino, &lock)?),
+        Request::Version(version) => {
+            session.speaks(version);
+            Answer::Done
+        }
+        Request::ReclaimLocks(fenced, locks) => Answer::Allowed(session.reclaim_locks_of(fenced, &locks)?),
+        Request::UnchangedSince(fenced, ino) => Answer::Allowed(session.is_unchanged_since(fenced, ino)?),
+        Request::ReportLoss(ino, reason) => {
+            Answer::Bytes(session.report_loss(ino, &reason).unwrap_or_default().into_bytes())
+        }
         Request::CancelLock(request) => session.cancel_lock(request).map(|()| Answer::Done)?,
         Request::LocksChanged { seen, wait } => {
             Answer::Count(session.locks_changed(seen, wait.min(FRAME_DEADLINE))?)

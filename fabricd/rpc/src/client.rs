@@ -5,6 +5,7 @@ mod fabric;
 mod opens;
 mod pool;
 mod proposals;
+mod reclaim;
 mod room;
 mod scattered;
 mod session;
@@ -17,7 +18,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Condvar, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use kos_types::{Access, Attr, Error, Ino, Kind, LockAnswer, Result, SessionId, Time, lock};
+use kos_types::{Access, Attr, Error, Ino, Kind, LockAnswer, Op, Result, SessionId, Time, lock};
 
 use self::copies::Copies;
 use self::opens::Opens;
@@ -262,7 +263,10 @@ impl Client {
             // Another session does not know whether it was done in the first.
             if request.op().is_some() && asked_in.is_some_and(|first| first != *claim) {
                 lent.give_back();
-                return Err(away("the session ended meanwhile: it may have been done or not"));
+                // Repeating a commit of the same bytes is harmless, so its caller may try again after the reclaim.
+                let is_commit = matches!(request.op(), Some(Op::Commit { .. }));
+                let kind = if is_commit { Kind::Fenced } else { Kind::Io };
+                return Err(Error::new(kind, "the session ended meanwhile: it may have been done or not"));
             }
             // A connection may get the next session before the mount hears that its own has ended.
             if request.needs_leases() && lock(&self.leased).is_some_and(|leased| leased != claim.session) {
@@ -271,7 +275,7 @@ impl Client {
                 if matches!(request, Request::SetLock(..)) {
                     return Ok(Answer::LockSet(LockAnswer::Waiting));
                 }
-                return Err(away("the session was lost, and its leases with it"));
+                return Err(Error::new(Kind::Fenced, "the session was lost, and its leases with it"));
             }
             let (claim, number) = (*claim, *number);
             match talk(stream, &message, data, out) {

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use kos_types::{FileLock, Ino};
+use kos_types::{FileLock, Ino, SessionId};
+
+use crate::limits::LOCKS_TOLD_MAX;
 
 /// Ranges that are remembered of one owner in one file; more go lost with the daemon.
 const RANGES_MAX: usize = 1024;
@@ -11,8 +13,23 @@ const RANGES_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct Held {
     held: BTreeMap<(Ino, u64, bool), Vec<FileLock>>,
-    /// What went with a session, and the mount has not been told of.
-    lost: Vec<(Ino, FileLock)>,
+    suspension: Option<Suspension>,
+}
+
+/// Locks, each with its file.
+type Locks = Vec<(Ino, FileLock)>;
+
+/// The time from the loss of a session until its locks are reclaimed or given up.
+#[derive(Debug, Default)]
+struct Suspension {
+    /// The session, once the mount has learnt of its loss.
+    fenced: Option<SessionId>,
+    /// The locks as they were at the loss.
+    locks: Locks,
+    /// Ranges that programs have released since, to be released again after the reclaim.
+    released: Locks,
+    /// The leader's answer is in, and only `released` remains to be sent.
+    is_decided: bool,
 }
 
 impl Held {
@@ -52,16 +69,63 @@ impl Held {
         self.held.iter().flat_map(|((ino, ..), locks)| locks.iter().map(|lock| (*ino, *lock))).collect()
     }
 
-    /// The session is lost: others may have had these locks since.
-    pub(crate) fn lose(&mut self) {
-        let lost = self.all();
-        self.lost.extend(lost);
+    /// The session is lost, so other clients may take these locks. The first `fenced` session that is named is the one that had them.
+    pub(crate) fn suspend(&mut self, fenced: Option<SessionId>) {
+        let locks = self.all();
         self.held.clear();
+        let suspension = self.suspension.take().filter(|earlier| !earlier.is_decided);
+        let suspension = self.suspension.insert(suspension.unwrap_or_default());
+        suspension.locks.extend(locks);
+        suspension.fenced = suspension.fenced.or(fenced);
     }
 
-    /// What the mount is to be told of, once.
-    pub(crate) fn take_lost(&mut self) -> Vec<(Ino, FileLock)> {
-        std::mem::take(&mut self.lost)
+    /// Whether new locks must wait.
+    pub(crate) const fn is_suspended(&self) -> bool {
+        self.suspension.is_some()
+    }
+
+    pub(crate) fn fenced(&self) -> Option<SessionId> {
+        self.suspension.as_ref()?.fenced
+    }
+
+    pub(crate) fn suspended(&self) -> &[(Ino, FileLock)] {
+        self.suspension.as_ref().map_or(&[], |suspension| &suspension.locks)
+    }
+
+    /// Notes that a program released a range. Returns whether the leader is to be told now rather than after the reclaim.
+    pub(crate) fn release(&mut self, ino: Ino, range: FileLock) -> bool {
+        let Some(suspension) = self.suspension.as_mut().filter(|suspension| !suspension.is_decided) else {
+            self.note(ino, range);
+            return true;
+        };
+        let is_own =
+            |(of, lock): &(Ino, FileLock)| (*of, lock.owner, lock.flock) == (ino, range.owner, range.flock);
+        if suspension.locks.iter().any(is_own) && !suspension.released.contains(&(ino, range)) {
+            suspension.released.push((ino, range));
+        }
+        if suspension.released.len() > LOCKS_TOLD_MAX {
+            // Too many to replay: no leader knows this session, so all locks are lost.
+            (suspension.fenced, suspension.released) = (Some(SessionId(u64::MAX)), Vec::new());
+        }
+        false
+    }
+
+    /// Takes the leader's decision. Returns the locks that are lost, and the ranges that the leader must release.
+    pub(crate) fn resume(&mut self, is_back: bool) -> (Locks, Locks) {
+        let Some(Suspension { locks, released, .. }) = self.suspension.take() else {
+            return Default::default();
+        };
+        self.suspension = Some(Suspension { is_decided: true, ..Suspension::default() });
+        if !is_back {
+            return (locks, Vec::new());
+        }
+        locks.iter().chain(&released).for_each(|&(ino, lock)| self.note(ino, lock));
+        (Vec::new(), released)
+    }
+
+    /// The leader has released what [`Self::resume`] returned.
+    pub(crate) fn end_suspension(&mut self) {
+        self.suspension.take_if(|suspension| suspension.is_decided);
     }
 }
 
@@ -93,8 +157,27 @@ mod tests {
         assert_eq!(held.of(ino, 1, false)[2..], [lock(1, write, 15, 5000)]);
         held.note(ino, lock(1, None, 0, u64::MAX));
         assert_eq!(held.all(), [(ino, lock(2, read, 5, 6))]);
-        held.lose();
-        assert_eq!((held.all(), held.take_lost()), (Vec::new(), vec![(ino, lock(2, read, 5, 6))]));
-        assert_eq!(held.take_lost(), []);
+        held.suspend(None);
+        assert_eq!((held.all(), held.resume(false).0), (Vec::new(), vec![(ino, lock(2, read, 5, 6))]));
+        assert_eq!(held.resume(false).0, []);
+    }
+
+    #[test]
+    fn a_release_during_a_suspension_is_replayed_after_the_reclaim() {
+        let (ino, write) = (Ino(2), Some(LockKind::Write));
+        let mut held = Held::default();
+        held.note(ino, lock(1, write, 0, 10));
+        held.suspend(None);
+        held.suspend(Some(SessionId(7)));
+        held.suspend(Some(SessionId(8)));
+        assert!(!held.release(ino, lock(1, None, 0, 5)));
+        assert_eq!(
+            (held.fenced(), held.suspended()),
+            (Some(SessionId(7)), &[(ino, lock(1, write, 0, 10))][..])
+        );
+        assert_eq!(held.resume(true), (Vec::new(), vec![(ino, lock(1, None, 0, 5))]));
+        assert!(held.is_suspended() && held.all() == [(ino, lock(1, write, 5, 10))]);
+        held.end_suspension();
+        assert!(!held.is_suspended() && held.release(ino, lock(1, None, 5, 10)));
     }
 }

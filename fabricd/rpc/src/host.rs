@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use kos_types::lease::{Epoch, ToLeader};
-use kos_types::{Error, Fabric, FileLock, Ino, Kind, NodeId, Op, Policy, Reply, Result, Seal, StripeId};
+use kos_types::{
+    Error, Fabric, FileLock, Ino, Kind, NodeId, Op, Policy, Reply, Result, Seal, SessionId, StripeId,
+};
 
 use crate::leases::LeaseOutbox;
 use crate::line::Line;
@@ -90,6 +92,16 @@ pub trait Numbered: Fabric + 'static {
     /// The client, on another machine, has opened a sealed file, of which its own node may have a copy; none where it is not to
     /// read such a one.
     fn near(&self, ino: Ino) -> Option<Seal>;
+
+    /// The client speaks this cluster version. One that says nothing speaks version 1.
+    fn speaks(&self, version: u32);
+
+    /// Gives the client the locks that it held in a fenced session, unless another client has held a conflicting one since.
+    /// Returns whether it has them all.
+    ///
+    /// # Errors
+    /// `Fenced` when the present session has ended, too.
+    fn reclaim_locks_of(&self, fenced: SessionId, locks: &[(Ino, FileLock)]) -> Result<bool>;
 
     /// The client will not come back once its connections are closed.
     fn leave(&self);

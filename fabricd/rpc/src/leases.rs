@@ -52,6 +52,8 @@ pub(crate) fn serve<S: Numbered>(
     gate: &Gate,
     may_answer: &dyn Fn() -> bool,
 ) -> io::Result<()> {
+    // This thread and its writer carry the session's renewals.
+    kos_types::raise_thread_priority();
     let (outgoing, waiting) = Outgoing::new(stream);
     let outgoing = Arc::new(outgoing);
     let outbox = Arc::clone(&outgoing);
@@ -155,6 +157,7 @@ impl Drop for LeaseLink {
 
 impl Shared {
     fn run(&self, end: &dyn LeaseEnd) {
+        kos_types::raise_thread_priority();
         while !self.stopping.load(Ordering::SeqCst) {
             match self.client.connect_for_leases() {
                 Ok(connection) => {

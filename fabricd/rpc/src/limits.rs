@@ -11,6 +11,8 @@ pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 pub const DATA_BYTES_MAX: usize = STRIPE_BYTES_MAX + 2 * BLOCK_BYTES;
 /// Where nodes listen for other machines, unless they are told otherwise.
 pub const PORT: u16 = 7660;
+/// The newest cluster version whose messages between mount and leader this client speaks.
+pub const MOUNT_VERSION: u32 = 2;
 /// Mounts of a server, beside its own.
 pub const MOUNTS_MAX: usize = 1000;
 /// Connections of a server: two for each mount that rests, and all that half of them have when they are busy, for shards

@@ -191,6 +191,14 @@ pub(crate) enum Request {
         dir: Ino,
         opens: Option<Access>,
     },
+    /// The newest cluster version that the client speaks. This request and the following ones are of version 2.
+    Version(u32),
+    /// Take the locks of this fenced session again, all or none.
+    ReclaimLocks(SessionId, Vec<(Ino, FileLock)>),
+    /// Whether a file's contents are unchanged since this session was fenced.
+    UnchangedSince(SessionId, Ino),
+    /// The mount has discarded buffered writes of a file, for this reason. The answer is the file's path, or empty.
+    ReportLoss(Ino, String),
 }
 
 impl Request {
@@ -239,6 +247,7 @@ impl Request {
                 | Self::ReturnCopy(_)
                 | Self::SetLock(..)
                 | Self::KeepLock(..)
+                | Self::ReclaimLocks(..)
                 | Self::CancelLock(_)
                 | Self::Leave
         )
@@ -283,6 +292,8 @@ pub(crate) enum Answer {
     LockSet(LockAnswer),
     ControlFiles(Vec<ControlInfo>),
     Changed(Box<Changed>),
+    /// The answer to a request to reclaim something.
+    Allowed(bool),
 }
 
 /// An answer or an error, as it travels.

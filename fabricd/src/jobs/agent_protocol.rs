@@ -13,6 +13,11 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+/// Exit status of an attempt that was lost with its worker or its output: as if SIGKILL had ended it.
+pub const EXIT_LOST: i32 = 128 + 9;
+/// The start of the reason with which an agent reports that an attempt's output may be incomplete.
+pub const OUTPUT_LOST: &str = "its output may be incomplete";
+
 /// Between two renewals.
 pub const RENEWAL: Duration = Duration::from_secs(1);
 /// So long before its lease is over an agent begins to stop what it runs.
@@ -93,6 +98,9 @@ pub struct About {
     /// Whether it measures what attempts use: only then is it asked for that.
     #[serde(default)]
     pub measures: bool,
+    /// Whether it flushes its own mount before it reports an exit, and reports lost output itself.
+    #[serde(default)]
+    pub verifies_output: bool,
     /// Attempts that it runs, or whose ends may not be on record, and how long each stood still.
     pub running: Vec<(Attempt, Duration)>,
 }

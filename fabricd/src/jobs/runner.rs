@@ -18,16 +18,14 @@ use super::schedule::ScheduledTask;
 use super::services::{Instance, Services};
 use super::{PERIOD, RunnerOptions, task::task};
 use crate::committer::NodeState;
-use crate::jobs::agent_protocol::{silence, wait_for};
+use crate::jobs::agent_protocol::{EXIT_LOST, OUTPUT_LOST, silence, wait_for};
 use crate::jobs::workers::{Worker, WorkerEvent, Workers};
 
-/// A mount has written out what is older, or was given up by then.
+/// Only for agents of 0.1.0, which do not verify their output: their mount has committed older writes, or was fenced by then.
 const BUFFERED: Duration = Duration::from_secs(15);
 
 /// Exit status of what could not be started, as shells have it.
 const EXIT_CANNOT_RUN: i32 = 126;
-/// Exit status of what its worker took with it: as if SIGKILL had.
-const EXIT_LOST: i32 = 128 + 9;
 /// For workers to end what they run when the node does: each takes a second, and its kernel's time.
 const END_DEADLINE: Duration = Duration::from_secs(10);
 const END_POLL: Duration = Duration::from_millis(5);
@@ -555,9 +553,10 @@ impl Work {
                 Outcome::Ended(worker, ended) => {
                     let job = self.active.jobs.get(&id(ended.attempt).0);
                     let uid = job.map_or(0, |entry| entry.job.submitter.uid);
-                    let is_far = self.workers().get(worker).is_some_and(|worker| worker.is_far);
-                    let flush = || (self.options.flush)(uid, is_far);
-                    let flushed = flushed.entry((uid, is_far)).or_insert_with(flush);
+                    let about = self.workers().get(worker).map(|it| (it.is_far, it.about.verifies_output));
+                    let (is_far, is_verified) = about.unwrap_or_default();
+                    let flush = || if is_verified { Ok(()) } else { (self.options.flush)(uid, is_far) };
+                    let flushed = flushed.entry((uid, is_far, is_verified)).or_insert_with(flush);
                     self.log_end(worker, ended, flushed)?;
                 }
                 Outcome::Lost(attempt, why) => {
@@ -575,11 +574,12 @@ impl Work {
         let is_its = |given: &&RunningAttempt| given.worker == worker && given.run.attempt == attempt.number;
         if let Some(RunningAttempt { run, .. }) = self.runs.get(&id(attempt)).filter(is_its) {
             let is_clean = exit == 0 && reason.is_empty() && !run.gives_way;
-            let far =
-                self.workers().get(worker).filter(|worker| worker.is_far).and_then(|worker| worker.node());
+            let is_unverified = |worker: &Worker| worker.is_far && !worker.about.verifies_output;
+            let far = self.workers().get(worker).filter(is_unverified).and_then(|worker| worker.node());
             let time = Duration::from_millis(run.ran_by(self.now_ms())).min(BUFFERED);
             let is_lost = far.is_some_and(|node| (self.options.has_lost)(node, time));
             let (exit, cause, reason) = match flushed {
+                _ if reason.starts_with(OUTPUT_LOST) && run.asked_ms.is_none() => (exit, Cause::Lost, reason),
                 // It may not have noticed.
                 _ if is_lost && run.asked_ms.is_none() => (
                     EXIT_LOST,

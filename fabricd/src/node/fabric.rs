@@ -26,6 +26,21 @@ impl Node {
     }
 }
 
+impl Node {
+    /// One path of a file below the mount point, for messages. A file without a name has none.
+    pub(crate) fn path_below_mount(&self, ino: Ino) -> Option<String> {
+        use kos_types::{HOMES, JOBS, KERNELS, ROOT};
+        let db = &*self.state.db;
+        let tops = [(ROOT, "/mem"), (JOBS, "/jobs"), (HOMES, "/home"), (KERNELS, "/kernels")];
+        let (dir, top) =
+            tops.into_iter().find(|(dir, _)| read::is_below(db, ino, *dir) == Ok(true))?;
+        let path = read::path(db, ino).ok()?;
+        // The other top directories have no name in the metadata.
+        let path = if dir == ROOT { &path } else { path.strip_prefix(b"/?")? };
+        Some(format!("{top}{}", String::from_utf8_lossy(path)))
+    }
+}
+
 impl Fabric for Node {
     fn propose(&self, op: Op) -> Result<Reply> {
         self.state.commit(Origin::default(), op)

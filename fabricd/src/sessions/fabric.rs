@@ -10,10 +10,11 @@ use kos_types::fabric;
 use kos_types::xattr::COPIES;
 use kos_types::{
     Access, Attr, Dirent, ExtentMap, Fabric, FileLock, Ino, Job, JobId, JobTask, LockAnswer, NodeId, Once,
-    Op, Origin, Policy, Reply, Result, Seal, Sharing, Snapshot, SpaceUsage, StripeId, lock,
+    Op, Origin, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId, lock,
 };
 
 use super::Session;
+use super::reclaim::contents_changed_by;
 
 impl Fabric for Session {
     fn propose(&self, op: Op) -> Result<Reply> {
@@ -43,14 +44,24 @@ impl Fabric for Session {
             }
         }
         let table = now.iter().any(|op| matches!(op, Op::Reap { .. })).then_some(table);
+        let changed: Vec<Ino> = now.iter().filter_map(contents_changed_by).collect();
         let mut replies = self.sessions.node.propose_all(now);
         drop(table);
+        self.record_changes(changed);
         later.into_iter().for_each(|at| replies.insert(at, Ok(Reply::Done)));
         replies
     }
 
     fn report(&self, kind: &'static str, text: &str) {
         self.sessions.node.report(kind, text);
+    }
+
+    fn report_loss(&self, ino: Ino, reason: &str) -> Option<String> {
+        self.announce_loss(ino, reason)
+    }
+
+    fn is_unchanged_since(&self, fenced: SessionId, ino: Ino) -> Result<bool> {
+        Ok(self.sessions.locks.reclaims().is_unchanged(fenced, ino))
     }
 
     fn sync(&self) -> Result<()> {
@@ -215,7 +226,7 @@ impl Session {
     fn take_lock(&self, ino: Ino, lock: &FileLock, wait: Option<u64>) -> Result<LockAnswer> {
         self.may(ino, Need::Read)?;
         let _living = self.living()?;
-        self.sessions.locks.set(self.number, ino, lock, wait)
+        self.sessions.locks.set(self.holder(), ino, lock, wait)
     }
 }
 

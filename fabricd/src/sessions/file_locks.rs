@@ -1,17 +1,24 @@
 //! Locks of fcntl(2) and flock(2) between the mounts of a node: soft state that goes with the mount.
 
+use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use kos_core::lease::{Lock, Locks as Table, Owner, Span, Waiter};
+use kos_core::lease::{Lock, Locks as Table, Owner, Reclaims, Span, Waiter};
 use kos_types::{Error, FileLock, Ino, Kind, LockAnswer, LockKind, Result, SessionId, lock};
 
 use crate::sync::change_counter::ChangeCounter;
 
 /// The locks of all mounts. A mount is named by its number, not by its logged session.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Locks {
     table: Mutex<Table>,
+    /// The logged session of each mount that has asked for a lock. Locked after `table`.
+    holders: Mutex<HashMap<u64, SessionId>>,
+    /// Locked after `table`, so that it sees grants and releases in their true order.
+    reclaims: Mutex<Reclaims>,
+    /// The origin of the times in `reclaims`.
+    started: Instant,
     /// Rung when one that waits may have been granted.
     granted: ChangeCounter,
 }
@@ -37,7 +44,63 @@ const fn told(held: &Lock) -> FileLock {
     }
 }
 
+/// A mount's number and its logged session.
+pub(crate) type Holder = (u64, SessionId);
+
 impl Locks {
+    pub(crate) fn new() -> Self {
+        let (table, holders, reclaims, granted) = Default::default();
+        Self { table, holders, reclaims, started: Instant::now(), granted }
+    }
+
+    /// The evidence for fenced sessions that return.
+    pub(crate) fn reclaims(&self) -> MutexGuard<'_, Reclaims> {
+        lock(&self.reclaims)
+    }
+
+    /// A time as [`Self::reclaims`] counts it.
+    pub(crate) fn micros(&self, time: Instant) -> u64 {
+        u64::try_from(time.saturating_duration_since(self.started).as_micros()).unwrap_or(u64::MAX)
+    }
+
+    /// Gives a mount all locks of a fenced session, or none. Returns whether it has them.
+    pub(crate) fn reclaim(
+        &self,
+        fenced: SessionId,
+        (mount, session): Holder,
+        locks: &[(Ino, FileLock)],
+    ) -> Result<bool> {
+        let wanted = locks.iter().map(|(ino, lock)| Ok((*ino, lock_of(mount, lock)?.0)));
+        let wanted = wanted.collect::<Result<Vec<_>>>()?;
+        let mut table = self.table();
+        if !self.reclaims().is_fenced(fenced) {
+            return Ok(false);
+        }
+        // A mount on this machine keeps its locks until the last of its old connections closes.
+        let earlier: Vec<u64> =
+            lock(&self.holders).iter().filter(|of| *of.1 == fenced).map(|of| *of.0).collect();
+        earlier.into_iter().for_each(|earlier| self.release_all(&mut table, earlier));
+        let is_uncontended =
+            locks.iter().all(|(ino, lock)| self.reclaims().is_uncontended(fenced, *ino, lock));
+        if !is_uncontended || wanted.iter().any(|(ino, lock)| table.test(*ino, lock).is_some()) {
+            return Ok(false);
+        }
+        lock(&self.holders).insert(mount, session);
+        let has_all =
+            wanted.into_iter().all(|(ino, lock)| table.set(ino, lock, None).0 == LockAnswer::Granted);
+        if !has_all {
+            self.release_all(&mut table, mount);
+        }
+        Ok(has_all)
+    }
+
+    fn release_all(&self, table: &mut Table, mount: u64) {
+        if let Some(session) = lock(&self.holders).remove(&mount) {
+            self.reclaims().released(session);
+        }
+        self.tell(&table.end_session(SessionId(mount)));
+    }
+
     fn table(&self) -> MutexGuard<'_, Table> {
         lock(&self.table)
     }
@@ -53,7 +116,13 @@ impl Locks {
         Ok(self.table().test(ino, &wanted).as_ref().map(told))
     }
 
-    pub(crate) fn set(&self, mount: u64, ino: Ino, lock: &FileLock, wait: Option<u64>) -> Result<LockAnswer> {
+    pub(crate) fn set(
+        &self,
+        (mount, session): Holder,
+        ino: Ino,
+        lock: &FileLock,
+        wait: Option<u64>,
+    ) -> Result<LockAnswer> {
         let (wanted, unlock) = lock_of(mount, lock)?;
         let mut table = self.table();
         if unlock {
@@ -66,7 +135,12 @@ impl Locks {
         if waiter.is_some_and(|waiter| table.waits(waiter)) {
             return Ok(LockAnswer::Waiting);
         }
+        kos_types::lock(&self.holders).insert(mount, session);
         let (answer, woken) = table.set(ino, wanted, waiter);
+        // A waiter that was woken asks again before its program continues, and is recorded then.
+        if answer == LockAnswer::Granted {
+            self.reclaims().granted(ino, *lock);
+        }
         self.tell(&woken);
         Ok(answer)
     }
@@ -82,8 +156,7 @@ impl Locks {
     }
 
     pub(crate) fn end(&self, mount: u64) {
-        let woken = self.table().end_session(SessionId(mount));
-        self.tell(&woken);
+        self.release_all(&mut self.table(), mount);
     }
 
     pub(crate) fn changed(&self, seen: u64, wait: Duration) -> u64 {

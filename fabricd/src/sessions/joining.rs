@@ -42,13 +42,15 @@ impl Sessions {
         self.share()?;
         let known =
             claim.filter(|claim| lock(&self.table).logged.get(&claim.session).is_some_and(|l| !l.ended));
+        let known = known.filter(|claim| !self.locks.reclaims().is_fenced(claim.session));
         let Claim { session, epoch } = known.map_or_else(|| self.new_session(), Ok)?;
         self.others.fetch_add(1, Ordering::SeqCst);
         let number = self.number();
         // Before others, who wait for it, are given any.
-        for (ino, held) in locks {
+        // The locks of a session that has ended must be reclaimed instead.
+        for (ino, held) in locks.iter().filter(|_| known.is_some()) {
             // One that is refused is told of again, and then logged.
-            drop(self.locks.set(number, *ino, held, None));
+            drop(self.locks.set((number, session), *ino, held, None));
         }
         let is_far = who.addr.is_some();
         let mut table = lock(&self.table);
@@ -94,6 +96,7 @@ impl Sessions {
     /// # Errors
     /// `Io`; the next call goes on.
     pub fn expire(&self, now: Instant) -> Result<()> {
+        self.locks.reclaims().expire(self.locks.micros(now));
         self.drop_left(now)?;
         // Nobody comes back with a session that just ends.
         let _no_joining = lock(&self.joining);

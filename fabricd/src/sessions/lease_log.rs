@@ -7,6 +7,7 @@ use kos_lease::Log;
 use kos_types::lease::Epoch;
 use kos_types::{Error, Fabric, Kind, Op, Reply, Result, SessionId, lock};
 
+use super::file_locks::Locks;
 use super::{FarSessions, Table};
 use crate::node::Node;
 
@@ -14,11 +15,15 @@ use crate::node::Node;
 /// on with what they have open.
 const GIVEN_UP: Duration = Duration::from_secs(60);
 
+/// The epoch of a session after its first fence.
+const FIRST_FENCE: u64 = 2;
+
 /// What of leases must survive the daemon.
 pub(super) struct LeaseLog {
     pub(super) node: Arc<Node>,
     pub(super) table: Arc<Mutex<Table>>,
     pub(super) far: FarSessions,
+    pub(super) locks: Arc<Locks>,
 }
 
 impl LeaseLog {
@@ -41,6 +46,10 @@ impl Log for LeaseLog {
     fn fence(&self, session: SessionId) -> Result<Epoch> {
         match self.node.propose(Op::FenceSession { session }).and_then(Reply::into_session) {
             Ok((_, epoch)) => {
+                // After an earlier leader's fence, this one cannot know what other clients did in between.
+                if epoch == FIRST_FENCE {
+                    self.locks.reclaims().fenced(self.locks.micros(Instant::now()), session);
+                }
                 let gone = lock(&self.far).remove(&session);
                 let mut whose = String::new();
                 // Where machines are alike also one that only the last leader knew may be another machine's.
@@ -54,7 +63,7 @@ impl Log for LeaseLog {
                     lock(&self.table).losses.add_unknown(session, Instant::now());
                 }
                 let what = format!(
-                    "a mount's session {}{whose} did not answer: it loses what it has not written",
+                    "a mount's session {}{whose} did not answer: other clients may now take its files and locks",
                     session.0
                 );
                 self.node.events().add("fenced", &what);

@@ -13,6 +13,7 @@ mod lease_log;
 mod lent_copies;
 mod losses;
 mod numbered;
+mod reclaim;
 mod seals;
 mod silent_mounts;
 mod unnamed_files;
@@ -91,6 +92,8 @@ struct Table {
     last: u64,
     /// The mount of this process is not among them.
     others: BTreeMap<u64, Who>,
+    /// The cluster version of each mount that has stated one.
+    versions: BTreeMap<u64, u32>,
     /// How often each session has an inode open.
     opens: HashMap<Ino, BTreeMap<u64, Opens>>,
     /// Without a name, and dropped when nobody has it open.
@@ -164,7 +167,7 @@ pub struct Sessions {
     /// One joins at a time: the first one changes what all do.
     joining: Mutex<()>,
     local: Mutex<Option<Arc<Local>>>,
-    locks: Locks,
+    locks: Arc<Locks>,
     far: FarSessions,
     since: Instant,
     /// A mount of this machine still has what a process before it wrote and locked.
@@ -221,8 +224,13 @@ impl Sessions {
         let logged = logged.map(|(id, _, ended)| (id, Logged::new(until, ended, !ended))).collect();
         let table = Arc::new(Mutex::new(Table { logged, left: node.unnamed.clone(), ..Table::default() }));
         let far = FarSessions::default();
-        let log =
-            Arc::new(LeaseLog { node: Arc::clone(&node), table: Arc::clone(&table), far: Arc::clone(&far) });
+        let locks = Arc::new(Locks::new());
+        let log = Arc::new(LeaseLog {
+            node: Arc::clone(&node),
+            table: Arc::clone(&table),
+            far: Arc::clone(&far),
+            locks: Arc::clone(&locks),
+        });
         let leases = LeaseServer::start(node.term(), Limits::DEFAULT, living, log)?;
         let sessions = Arc::new(Self {
             node,
@@ -233,7 +241,7 @@ impl Sessions {
             shared: AtomicBool::new(had_mounts),
             joining: Mutex::default(),
             local: Mutex::default(),
-            locks: Locks::default(),
+            locks,
             far,
             since: Instant::now(),
             resumes: AtomicBool::new(false),
@@ -450,6 +458,7 @@ impl Session {
         let held: Vec<Ino> = {
             let mut table = lock(&self.sessions.table);
             table.others.remove(&self.number);
+            table.versions.remove(&self.number);
             table.loans.forget(self.number);
             if let Some(logged) = table.logged.get_mut(&self.origin.session) {
                 logged.users -= 1;
@@ -475,6 +484,10 @@ impl Session {
             }
             self.sessions.leaving.fetch_sub(1, Ordering::SeqCst);
         }
+    }
+
+    const fn holder(&self) -> file_locks::Holder {
+        (self.number, self.origin.session)
     }
 
     fn has_open(&self, ino: Ino) -> bool {

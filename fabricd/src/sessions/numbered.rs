@@ -8,9 +8,12 @@ use kos_lease::Change;
 use kos_rpc::{Claim, LeaseOutbox, Numbered, Scattered};
 use kos_types::fabric::Copies as _;
 use kos_types::lease::{Epoch, ToLeader, Want};
-use kos_types::{Error, Ino, Kind, Op, Origin, Policy, Reply, Result, Seal, StripeId, lock, xattr};
+use kos_types::{
+    Error, FileLock, Ino, Kind, Op, Origin, Policy, Reply, Result, Seal, SessionId, StripeId, lock, xattr,
+};
 
 use super::Session;
+use super::reclaim::contents_changed_by;
 
 impl Numbered for Session {
     type Prepared = Vec<Change>;
@@ -44,6 +47,22 @@ impl Numbered for Session {
             (false, false) => Site::Here,
         };
         self.sessions.leases.connected(self.origin.session, outbox, site);
+    }
+
+    fn speaks(&self, version: u32) {
+        let mut table = lock(&self.sessions.table);
+        if !table.others.contains_key(&self.number) {
+            return;
+        }
+        table.versions.insert(self.number, version);
+        drop(table);
+        if version >= 2 {
+            self.sessions.leases.flushes(self.origin.session);
+        }
+    }
+
+    fn reclaim_locks_of(&self, fenced: SessionId, locks: &[(Ino, FileLock)]) -> Result<bool> {
+        self.take_locks_of(fenced, locks)
     }
 
     fn is_guest(&self) -> bool {
@@ -119,12 +138,16 @@ impl Session {
             Op::SetXattr { ino, name, .. } if name == xattr::NEAR => Some(*ino),
             _ => None,
         };
+        let changed = contents_changed_by(&op);
         let propose = || self.sessions.node.propose_as(origin, op);
         let reply = match touches.seal {
             Some((ino, seals)) => self.sessions.seal(ino, seals, propose),
             None if makes => self.note_made(propose()),
             None => propose(),
-        }?;
+        };
+        // Even a change that failed may have been applied.
+        self.record_changes(changed);
+        let reply = reply?;
         near.into_iter().for_each(|ino| self.sessions.node.spread(ino));
         Ok(reply)
     }

@@ -373,7 +373,7 @@ fn nothing_is_asked_in_a_session_that_the_mount_has_lost_or_left() {
     let client = Client::connect(options, patience).expect("connects");
     let wanted = FileLock { owner: 1, kind: Some(LockKind::Write), start: 0, end: 1, pid: 1, flock: true };
     client.lease_session().expect("a session");
-    assert_eq!(client.lose_locks(), []);
+    assert!(client.suspend_session().is_some());
     assert_eq!(client.set_lock(ROOT, &wanted, None), Ok(LockAnswer::Waiting));
     thread::scope(|scope| {
         let seen = client.locks_changed(u64::MAX, Duration::ZERO).expect("a count");
@@ -386,6 +386,7 @@ fn nothing_is_asked_in_a_session_that_the_mount_has_lost_or_left() {
             .and_then(|()| client.lease_session())
             .expect("the next");
     });
+    assert_eq!(client.reclaim_locks(), Ok(Vec::new()));
     client.propose(mkdir("a")).expect("made in the next session");
     assert_eq!(client.set_lock(ROOT, &wanted, None), Ok(LockAnswer::Granted));
     client.leave().expect("leaves");

@@ -267,6 +267,11 @@ pub enum ToClient {
     },
     /// The session's epoch is over.
     Gone,
+    /// Commit everything that is buffered or stored in mappings, and keep the leases. Only mounts of version 2 are sent this.
+    Flush {
+        /// Names the acknowledgement.
+        id: GrantId,
+    },
 }
 
 /// What a request that waits for its leases has of the kernel's meanwhile.
@@ -345,8 +350,21 @@ pub trait Cache: Send + Sync {
     /// Empty every cache, and keep what is buffered: nobody knows whether the session lives.
     fn freeze(&self);
 
-    /// Discard everything buffered, refusing write-backs, tell the files that lose something, and empty every cache.
+    /// The session is lost: empty every cache, and commit nothing that is buffered until it has been reclaimed.
     fn abandon(&self);
+
+    /// A session is open, and no request has run in it yet: reclaim what a lost session held.
+    ///
+    /// # Errors
+    /// When the leader does not answer. Another session is opened then.
+    fn resume(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Commit everything that is buffered or stored in mappings. What cannot be committed stays buffered.
+    fn flush_all(&self) {
+        self.flush(TREE, Lane::Data, Span::ALL);
+    }
 
     /// When the session is over, unless it is renewed by then: microseconds of CLOCK_BOOTTIME, 0 without a session. For who
     /// watches this process: then everything must be out of every cache, whether it runs or not.

@@ -20,6 +20,7 @@ pub mod limits;
 mod linux;
 mod lock;
 mod log;
+mod losses;
 mod mutex;
 mod placement;
 mod policy;
@@ -52,6 +53,7 @@ pub use linux::linux_since;
 pub use lock::{FileLock, LockAnswer, LockKind};
 #[doc(hidden)]
 pub use log::{log_in_thread, log_line, log_written};
+pub use losses::{Loss, Losses};
 pub use mutex::lock;
 pub use placement::{NodeId, Placement};
 pub use policy::{Class, Compress, Consistency, Geometry, Pin, Policy, Share, Sharing};

@@ -29,6 +29,8 @@ pub const USAGE: &[u8] = b"user.kos.usage";
 
 /// Answers how many bytes of a sealed file each node has in memory, as `node-2=BYTES/SIZE`, one after the other; it is never listed.
 pub const COPIES: &[u8] = b"user.kos.copies";
+/// Read-only, on a mount's root: the buffered writes that the mount has discarded. See [`crate::Losses`].
+pub const LOSSES: &[u8] = b"user.kos.losses";
 
 /// The value of [`SEAL`] on a sealed file.
 pub const SEALED: &[u8] = b"1";

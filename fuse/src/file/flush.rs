@@ -46,6 +46,13 @@ pub(crate) fn flush<'a, F: Fabric>(
                 continue;
             }
         };
+        if file.state().suspended.is_some() {
+            failed.push((
+                file,
+                Error::new(Kind::Fenced, "flush: the buffer of a fenced session is not reclaimed yet"),
+            ));
+            continue;
+        }
         let Some(taken) = file.take() else { continue };
         let how = fabric.policy(file.ino()).and_then(|policy| {
             let inline = is_small(fabric, file.ino(), &taken)?;
@@ -120,7 +127,7 @@ fn finish<F: Fabric>(
 
 /// It is tried again each second: only the first failure in a row is reported.
 fn report<F: Fabric>(fabric: &F, file: &OpenFile, e: &Error) {
-    if file.begins_failing() {
+    if e.kind() != Kind::Fenced && file.begins_failing() {
         let what = format!("inode {}: {e}; its bytes stay in memory and are tried again", file.ino().0);
         fabric.report("unflushed", &what);
     }

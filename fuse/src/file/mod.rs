@@ -4,6 +4,7 @@ mod deadline;
 mod dirty;
 mod flush;
 mod flusher;
+mod losses;
 mod open_file;
 mod opens;
 mod pack;
@@ -11,11 +12,12 @@ mod read;
 mod read_cache;
 mod recover;
 mod state;
+mod suspended;
 mod zeros;
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
@@ -26,7 +28,8 @@ use kos_types::{
     Attr, Consistency, Error, Fabric, FileKind, Ino, Kind, Op, Reply, Result, Seal, SetAttr, Source, lock,
 };
 
-use deadline::Deadline;
+use deadline::{Deadline, TimedLock};
+use losses::Losses;
 
 use crate::arena::{Buffers, Owner, exactly_once};
 use crate::kernel_cache::Backing;
@@ -71,6 +74,11 @@ pub(crate) struct Files<F> {
     /// Counts files that left the table: whoever read attributes meanwhile reads them again.
     left: AtomicU64,
     read_cache: ReadCache,
+    /// Whether any buffer may be suspended. Until then, requests skip the check.
+    was_fenced: AtomicBool,
+    /// Held while a suspended file is resolved.
+    resolving: TimedLock,
+    pub(crate) losses: Mutex<Losses>,
 }
 
 impl<F: Fabric> Files<F> {
@@ -86,6 +94,9 @@ impl<F: Fabric> Files<F> {
             reaping: Mutex::default(),
             left: AtomicU64::new(0),
             read_cache: ReadCache::default(),
+            was_fenced: AtomicBool::new(false),
+            resolving: TimedLock::default(),
+            losses: Mutex::default(),
         }
     }
 
@@ -325,12 +336,13 @@ impl<F: Fabric> Files<F> {
                 // Beyond a quota alone the bytes are committed all the same.
                 Err(e) if e.kind() == Kind::QuotaExceeded => file.go_beyond(e, false),
                 Err(e) if e.kind() == Kind::NoSpace => file.go_beyond(e, true),
+                // The bytes are suspended with the rest of the buffer.
+                Err(e) if e.kind() == Kind::Fenced => {}
                 result => return result,
             }
         }
         let (at, grown) = file.write(&*self.fabric, Some(off), data).inspect_err(|e| {
-            let what = format!("inode {}: {} bytes stored into a mapping: {e}", ino.0, data.len());
-            self.fabric.report("lost", &what);
+            self.record_loss(ino, &format!("{} bytes stored into a mapping: {e}", data.len()));
         })?;
         self.dirty.fetch_add(grown, Ordering::Relaxed);
         Ok(at)
@@ -382,17 +394,25 @@ impl<F: Fabric> Files<F> {
         self.find(ino).map_or(Ok(()), |file| self.flush_node(&file))
     }
 
-    /// Give up what is buffered of a file, and tell its users why. Answers whether anything was lost.
-    pub(crate) fn discard(&self, ino: Ino, why: &Error) -> bool {
-        let discarded = self.find(ino).and_then(|file| file.discard(why, self.deadline()));
-        self.shrunk(ino, discarded.unwrap_or(0));
-        discarded.is_some()
+    /// Discards a file's buffer, and reports the loss to the file's users and to the leader.
+    pub(crate) fn discard(&self, ino: Ino, why: &Error) {
+        // Held from before the buffer is gone, so that an fsync that finds the file clean also finds the loss.
+        let mut losses = lock(&self.losses);
+        if let Some(bytes) = self.find(ino).and_then(|file| file.discard(why, self.deadline())) {
+            losses.add(ino, self.fabric.report_loss(ino, &why.to_string()));
+            drop(losses);
+            self.shrunk(ino, bytes);
+        }
     }
 
-    /// The same of all files. Answers those that lost something.
-    pub(crate) fn discard_all(&self, why: &Error) -> Vec<Ino> {
-        let all: Vec<Ino> = self.table().keys().copied().collect();
-        all.into_iter().filter(|&ino| self.discard(ino, why)).collect()
+    /// Discards the buffers of all files.
+    pub(crate) fn discard_all(&self, why: &Error) {
+        self.known_files().into_iter().for_each(|ino| self.discard(ino, why));
+    }
+
+    fn record_loss(&self, ino: Ino, reason: &str) {
+        let path = self.fabric.report_loss(ino, reason);
+        lock(&self.losses).add(ino, path);
     }
 
     /// The flush error that a descriptor has not reported yet.

@@ -336,8 +336,11 @@ impl OpenFile {
                 kept.merge(std::mem::take(&mut state.dirty));
                 state.dirty = kept;
                 state.since.get_or_insert_with(Instant::now);
-                state.errors += 1;
-                state.error = Some(e);
+                // A fence loses nothing yet: a discard reports it if it does.
+                if e.kind() != Kind::Fenced {
+                    state.errors += 1;
+                    state.error = Some(e);
+                }
                 both - state.dirty.bytes()
             }
         }
@@ -453,6 +456,7 @@ impl OpenFile {
         let bytes = state.dirty.bytes();
         state.dirty = Dirty::default();
         (state.size, state.size_least, state.mtime, state.since) = (None, None, None, None);
+        (state.suspended, state.has_lost) = (None, true);
         state.flushes += 1;
         state.errors += 1;
         state.error = Some(why.clone());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use kos_types::{Attr, Consistency, Error, Seal, Time};
+use kos_types::{Attr, Consistency, Error, Seal, SessionId, Time};
 
 use super::dirty::Dirty;
 use super::opens::Opens;
@@ -36,6 +36,10 @@ pub(crate) struct State {
     /// The last flush error and its number.
     pub(super) error: Option<Error>,
     pub(super) errors: u64,
+    /// A buffer of this file was discarded, so `error` must not be withdrawn.
+    pub(super) has_lost: bool,
+    /// The buffer was written in this session, which was fenced. It must not be flushed until it is resolved.
+    pub(super) suspended: Option<SessionId>,
     /// The last flush failed, and that was reported.
     pub(super) failing: bool,
     /// Why there is no space for bytes that were taken all the same, because no program could be refused them.
@@ -104,7 +108,7 @@ impl State {
     /// Mark the file clean if a change has left nothing to flush.
     pub(super) fn clean_if_empty(&mut self) {
         if self.dirty.is_empty() && self.size.is_none() && self.mtime.is_none() {
-            self.since = None;
+            (self.since, self.suspended) = (None, None);
         }
     }
 }

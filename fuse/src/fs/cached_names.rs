@@ -48,7 +48,7 @@ impl<F: Fabric> Fs<F> {
             if leased.is_ok() && !same {
                 return fs.under_names((dirs, thread), names, run);
             }
-            run(fs, leased);
+            run(fs, leased.and_then(|()| fs.locks.check_process(thread)));
             dirs.iter().for_each(|&dir| fs.leases.sweeps.soon(dir));
         });
     }

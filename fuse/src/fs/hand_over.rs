@@ -59,6 +59,9 @@ impl<F: Fabric> Fs<F> {
         if is_untold || self.locks.are_broken() {
             return Some("a program has a file open of which bytes or a lock were lost");
         }
+        if !self.files.suspended().is_empty() {
+            return Some("writes from before an outage are not committed yet");
+        }
         self.drops.are_written().then_some("a job's file is being written")
     }
 

@@ -1,7 +1,6 @@
 //! Requests under leases: what a mount must hold before it may answer from memory, or keep an answer in memory. While it is
 //! the only mount it has the whole tree, and asks for nothing.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use kos_types::lease::{Holds, Mode, Span, Want};
@@ -72,11 +71,17 @@ impl<F: Fabric> Fs<F> {
         let Some(leases) = self.leases.client.get().and_then(Weak::upgrade) else {
             return run(self, Err(Error::new(Kind::Io, "leases: the mount ends")));
         };
-        let fs = Arc::clone(self);
+        self.widen_for_suspended(&mut wants);
+        let (fs, mut leased) = (Arc::clone(self), wants.clone());
         let run = move |held: Result<Box<dyn kos_types::lease::Held>>| match held {
             Ok(held) => {
                 let admitted = held.admitted();
-                run(&fs, Ok(()));
+                // The session may have been fenced while the request was parked.
+                if fs.widen_for_suspended(&mut leased) {
+                    fs.ask_for(leased, holds, range, run);
+                } else {
+                    run(&fs, fs.resolve_suspended(&leased));
+                }
                 if let Some(ino) = admitted {
                     fs.files.forget_size(ino);
                     fs.leases.pages.ended(ino, range);
@@ -183,15 +188,6 @@ impl<F: Fabric> Fs<F> {
         let size = self.files.learn_size(want.ino)?;
         let is_inside = at.is_some_and(|off| off.saturating_add(len) <= size);
         Ok(is_inside || want.span.end == u64::MAX && want.span.start <= size)
-    }
-
-    /// Write back dirty pages of a mapping. There are such only under an exclusive lease, which is given back after
-    /// this.
-    pub(crate) fn write_back(&self, ino: Ino, off: u64, data: &[u8], kill: bool) -> Result<u64> {
-        if self.leases.lost.load(Ordering::SeqCst) {
-            return Err(Error::new(Kind::Fenced, "write: of a session that was lost"));
-        }
-        self.store(ino, off, data, kill)
     }
 
     /// An append landed behind the offset that the kernel assumed, so the pages there are wrong. They are dropped after

@@ -175,7 +175,11 @@ impl<F: Fabric> Fs<F> {
 
     /// It has all that programs have written, also what is not flushed yet.
     fn take_snapshot(&self, name: &[u8]) -> Result<Attr> {
-        self.files.flush_all(None)?;
+        // A mount in another process is asked for its mapped pages by the leader.
+        if !self.is_remote {
+            self.write_back_mappings();
+        }
+        self.across_fences(|| self.files.flush_all(None))?;
         // Or it would hold the space of files that are unlinked.
         self.files.reap();
         let take = Op::TakeSnapshot { name: name.to_vec() };

@@ -2,7 +2,6 @@
 //! [`CacheThreads`], never in one that serves requests: the kernel needs those meanwhile.
 
 use std::io;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -42,15 +41,16 @@ impl<F: Fabric> MountCache<F> {
         if ino == TREE { self.fs.files.known_files() } else { vec![ino] }
     }
 
-    /// Commit what is buffered of a file, or discard it and tell its users.
-    fn flush_file(&self, ino: Ino) {
-        let start = Instant::now();
+    /// Commits a file's buffer for a recall that began at `start`, or discards it and reports the loss.
+    fn flush_file(&self, ino: Ino, start: Instant) {
         while let Err(e) = self.fs.files.flush(ino) {
-            if start.elapsed() > TRIED {
-                let what = format!("inode {}: {e}; another mount waited for it", ino.0);
-                self.fs.fabric.report("lost", &what);
-                self.fs.files.discard(ino, &e);
+            // The lease is gone already, and the reclaim decides what becomes of the buffer.
+            if e.kind() == Kind::Fenced {
                 return;
+            }
+            if start.elapsed() > TRIED {
+                let why = Error::new(e.kind(), format!("{e}; another mount was waiting for the file"));
+                return self.fs.files.discard(ino, &why);
             }
             thread::sleep(PAUSE);
         }
@@ -74,7 +74,7 @@ impl<F: Fabric> MountCache<F> {
     }
 }
 
-impl<F: Fabric> Cache for MountCache<F> {
+impl<F: Fabric + 'static> Cache for MountCache<F> {
     /// A write through the page cache holds its pages until it is answered, and may span two parts with leases of their
     /// own. If another mount had one of them, each could wait for the other.
     fn is_undivided(&self, ino: Ino) -> bool {
@@ -87,7 +87,16 @@ impl<F: Fabric> Cache for MountCache<F> {
         if lane == Lane::Names && ino != TREE {
             return;
         }
-        self.files(ino).into_iter().for_each(|ino| self.flush_file(ino));
+        let start = Instant::now();
+        self.files(ino).into_iter().for_each(|ino| self.flush_file(ino, start));
+    }
+
+    fn flush_all(&self) {
+        self.await_recovery();
+        self.fs.leases.mappable_files().into_iter().for_each(|ino| self.drop_pages(None, ino, Span::ALL));
+        if let Err(e) = self.fs.files.flush_all(None) {
+            kos_types::log!("kos-fuse: the leader asked for a flush, and some writes stay buffered: {e}");
+        }
     }
 
     fn invalidate(&self, recall: GrantId, ino: Ino, lane: Lane, span: Span, mode: Mode) {
@@ -103,6 +112,7 @@ impl<F: Fabric> Cache for MountCache<F> {
             // Others may buffer from now on, also of files that are not open here.
             self.fs.leases.sweeps.take_back(|times, now| times.unkept(now, TREE));
         }
+        let start = Instant::now();
         for ino in self.files(ino) {
             self.fs.files.forget_size(ino);
             // Files that are open for writing have pages only under an exclusive lease. Under this shared one a request
@@ -116,7 +126,7 @@ impl<F: Fabric> Cache for MountCache<F> {
             }
             self.drop_pages(Some(recall), ino, span);
             if mode == Mode::Exclusive {
-                self.flush_file(ino);
+                self.flush_file(ino, start);
             }
         }
     }
@@ -140,15 +150,16 @@ impl<F: Fabric> Cache for MountCache<F> {
 
     fn abandon(&self) {
         self.await_recovery();
-        self.fs.leases.lost.store(true, Ordering::SeqCst);
+        let fenced = self.fs.fabric.suspend_session();
         self.fs.files.forget_seals();
         self.empty();
-        self.fs.locks.lose(&self.fs.fabric.lose_locks());
-        let why = Error::new(Kind::Io, "the session was lost, and with it what was not flushed");
-        for ino in self.fs.files.discard_all(&why) {
-            self.fs.fabric.report("lost", &format!("inode {}: {why}", ino.0));
-        }
-        self.fs.leases.lost.store(false, Ordering::SeqCst);
+        self.fs.suspend(fenced);
+    }
+
+    fn resume(&self) -> Result<()> {
+        self.fs.resume()?;
+        self.fs.commit_suspended();
+        Ok(())
     }
 }
 
@@ -213,8 +224,12 @@ impl CacheThreads {
         threads
             .spawn("lease-watch", move || own.watch(|recalls, ino, span| leases.admit(recalls, ino, span)))?;
         let (fs, mut seen) = (Arc::clone(fs), Seen::new());
-        threads
-            .spawn("pages", move || pages.tell_for_others(&*kernel, || fs.refresh(&*kernel, &mut seen)))?;
+        threads.spawn("pages", move || {
+            pages.tell_for_others(&*kernel, || {
+                fs.refresh(&*kernel, &mut seen);
+                fs.commit_suspended();
+            });
+        })?;
         Ok(threads)
     }
 

@@ -49,10 +49,11 @@ impl<F: Fabric> Fs<F> {
         Caching::Fresh
     }
 
-    /// Commit what others are to see after a close or the release of a lock.
+    /// Commits a file at a close or before the release of a lock. A mount that can be fenced always does: otherwise the file
+    /// would depend on this machine, and a late commit could land inside the next lock holder's transaction.
     pub(crate) fn release_to_others(&self, ino: Ino) -> Result<()> {
-        if self.fabric.shared() && self.consistency(ino) == Consistency::Release {
-            return self.files.flush(ino);
+        if self.is_remote || self.fabric.shared() && self.consistency(ino) == Consistency::Release {
+            return self.commit(ino);
         }
         Ok(())
     }

@@ -1,20 +1,23 @@
 //! fsync(2), sync(2) and close(2), and the flush errors that they report.
 
-use kos_types::{Class, Fabric, Ino, Result};
+use kos_types::{Class, Fabric, Ino, Kind, Result, lock};
 
 use super::{Fs, Place};
+use crate::control::TOP;
 use crate::file::Way;
 
 impl<F: Fabric> Fs<F> {
     /// close(2) of one descriptor. It reports a flush error of the background, and leaves it for fsync to report again:
     /// a forked child that closes its copy would take the error away otherwise.
     pub(crate) fn closing(&self, ino: Ino, handle: u64) -> Result<()> {
-        if self.handles.file(handle).is_some_and(|opened| opened.writes) {
+        let writes = self.handles.file(handle).is_some_and(|opened| opened.writes);
+        if writes {
             self.files.quiet(ino);
-            // An error is reported below.
-            drop(self.release_to_others(ino));
         }
-        self.unseen_error(handle).0?;
+        // Closing any descriptor releases the process's POSIX locks on the file.
+        let commits = writes || self.locks.is_locked(ino);
+        let committed = if commits { self.release_to_others(ino) } else { Ok(()) };
+        self.unseen_error(handle).0.and(committed)?;
         self.locks.check(handle)?;
         self.job_flushed(ino, handle)
     }
@@ -37,8 +40,12 @@ impl<F: Fabric> Fs<F> {
             return Ok(());
         }
         let flushed = self.files.flush(ino);
+        if flushed.as_ref().is_err_and(|e| e.kind() == Kind::Fenced) {
+            // The caller tries again, so no error may count as reported yet.
+            return flushed;
+        }
         // This also marks an error of the flush above as reported.
-        let told = self.tell_error(handle);
+        let told = self.tell_error(handle).and(lock(&self.files.losses).check_file(ino));
         flushed.and(told).and_then(|()| self.locks.check(handle))?;
         // Files of memory and scratch are to survive a killed process, which needs no disk.
         match self.fabric.policy(ino)?.class {
@@ -60,12 +67,27 @@ impl<F: Fabric> Fs<F> {
         let flushed = if Place::of(ino).is_stored() { Ok(()) } else { self.flush_everywhere() };
         self.jobs_awaited();
         // If one file fails, the others are made durable all the same.
-        self.fabric.sync().and(flushed)
+        let synced = self.fabric.sync().and(flushed);
+        if ino == TOP { lock(&self.files.losses).check_mount().and(synced) } else { synced }
     }
 
     pub(crate) fn flush_everywhere(&self) -> Result<()> {
-        let flushed = self.files.flush_all(None);
+        let flushed = self.across_fences(|| self.files.flush_all(None));
         self.fabric.flush_mounts().and(flushed)
+    }
+
+    /// Has the kernel write back what programs stored into mappings, and waits for it.
+    pub(crate) fn write_back_mappings(&self) {
+        let (done, all_done) = std::sync::mpsc::channel::<()>();
+        for ino in self.leases.mappable_files().into_iter().filter(|&ino| self.leases.may_have_stores(ino)) {
+            let done = done.clone();
+            self.leases.after(ino, crate::leases::Tell::Drop, Box::new(move || drop(done)));
+        }
+        drop(done);
+        // Nothing is ever sent: the channel closes when the last file is done.
+        if all_done.recv_timeout(self.files.patience()) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
+            kos_types::log!("kos-fuse: the kernel has not written all mapped pages back in time");
+        }
     }
 
     /// For one user only errors of his own files are reported.

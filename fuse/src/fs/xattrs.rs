@@ -1,6 +1,6 @@
 //! Extended attributes. Those named `user.kos.` say how the fabric keeps a file, or the files below a directory.
 
-use kos_types::xattr::{COMPRESS, CONSISTENCY, DURABILITY, EC, PIN, SEAL, TIER, TYPE};
+use kos_types::xattr::{COMPRESS, CONSISTENCY, DURABILITY, EC, LOSSES, PIN, SEAL, TIER, TYPE};
 use kos_types::{Error, Fabric, Ino, Kind, Op, Result, XattrMode};
 
 use super::place::Place;
@@ -20,6 +20,9 @@ fn may_pin(name: &[u8], user: u32) -> Result<()> {
 
 impl<F: Fabric> Fs<F> {
     pub(crate) fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
+        if ino == crate::control::TOP && name == LOSSES {
+            return Ok(kos_types::lock(&self.files.losses).report().to_string().into_bytes());
+        }
         if !Place::of(ino).is_stored() {
             return Err(Error::new(Kind::NoAttr, "xattr"));
         }

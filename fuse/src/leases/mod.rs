@@ -10,7 +10,7 @@ mod sweeps;
 mod times;
 
 use std::collections::HashMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
 
 use kos_types::lease::{Lane, Leases, Mode, Span, Want};
@@ -47,8 +47,8 @@ pub(crate) struct LeaseState {
     /// Inodes that are open for writing. A mapping changes pages without a request, and a write holds them
     /// while it waits for its lease. So pages of these inodes are filled only under an exclusive lease.
     writable: Mutex<HashMap<Ino, Writable>>,
-    /// The session was lost: pages that mappings write back now belong to it, and are refused.
-    pub(crate) lost: AtomicBool,
+    /// Leases that the background pass over suspended files is waiting for.
+    pub(crate) resolving: AtomicUsize,
     /// Written while it is found out what an earlier process has left: the session is renewed meanwhile, and recalls wait.
     pub(crate) recovery: RwLock<()>,
 }
@@ -117,6 +117,11 @@ impl LeaseState {
     /// Whether the kernel may have pages that a mapping changed, and there is a thread to have it write them back.
     pub(crate) fn may_have_stores(&self, ino: Ino) -> bool {
         self.client.get().is_some() && lock(&self.writable).get(&ino).is_some_and(|of| of.mappable > 0)
+    }
+
+    /// All files in whose mappings programs may have stored bytes that the kernel has not written back.
+    pub(crate) fn mappable_files(&self) -> Vec<Ino> {
+        lock(&self.writable).iter().filter(|(_, of)| of.mappable > 0).map(|(&ino, _)| ino).collect()
     }
 
     /// The lease under which a page may be filled now.

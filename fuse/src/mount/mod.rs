@@ -169,9 +169,8 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
         dir: options.dir.clone(),
         connection,
         write_back: Arc::new({
-            let files = Arc::clone(&fs.files);
-            let caches = Arc::clone(&caches);
-            move || write_back(&*caches, &files.open_files())
+            let (fs, caches) = (Arc::clone(&fs), Arc::clone(&caches));
+            move || write_back(&*caches, &fs.leases.mappable_files())
         }),
         end: Box::new({
             let fs = Arc::clone(&fs);

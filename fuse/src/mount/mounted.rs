@@ -67,6 +67,7 @@ impl fmt::Debug for Mounted {
 
 /// Takes back what a mount holds in memory without leases.
 pub struct Recall {
+    write_back: Arc<dyn Fn() -> Result<()> + Send + Sync>,
     drop_pages: Arc<dyn Fn() -> Result<()> + Send + Sync>,
     flush: Arc<Flush>,
 }
@@ -90,11 +91,12 @@ impl Recall {
         Ok(())
     }
 
-    /// Commit what is buffered, and leave the caches as they are.
+    /// Commits what is buffered or stored in mappings. Only files that are open for reading and writing lose their cached pages.
     ///
     /// # Errors
     /// The first error of a flush.
     pub fn flush(&self) -> Result<()> {
+        (self.write_back)()?;
         (self.flush)(None)
     }
 }
@@ -103,7 +105,11 @@ impl Mounted {
     /// What others need to share the fabric with this mount.
     #[must_use]
     pub fn recall(&self) -> Recall {
-        Recall { drop_pages: Arc::clone(&self.drop_pages), flush: Arc::clone(&self.flush) }
+        Recall {
+            write_back: Arc::clone(&self.write_back),
+            drop_pages: Arc::clone(&self.drop_pages),
+            flush: Arc::clone(&self.flush),
+        }
     }
 
     /// Whether there was nothing to go on with: an earlier process was killed when its mount had gone, or while it went.

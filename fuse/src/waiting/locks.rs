@@ -1,7 +1,7 @@
 //! File locks of this mount's programs, which the fabric keeps: those of fcntl(2), and of flock(2) where the session tells
 //! them apart. A request waits until the fabric grants its lock, or until a signal is pending.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -36,8 +36,8 @@ pub(crate) struct Locks {
     signals: Arc<Signals>,
     records: LockRecords,
     owners: Mutex<HashSet<Owner>>,
-    /// Open files through which locks were taken that are lost.
-    broken: Mutex<HashSet<u64>>,
+    /// Open files through which locks were taken that are lost, with their inodes.
+    broken: Mutex<HashMap<u64, Ino>>,
     has_broken: AtomicBool,
     waiting: Waiting<Wanted, LockAnswer>,
 }
@@ -70,16 +70,34 @@ impl Locks {
         lost.iter().for_each(|&holder| self.records.lose(holder));
         let mut broken = lock(&self.broken);
         let gone = |own: &Owner| lost.contains(&(own.0, own.1, own.3));
-        broken.extend(lock(&self.owners).extract_if(gone).map(|own| own.2));
+        broken.extend(lock(&self.owners).extract_if(gone).map(|own| (own.2, own.0)));
         self.has_broken.store(!broken.is_empty(), Ordering::Relaxed);
     }
 
     /// Whether an open file may be used: not once a lock that was taken through it is lost.
     pub(crate) fn check(&self, handle: u64) -> Result<()> {
-        if self.has_broken.load(Ordering::Relaxed) && lock(&self.broken).contains(&handle) {
+        if self.has_broken.load(Ordering::Relaxed) && lock(&self.broken).contains_key(&handle) {
             return Err(Error::new(Kind::Io, "a lock that was taken through this descriptor is lost"));
         }
         Ok(())
+    }
+
+    /// Whether a thread's process may open or change files: not while it has a file open whose lock was lost, because that lock
+    /// may protect any other file.
+    pub(crate) fn check_process(&self, thread: u32) -> Result<()> {
+        if !self.has_broken.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let files: HashSet<Ino> = lock(&self.broken).values().copied().collect();
+        if !files.is_empty() && super::lock_holders::has_open(thread, |ino| files.contains(&ino)) {
+            return Err(Error::new(Kind::Io, "the process has a file open whose lock was lost"));
+        }
+        Ok(())
+    }
+
+    /// Whether a program of this mount may hold a lock on the file.
+    pub(crate) fn is_locked(&self, ino: Ino) -> bool {
+        lock(&self.owners).iter().any(|own| own.0 == ino)
     }
 
     /// Whether any open file has lost a lock.

@@ -2,6 +2,7 @@
 //! and a thread of its own gives them.
 
 mod job_ends;
+mod lock_holders;
 mod locks;
 mod signals;
 

@@ -69,6 +69,11 @@ pub enum Input {
         /// For which recall.
         recall: GrantId,
     },
+    /// What [`Output::FlushAll`] asked for is done.
+    FlushedAll {
+        /// The leader's name for the request.
+        id: GrantId,
+    },
     /// What [`Output::Abandon`] asked for is done.
     Abandoned,
     /// Recalls wait for pages of requests that are parked because of them. Those whose leases are still here run now; what they
@@ -142,6 +147,11 @@ pub enum Output {
         /// The bytes.
         span: Span,
     },
+    /// Commit everything that is buffered now. Requests continue meanwhile, and no lease is given back.
+    FlushAll {
+        /// The leader's name for the request.
+        id: GrantId,
+    },
     /// Take this out of every cache; never from a thread that a request may wait for.
     Invalidate {
         /// For which recall.
@@ -158,8 +168,8 @@ pub enum Output {
     /// Nobody knows whether the session lives: take everything out of the caches, and keep what is buffered. Nothing runs
     /// until the leader has answered.
     Freeze,
-    /// The session is lost: discard what is buffered, refuse every write-back with EIO, take
-    /// everything out of the caches.
+    /// The session is lost: take everything out of the caches. What is buffered has no lease any more, and must be discarded
+    /// unless [`Reclaims`](super::Reclaims) allows the mount to commit it under a new one.
     Abandon,
     /// Have the log end the session before, if there was one, and open a session.
     Open,
@@ -321,6 +331,8 @@ impl Client {
             Input::End { request } => self.end(request),
             Input::Flushed { recall } => self.flushed(recall),
             Input::Invalidated { recall } => self.invalidated(recall),
+            Input::FlushedAll { id } if self.has_session() => self.send(ToLeader::Ack { recall: id, seq: 0 }),
+            Input::FlushedAll { .. } => {}
             Input::Abandoned => self.abandoned(),
             Input::Admit { recalls, ino, span } => self.admit(&recalls, ino, span),
             Input::Leaderless { at } => {
@@ -471,6 +483,7 @@ impl Client {
                 }
             }
             ToClient::Gone => self.lose(),
+            ToClient::Flush { id } => self.out.push(Output::FlushAll { id }),
         }
     }
 

@@ -14,6 +14,7 @@ mod pieces;
 mod queue;
 mod readers;
 mod recall;
+mod reclaim;
 mod room;
 mod table;
 
@@ -23,6 +24,7 @@ pub use kos_types::lease::{
 
 pub use client::{Client, Input, Output};
 pub use locks::{Answer, Lock, LockKind, Locks, Owner, Waiter};
+pub use reclaim::Reclaims;
 pub use table::{Action, Event, Site, Table};
 
 /// Every bound of the leases, with its reason. Times are microseconds.

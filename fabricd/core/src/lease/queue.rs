@@ -1,10 +1,11 @@
 //! Who waits for what, and who must give it back. Requests are granted whole or not at all, in the
 //! order of their arrival where they conflict: so none starves, and none holds something while it waits.
 
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use super::pieces::Piece;
-use super::table::{Recall, Table};
+use super::table::{Recall, Session, Table};
 use super::{Lane, Mode, RequestId, Span, TREE, ToClient, Want};
 use kos_types::{Ino, SessionId};
 
@@ -138,19 +139,32 @@ impl Table {
             self.recall_keeps(now);
             self.unfold_all();
         }
+        // One message is enough where leases may stay: a mount can hold more of them than it can give back in time.
+        let flushes =
+            |(&id, known): (&SessionId, &Session)| (known.flushes && self.is_live(id)).then_some(id);
+        let flushing: BTreeSet<_> =
+            self.sessions.iter().filter(|_| !self.retired).filter_map(flushes).collect();
+        flushing.iter().for_each(|&session| self.request_flush(now, session));
         let mut all: Vec<Blocker> = Vec::new();
         for (&ino, inode) in &self.inodes {
             let due = |p: &&Piece| {
                 // What the leader's process cannot write out at its end it leaves to the next one.
                 let is_other = !self.retired || !self.resides(p.owner);
                 let asked = is_other && (retire || p.mode == Mode::Exclusive);
-                asked && p.recall.is_none() && self.is_live(p.owner)
+                asked && p.recall.is_none() && self.is_live(p.owner) && !flushing.contains(&p.owner)
             };
             all.extend(inode.pieces.iter().filter(due).map(|p| (ino, *p)));
         }
         for (ino, piece) in all {
             self.recall(now, ino, &piece, piece.span);
         }
+    }
+
+    fn request_flush(&mut self, now: u64, session: SessionId) {
+        let id = self.next_id();
+        let (message, deadline) = (ToClient::Flush { id }, self.recall_deadline(now, session));
+        self.recalls.insert(id, Recall { session, deadline, message: message.clone(), ino: TREE });
+        self.send(session, message);
     }
 
     pub(super) fn recall(&mut self, now: u64, ino: Ino, piece: &Piece, span: Span) {

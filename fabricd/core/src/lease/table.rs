@@ -78,6 +78,8 @@ pub enum Event {
         /// Where its mount is.
         site: Site,
     },
+    /// A session's mount understands [`ToClient::Flush`].
+    Flushes(SessionId),
     /// The machine of these sessions is gone, and they were beside its leader: if they have not come back, they are over.
     Silent(Vec<SessionId>),
     /// Whether the session of this process, or one beside it, still has what a process before it wrote, and holds no leases for
@@ -154,6 +156,8 @@ pub(super) struct Session {
     pub(super) hand: (Ino, Lane),
     pub(super) waiting: usize,
     pub(super) keeps: usize,
+    /// Its mount understands [`ToClient::Flush`].
+    pub(super) flushes: bool,
 }
 
 /// What is known of one inode.
@@ -248,6 +252,7 @@ impl Table {
             hand: (TREE, Lane::Data),
             waiting: 0,
             keeps: 0,
+            flushes: false,
         };
         self.sessions.insert(id, session);
     }
@@ -286,6 +291,7 @@ impl Table {
                 (Some(known), Site::Far) => known.ttl = self.limits.ttl_far.min(self.limits.ttl),
                 (None, _) | (_, Site::Here) => {}
             },
+            Event::Flushes(session) => _ = self.sessions.get_mut(&session).map(|known| known.flushes = true),
             Event::Silent(gone) => {
                 let gone = |(id, known): &(&SessionId, &mut Session)| {
                     known.state == State::Unclaimed && gone.contains(id)

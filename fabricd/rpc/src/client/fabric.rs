@@ -27,6 +27,19 @@ impl Fabric for Client {
         self.ask(&Request::Sync).map(drop)
     }
 
+    fn report_loss(&self, ino: Ino, reason: &str) -> Option<String> {
+        let report = || answer!(Bytes, self.ask_once(&Request::ReportLoss(ino, reason.to_owned())));
+        let path = report();
+        let unreported =
+            path.as_ref().err().map_or_else(String::new, |e| format!(" (the leader was not told: {e})"));
+        self.report("lost", &format!("inode {}: {reason}{unreported}", ino.0));
+        path.ok().filter(|path| !path.is_empty()).map(|path| String::from_utf8_lossy(&path).into_owned())
+    }
+
+    fn is_unchanged_since(&self, fenced: SessionId, ino: Ino) -> Result<bool> {
+        self.is_allowed(&Request::UnchangedSince(fenced, ino))
+    }
+
     fn usage(&self) -> Result<SpaceUsage> {
         answer!(Usage, self.ask(&Request::Usage))
     }
@@ -154,9 +167,12 @@ impl fabric::Locks for Client {
     }
 
     fn set_lock(&self, ino: Ino, wanted: &FileLock, wait: Option<u64>) -> Result<LockAnswer> {
-        if wanted.kind.is_none() {
-            // Nobody holds it any more, whatever the host answers: the next one is not told of it.
-            lock(&self.locks).note(ino, *wanted);
+        // Nobody holds a released range any more, whatever the host answers: the next one is not told of it.
+        if wanted.kind.is_none() && !lock(&self.locks).release(ino, *wanted) {
+            return Ok(LockAnswer::Granted);
+        }
+        if wanted.kind.is_some() && lock(&self.locks).is_suspended() {
+            return Ok(LockAnswer::Waiting);
         }
         self.take_lock(&Request::SetLock(ino, *wanted, wait), ino, wanted)
     }
@@ -169,12 +185,12 @@ impl fabric::Locks for Client {
         lock(&self.locks).of(ino, owner, flock)
     }
 
-    fn lose_locks(&self) -> Vec<(Ino, FileLock)> {
-        let mut locks = lock(&self.locks);
-        // No client has this one.
-        *lock(&self.leased) = Some(SessionId::default());
-        locks.lose();
-        locks.take_lost()
+    fn suspend_session(&self) -> Option<SessionId> {
+        self.suspend()
+    }
+
+    fn reclaim_locks(&self) -> Result<Vec<(Ino, FileLock)>> {
+        self.reclaim()
     }
 
     fn cancel_lock(&self, request: u64) -> Result<()> {
@@ -190,11 +206,18 @@ impl Client {
     /// Ask for a lock, and remember it for the next server.
     fn take_lock(&self, request: &Request, ino: Ino, wanted: &FileLock) -> Result<LockAnswer> {
         let leased = *lock(&self.leased);
-        let answer = answer!(LockSet, self.ask(request))?;
+        let ask = || answer!(LockSet, self.ask(request));
+        let answer = match ask() {
+            // It is asked for again in the mount's next session.
+            Err(e) if e.kind() == Kind::Fenced && matches!(request, Request::SetLock(..)) => {
+                LockAnswer::Waiting
+            }
+            answer => answer?,
+        };
         if answer == LockAnswer::Granted && wanted.kind.is_some() {
             let mut locks = lock(&self.locks);
             // The answer was on its way while the session was lost, and the lock with it.
-            if leased.is_some() && leased != *lock(&self.leased) {
+            if leased.is_some() && (leased != *lock(&self.leased) || locks.is_suspended()) {
                 return Ok(LockAnswer::Waiting);
             }
             locks.note(ino, *wanted);

@@ -13,7 +13,7 @@ use crate::address::Address;
 use crate::frame;
 use crate::greeting::{self, Greeting, Speech};
 use crate::leases::refused;
-use crate::limits::{ANSWER_DEADLINE, FRAME_DEADLINE, LOCKS_TOLD_MAX};
+use crate::limits::{ANSWER_DEADLINE, FRAME_DEADLINE, LOCKS_TOLD_MAX, MOUNT_VERSION};
 use crate::message::{Answer, Claim, ClientId, Hello, Request, Welcome, decode, encode};
 use crate::stream::Stream;
 
@@ -196,7 +196,7 @@ impl Client {
             let Welcome { claim, proof, term, .. } = welcome;
             let before = lock(&self.session).replace(Had { claim, proof, term });
             if before.is_some_and(|before| before.claim.session != claim.session) {
-                lock(&self.locks).lose();
+                lock(&self.locks).suspend(None);
             }
             if before.is_some_and(|before| before.term != term) {
                 lock(&self.pool).end_before(term);
@@ -256,6 +256,12 @@ impl Client {
 
     /// Tell a server that knows nothing of it what is open here.
     fn open_again(&self, stream: &Stream) -> std::result::Result<(), String> {
+        let version = encode(&Request::Version(MOUNT_VERSION)).map_err(|e| e.to_string())?;
+        // A leader of version 1 answers that the request is invalid, and treats this mount as one of its own version.
+        if let Err(Lost::Unsent(e) | Lost::Unanswered(e)) = talk(stream, &version, b"", &mut Gets::default())
+        {
+            return Err(e.to_string());
+        }
         let held: Vec<_> = {
             let mut held = lock(&self.held);
             held.values_mut().for_each(|open| open.has_spare = false);

@@ -11,6 +11,7 @@ mod keep;
 mod measure;
 mod mount_probe;
 mod next;
+mod output;
 mod services;
 
 use std::collections::BTreeMap;
@@ -102,6 +103,8 @@ enum News {
     /// The connection has ended.
     Closed,
     Launcher(Event),
+    /// An attempt has ended, and its output is committed or known to be lost.
+    Verified(Ended),
     Signal,
     /// A copy of a service is otherwise than it was.
     Serving,
@@ -164,6 +167,7 @@ struct Far {
 /// An attempt that it was given.
 #[derive(Default)]
 struct Held {
+    began: Option<Instant>,
     ended: Option<Ended>,
     /// How long it stood still, and since when it does.
     stood: Duration,
@@ -257,6 +261,7 @@ fn work(args: Args) -> Result<()> {
         has_ranks,
         has_services,
         measures: true,
+        verifies_output: matches!(place, Place::Far(_)),
         running,
     };
     let changes = news.clone();
@@ -317,11 +322,14 @@ impl Agent {
                     self.away.get_or_insert_with(Instant::now);
                 }
                 Ok(News::Launcher(Event::Ended(ended))) => {
+                    self.services.ended(ended.attempt);
+                    self.verify(ended)?;
+                }
+                Ok(News::Verified(ended)) => {
                     // One whose end is not told begins again.
                     if let Place::Far(far) = &mut self.place {
                         far.mount.after_job(MOUNT_LIMIT)?;
                     }
-                    self.services.ended(ended.attempt);
                     self.say(Said::Ended(ended.clone()));
                     let held = self.attempts.entry(ended.attempt).or_default();
                     held.ended = Some(ended);
@@ -345,6 +353,25 @@ impl Agent {
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {}
             }
         }
+    }
+
+    /// Checks an attempt's output in another thread, because the mount may have to wait for a leader. A standalone node's daemon
+    /// flushes its own mount.
+    fn verify(&self, ended: Ended) -> Result<()> {
+        let began = self.attempts.get(&ended.attempt).and_then(|held| held.began).filter(|_| self.is_far());
+        let (mount, news) = (self.about.mount.clone(), self.news.clone());
+        // Nobody listens any more when this process ends.
+        let report = move |ended| drop(news.send(News::Verified(ended)));
+        let Some(began) = began else {
+            report(ended);
+            return Ok(());
+        };
+        let verify = move || report(output::verify(&mount, began, ended));
+        thread::Builder::new()
+            .name("output".into())
+            .spawn(verify)
+            .map(drop)
+            .map_err(|e| Error::io("thread", &e))
     }
 
     /// End what runs here, and say so: others may begin it at once.
@@ -489,7 +516,7 @@ impl Agent {
                     far.mount
                         .before_job(self.attempts.values().any(|held| held.ended.is_none()), MOUNT_LIMIT)?;
                 }
-                self.attempts.insert(task.attempt, Held::default());
+                self.attempts.insert(task.attempt, Held { began: Some(Instant::now()), ..Held::default() });
                 if let Some(service) = &mut task.service {
                     self.services.start(task.attempt, service)?;
                     self.services.listen(|| self.place.is_alone());

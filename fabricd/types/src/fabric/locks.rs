@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{Error, FileLock, Ino, Kind, LockAnswer, Result};
+use crate::{Error, FileLock, Ino, Kind, LockAnswer, Result, SessionId};
 
 /// Locks of fcntl(2) and flock(2) that hold in all mounts. A fabric that keeps none has these methods as they are.
 pub trait Locks: Send + Sync {
@@ -38,9 +38,18 @@ pub trait Locks: Send + Sync {
         Vec::new()
     }
 
-    /// The mount's session was lost. Answers which locks went with it; none of them is taken again.
-    fn lose_locks(&self) -> Vec<(Ino, FileLock)> {
-        Vec::new()
+    /// The mount's session was lost: nothing that needs its leases or locks is sent any more. Returns the lost session if the
+    /// mount can try to reclaim what it had in it.
+    fn suspend_session(&self) -> Option<SessionId> {
+        None
+    }
+
+    /// Takes the locks of the lost session again in the present one, all or none. Returns the locks that are lost.
+    ///
+    /// # Errors
+    /// `Io` or `Fenced` if the leader's answer is unknown. The caller opens another session and tries again.
+    fn reclaim_locks(&self) -> Result<Vec<(Ino, FileLock)>> {
+        Ok(Vec::new())
     }
 
     /// The request of that number waits no more.

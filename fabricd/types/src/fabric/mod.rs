@@ -12,7 +12,7 @@ pub use jobs::Jobs;
 pub use locks::Locks;
 pub use stripes::Stripes;
 
-use crate::{Attr, Ino, Once, Op, Reply, Result, SpaceUsage, StripeId};
+use crate::{Attr, Ino, Once, Op, Reply, Result, SessionId, SpaceUsage, StripeId};
 
 /// Where the bytes of a range are.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,6 +129,20 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
     /// word. A fabric without such a list says it on standard error.
     fn report(&self, kind: &'static str, text: &str) {
         crate::log!("kosfs: {kind}: {text}");
+    }
+
+    /// Reports that the mount has discarded buffered writes of a file. Returns the file's path below the mount point, if known.
+    fn report_loss(&self, ino: Ino, reason: &str) -> Option<String> {
+        self.report("lost", &format!("inode {}: {reason}", ino.0));
+        None
+    }
+
+    /// Whether the leader is certain that no client has changed the file's contents since it fenced a session.
+    ///
+    /// # Errors
+    /// `Io` if the leader does not answer.
+    fn is_unchanged_since(&self, _fenced: SessionId, _ino: Ino) -> Result<bool> {
+        Ok(false)
     }
 
     /// Space of the pool.

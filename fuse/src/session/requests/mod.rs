@@ -4,6 +4,7 @@
 mod answer;
 mod names;
 mod overdue;
+mod writing;
 
 use std::io;
 use std::sync::Arc;
@@ -19,10 +20,11 @@ pub(crate) use self::answer::{Answer, Fill, Found, Listing, Open, Reply, Space, 
 use self::answer::{asked, attributes, errno, listing, locked, plain, sized, value};
 pub(crate) use self::names::Created;
 use self::overdue::{Overdue, Watched};
+use self::writing::{LeasedWrite, fsync};
 use crate::arena::exactly_once;
 use crate::control;
 use crate::file::Read;
-use crate::fs::{Allocate, Caller, Fs, Place};
+use crate::fs::{ATTEMPTS_MAX, Allocate, Caller, Fs, Place};
 use crate::jobs::CONFINE;
 use crate::kernel_cache::Caching;
 use crate::leases::{Tell, Touched, may_change, whole};
@@ -130,6 +132,7 @@ impl<F: Fabric + 'static> Requests<F> {
 
     /// Whether the caller may change attributes of an inode, as far as its job is confined.
     fn may_change(&self, node: Ino, from: From) -> Result<(), Error> {
+        self.fs.locks.check_process(from.caller.pid)?;
         self.fs.confined.check(&*self.fs.fabric, node, from.caller.pid)
     }
 
@@ -186,12 +189,12 @@ impl<F: Fabric + 'static> Requests<F> {
         // writes nothing back.
         if set.mtime.is_some() && set.size.is_none() && self.fs.leases.may_have_stores(node) {
             let fs = Arc::clone(&self.fs);
-            let change = move || set_attributes(&fs, node, set, held_up, reply);
+            let change = move || set_attributes(&fs, (node, from.caller.pid), set, held_up, reply);
             // A disk may take long, and others wait to be told. Without a thread nobody answers: EIO.
             let then = || drop(thread::Builder::new().name("setattr".into()).spawn(change));
             return self.fs.leases.after(node, Tell::Drop, Box::new(then));
         }
-        set_attributes(&self.fs, node, set, held_up, reply);
+        set_attributes(&self.fs, (node, from.caller.pid), set, held_up, reply);
     }
 
     pub(crate) fn readlink(&self, node: Ino) -> Answer<Vec<u8>> {
@@ -212,7 +215,10 @@ impl<F: Fabric + 'static> Requests<F> {
         let appends = begins && self.fs.is_own_output(node, from.caller.pid);
         self.fs.under(want, move |fs, leased| {
             let (how, _doing) = ((flags, consistency), once.doing());
-            let mut opened = leased.and_then(|()| fs.open(node, how, &|copy| reply.register(copy)));
+            let is_stored = Place::of(node).is_stored();
+            let may = leased
+                .and_then(|()| if is_stored { fs.locks.check_process(from.caller.pid) } else { Ok(()) });
+            let mut opened = may.and_then(|()| fs.open(node, how, &|copy| reply.register(copy)));
             if appends && let Ok((handle, caching)) = &mut opened {
                 fs.outputs.add(*handle);
                 // The kernel would keep the bytes where it takes them to be.
@@ -294,17 +300,12 @@ impl<F: Fabric + 'static> Requests<F> {
             );
         }
         if mapped {
-            return reply(plain(self.fs.write_back(node, off, data, kill)).map(|_| len));
+            // Pages are dirty only under an exclusive lease, which is given back after this.
+            return reply(plain(self.fs.store(node, off, data, kill)).map(|_| len));
         }
-        let (data, range) = (data.to_vec(), (off, u64::from(len)));
-        self.fs.write_under(node, (at, range.1), range, move |fs, leased| {
-            let (_held_up, _doing) = (held_up, once.as_ref().map(exactly_once::Request::doing));
-            let may = leased.and_then(|()| fs.locks.check(handle));
-            let result = may.and_then(|()| fs.write(node, at, &data, kill));
-            let landed = *result.as_ref().unwrap_or(&off);
-            reply(plain(result.and_then(|_| fs.write_through(node, handle, flags))).map(|()| len));
-            fs.landed(node, range, landed);
-        });
+        let (data, thread) = (data.to_vec(), from.caller.pid);
+        let write = LeasedWrite { node, handle, off, at, data, flags, kill, thread, once, _held_up: held_up };
+        write.run(&self.fs, ATTEMPTS_MAX, reply);
     }
 
     pub(crate) fn flush(&self, node: Ino, handle: u64, owner: u64, from: From) -> Answer<()> {
@@ -364,13 +365,7 @@ impl<F: Fabric + 'static> Requests<F> {
     }
 
     pub(crate) fn fsync(&self, node: Ino, handle: u64, from: From, reply: impl Reply<()>) {
-        let held_up = self.watch(from);
-        // It includes what was written through other mounts.
-        let want = || vec![whole(node, Mode::Shared)];
-        self.fs.under(want, move |fs, leased| {
-            let _held_up = held_up;
-            reply(plain(leased.and_then(|()| fs.fsync(node, handle))));
-        });
+        fsync(&self.fs, (node, handle), self.watch(from), ATTEMPTS_MAX, reply);
     }
 
     pub(crate) fn fsyncdir(&self, node: Ino, from: From, reply: impl Reply<()>) {
@@ -526,7 +521,8 @@ impl<F: Fabric + 'static> Requests<F> {
         let want = || vec![whole(node, Mode::Exclusive)];
         self.fs.under(want, move |fs, leased| {
             let _held_up = held_up;
-            reply(plain(leased.and_then(|()| fs.allocate(node, off, len, mode, from.uid()))));
+            let may = leased.and_then(|()| fs.locks.check_process(from.caller.pid));
+            reply(plain(may.and_then(|()| fs.allocate(node, off, len, mode, from.uid()))));
         });
     }
 
@@ -560,7 +556,8 @@ impl<F: Fabric + 'static> Requests<F> {
         let want = || vec![whole(source.0, mode), whole(target.0, Mode::Exclusive)];
         self.fs.under(want, move |fs, leased| {
             let _held_up = held_up;
-            reply(plain(leased.and_then(|()| fs.copy(source, target, len, from.uid()))));
+            let may = leased.and_then(|()| fs.locks.check_process(from.caller.pid));
+            reply(plain(may.and_then(|()| fs.copy(source, target, len, from.uid()))));
         });
     }
 }
@@ -568,7 +565,7 @@ impl<F: Fabric + 'static> Requests<F> {
 /// Change attributes under the lease that it needs.
 fn set_attributes<F: Fabric + 'static>(
     fs: &Arc<Fs<F>>,
-    node: Ino,
+    (node, thread): (Ino, u32),
     set: SetAttr,
     held_up: Watched,
     reply: impl Reply<Found>,
@@ -576,7 +573,8 @@ fn set_attributes<F: Fabric + 'static>(
     let resizes = set.size.is_some();
     let run = move |fs: &Arc<Fs<F>>, leased: Result<(), Error>| {
         let _held_up = held_up;
-        reply(attributes(fs, leased.and_then(|()| fs.set_attr(node, set))));
+        let may = leased.and_then(|()| fs.locks.check_process(thread));
+        reply(attributes(fs, may.and_then(|()| fs.set_attr(node, set))));
     };
     if let Some(_alone) = fs.alone() {
         return run(fs, Ok(()));

@@ -8,6 +8,7 @@ mod jobs;
 mod joining;
 mod membership;
 mod near;
+mod outages;
 mod power_cut;
 mod ranks;
 mod record;

@@ -170,6 +170,7 @@ impl World {
                 self.stats.frozen += 1;
                 self.mounts[c].cache.clear();
             }
+            Output::FlushAll { .. } => self.wrong = Some("no simulated leader asks for a flush".into()),
             Output::Abandon => self.abandon(c),
             Output::Open => self.ask_for_session(c),
         }

@@ -1,0 +1,235 @@
+//! Decides what a fenced mount may reclaim when it returns.
+//!
+//! Fencing ends a session's leases and locks at once, so that other mounts never wait long for a silent one. The mount keeps its
+//! buffered writes and its list of locks. It may commit a buffered file later if no other client has changed the file's contents,
+//! and it may take its locks again if no other client has held a conflicting one. [`Reclaims`] is the leader's evidence for both.
+//!
+//! The evidence is bounded and lives in memory. Whenever it is incomplete the answer is no: after a failover, after
+//! [`STALE_MAX`], and once a bound has forced the leader to forget something relevant.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+use kos_types::{FileLock, Ino, LockKind, SessionId};
+
+/// Microseconds for which a fenced session can reclaim anything.
+const STALE_MAX: u64 = 3600 * 1_000_000;
+/// Files whose latest change is remembered, at about 40 bytes each.
+const CHANGED_MAX: usize = 1 << 20;
+/// Files whose latest locks are remembered.
+const LOCKED_MAX: usize = 1 << 16;
+/// Distinct locks that are remembered for one file. Beyond this, the file counts as having been locked in every way.
+const GRANTS_MAX: usize = 16;
+/// Sessions that are remembered as fenced, and sessions that are remembered as having released their locks.
+const SESSIONS_MAX: usize = 4096;
+
+/// The position of an event in the order in which this leader recorded events.
+type Tick = u64;
+
+#[derive(Debug)]
+struct Fence {
+    tick: Tick,
+    /// When the session can no longer reclaim, in the caller's microseconds.
+    expires: u64,
+}
+
+/// The locks that were granted on one file.
+#[derive(Debug, Default)]
+struct Grants {
+    latest: Tick,
+    /// Grants up to this tick are no longer listed.
+    forgotten: Tick,
+    locks: Vec<(Tick, FileLock)>,
+}
+
+/// What other clients did while sessions were fenced.
+#[derive(Debug, Default)]
+pub struct Reclaims {
+    tick: Tick,
+    fenced: BTreeMap<SessionId, Fence>,
+    changed: BTreeMap<Ino, Tick>,
+    /// Changes up to this tick are no longer in `changed`.
+    changes_forgotten: Tick,
+    /// When each session's locks were released. A session that is missing counts as released before this leader's first grant.
+    released: BTreeMap<SessionId, Tick>,
+    locked: BTreeMap<Ino, Grants>,
+    /// Grants up to this tick are no longer in `locked`.
+    grants_forgotten: Tick,
+}
+
+fn conflicts(one: &FileLock, other: &FileLock) -> bool {
+    let is_exclusive = one.kind == Some(LockKind::Write) || other.kind == Some(LockKind::Write);
+    is_exclusive && one.flock == other.flock && one.start < other.end && other.start < one.end
+}
+
+/// Removes the older half of a map, and returns the newest tick that was removed.
+fn forget_older_half<V>(map: &mut BTreeMap<Ino, V>, tick_of: impl Fn(&V) -> Tick) -> Tick {
+    let mut ticks: Vec<Tick> = map.values().map(&tick_of).collect();
+    let half = ticks.len() / 2;
+    let middle = *ticks.select_nth_unstable(half).1;
+    map.retain(|_, value| tick_of(value) > middle);
+    middle
+}
+
+impl Reclaims {
+    const fn next(&mut self) -> Tick {
+        self.tick += 1;
+        self.tick
+    }
+
+    /// Records that this leader has fenced a session that no leader had fenced before. Call it before any of the session's leases
+    /// is granted to another client.
+    pub fn fenced(&mut self, now: u64, session: SessionId) {
+        let tick = self.next();
+        self.fenced.entry(session).or_insert(Fence { tick, expires: now.saturating_add(STALE_MAX) });
+        if self.fenced.len() > SESSIONS_MAX {
+            self.fenced.pop_first();
+        }
+    }
+
+    /// Whether this leader has fenced the session recently enough for it to reclaim.
+    #[must_use]
+    pub fn is_fenced(&self, session: SessionId) -> bool {
+        self.fenced.contains_key(&session)
+    }
+
+    /// Forgets sessions that have been fenced for too long.
+    pub fn expire(&mut self, now: u64) {
+        self.fenced.retain(|_, fence| now < fence.expires);
+        if self.fenced.is_empty() {
+            self.changed.clear();
+        }
+    }
+
+    /// Records that a session changed the bytes or the size of a file. Call it before the change is acknowledged.
+    pub fn changed(&mut self, session: SessionId, ino: Ino) {
+        // A fenced session's change was applied before its fence.
+        if self.fenced.is_empty() || self.is_fenced(session) {
+            return;
+        }
+        let tick = self.next();
+        self.changed.insert(ino, tick);
+        if self.changed.len() > CHANGED_MAX {
+            self.changes_forgotten = forget_older_half(&mut self.changed, |tick| *tick);
+        }
+    }
+
+    /// Whether the file's contents are certain to be the same as when the session was fenced.
+    #[must_use]
+    pub fn is_unchanged(&self, session: SessionId, ino: Ino) -> bool {
+        let latest = self.changed.get(&ino).copied().unwrap_or(self.changes_forgotten);
+        self.fenced.get(&session).is_some_and(|fence| latest < fence.tick)
+    }
+
+    /// Records that a lock was granted.
+    pub fn granted(&mut self, ino: Ino, lock: FileLock) {
+        let (tick, forgotten) = (self.next(), self.grants_forgotten);
+        let grants = self.locked.entry(ino).or_insert_with(|| Grants { forgotten, ..Grants::default() });
+        let lock = FileLock { owner: 0, pid: 0, ..lock };
+        grants.locks.retain(|(_, earlier)| *earlier != lock);
+        if grants.locks.len() == GRANTS_MAX {
+            grants.forgotten = grants.locks.remove(0).0;
+        }
+        grants.locks.push((tick, lock));
+        grants.latest = tick;
+        if self.locked.len() > LOCKED_MAX {
+            self.grants_forgotten = forget_older_half(&mut self.locked, |grants| grants.latest);
+        }
+    }
+
+    /// Records that all locks of a session were released without its programs asking for that.
+    pub fn released(&mut self, session: SessionId) {
+        // After the fence, a later release must not hide grants that followed the first one.
+        if self.is_fenced(session) && self.released.contains_key(&session) {
+            return;
+        }
+        let tick = self.next();
+        self.released.insert(session, tick);
+        if self.released.len() > SESSIONS_MAX {
+            self.released.pop_first();
+        }
+    }
+
+    /// Whether it is certain that no conflicting lock was granted since the fenced session lost this one.
+    #[must_use]
+    pub fn is_uncontended(&self, session: SessionId, ino: Ino, lock: &FileLock) -> bool {
+        let since = self.released.get(&session).copied().unwrap_or(0);
+        let is_clear = |grants: &Grants| {
+            let mut later = grants.locks.iter().filter(|(tick, _)| *tick > since);
+            grants.forgotten <= since && !later.any(|(_, other)| conflicts(lock, other))
+        };
+        self.is_fenced(session) && self.locked.get(&ino).map_or(self.grants_forgotten <= since, is_clear)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SILENT: SessionId = SessionId(1);
+    const OTHER: SessionId = SessionId(2);
+    const FILE: Ino = Ino(9);
+
+    const fn lock(kind: LockKind, start: u64) -> FileLock {
+        FileLock { owner: 1, kind: Some(kind), start, end: start + 1, pid: 1, flock: false }
+    }
+
+    fn after_fence() -> Reclaims {
+        let mut reclaims = Reclaims::default();
+        reclaims.granted(FILE, lock(LockKind::Write, 0));
+        reclaims.fenced(0, SILENT);
+        reclaims.released(SILENT);
+        reclaims
+    }
+
+    #[test]
+    fn only_another_sessions_change_after_the_fence_is_a_conflict() {
+        let mut reclaims = after_fence();
+        reclaims.changed(SILENT, FILE);
+        reclaims.changed(OTHER, Ino(10));
+        assert!(reclaims.is_unchanged(SILENT, FILE));
+        reclaims.changed(OTHER, FILE);
+        assert!(!reclaims.is_unchanged(SILENT, FILE));
+        reclaims.fenced(0, OTHER);
+        assert!(reclaims.is_unchanged(OTHER, FILE));
+    }
+
+    #[test]
+    fn only_a_conflicting_lock_takes_a_lock_away() {
+        let mut reclaims = after_fence();
+        reclaims.granted(FILE, lock(LockKind::Read, 0));
+        reclaims.granted(FILE, lock(LockKind::Write, 1));
+        reclaims.released(SILENT);
+        assert!(reclaims.is_uncontended(SILENT, FILE, &lock(LockKind::Read, 0)));
+        assert!(reclaims.is_uncontended(SILENT, FILE, &lock(LockKind::Write, 2)));
+        assert!(!reclaims.is_uncontended(SILENT, FILE, &lock(LockKind::Write, 0)));
+        assert!(!reclaims.is_uncontended(SILENT, FILE, &lock(LockKind::Read, 1)));
+    }
+
+    #[test]
+    fn a_session_that_this_leader_did_not_fence_or_has_forgotten_reclaims_nothing() {
+        let (mut reclaims, wanted) = (after_fence(), lock(LockKind::Write, 0));
+        assert!(!reclaims.is_unchanged(OTHER, FILE) && !reclaims.is_uncontended(OTHER, Ino(10), &wanted));
+        reclaims.expire(STALE_MAX - 1);
+        assert!(reclaims.is_unchanged(SILENT, FILE) && reclaims.is_uncontended(SILENT, FILE, &wanted));
+        reclaims.expire(STALE_MAX);
+        assert!(!reclaims.is_unchanged(SILENT, FILE) && !reclaims.is_uncontended(SILENT, FILE, &wanted));
+    }
+
+    #[test]
+    fn forgetting_evidence_never_hides_a_conflict() {
+        let wanted = lock(LockKind::Write, 0);
+        let mut reclaims = after_fence();
+        (0..=GRANTS_MAX as u64).for_each(|start| reclaims.granted(FILE, lock(LockKind::Write, start)));
+        assert!(!reclaims.is_uncontended(SILENT, FILE, &wanted));
+
+        let mut reclaims = after_fence();
+        (0..=LOCKED_MAX as u64).for_each(|nth| reclaims.granted(Ino(FILE.0 + nth), wanted));
+        assert!(reclaims.locked.len() <= LOCKED_MAX && !reclaims.is_uncontended(SILENT, FILE, &wanted));
+        reclaims.granted(FILE, lock(LockKind::Read, 5));
+        assert!(!reclaims.is_uncontended(SILENT, FILE, &wanted));
+
+        (0..=CHANGED_MAX as u64).for_each(|nth| reclaims.changed(OTHER, Ino(FILE.0 + nth)));
+        assert!(reclaims.changed.len() <= CHANGED_MAX && !reclaims.is_unchanged(SILENT, FILE));
+    }
+}

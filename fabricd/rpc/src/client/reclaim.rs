@@ -1,0 +1,57 @@
+//! The client's side of a return after its session was fenced: it keeps its locks aside, and asks the leader whether it may have
+//! them back and whether its buffered files are unchanged.
+
+use kos_types::{FileLock, Ino, Kind, Result, SessionId, lock};
+
+use super::{Client, answer, unexpected};
+use crate::limits::LOCKS_TOLD_MAX;
+use crate::message::{Answer, Request};
+
+impl Client {
+    /// Stops everything that needs the lost session's leases or locks. Returns that session, if this process had one.
+    pub(super) fn suspend(&self) -> Option<SessionId> {
+        let mut locks = lock(&self.locks);
+        // No client has this session.
+        let lost = lock(&self.leased).replace(SessionId::default());
+        let lost = lost.filter(|lost| *lost != SessionId::default());
+        let fenced = lost.or_else(|| locks.fenced());
+        locks.suspend(lost);
+        drop(locks);
+        // A request on a connection from before the outage would otherwise wait for TCP's next retransmission.
+        lock(&self.pool).end_before(u64::MAX);
+        fenced
+    }
+
+    /// Takes the suspended locks again, all or none. Returns the locks that are lost.
+    pub(super) fn reclaim(&self) -> Result<Vec<(Ino, FileLock)>> {
+        let (fenced, locks) = {
+            let held = lock(&self.locks);
+            (held.fenced(), held.suspended().to_vec())
+        };
+        let is_back = match fenced {
+            _ if locks.is_empty() => true,
+            Some(fenced) if locks.len() <= LOCKS_TOLD_MAX => {
+                self.is_allowed(&Request::ReclaimLocks(fenced, locks))?
+            }
+            _ => false,
+        };
+        let (lost, released) = lock(&self.locks).resume(is_back);
+        // New locks wait until these releases are done, because a late release could remove a new lock of the same owner.
+        let sent = released.into_iter().try_for_each(|(ino, range)| {
+            answer!(LockSet, self.ask(&Request::SetLock(ino, range, None))).map(drop)
+        });
+        // The caller leaves this session after an error, which releases the locks that were just reclaimed.
+        sent.inspect_err(|_| lock(&self.locks).suspend(None))?;
+        lock(&self.locks).end_suspension();
+        Ok(lost)
+    }
+
+    /// Asks a question to which a leader of version 1, which does not know it, would have to say no.
+    pub(super) fn is_allowed(&self, request: &Request) -> Result<bool> {
+        let ask = || answer!(Allowed, self.ask(request));
+        match ask() {
+            Err(e) if e.kind() == Kind::Invalid => Ok(false),
+            answer => answer,
+        }
+    }
+}

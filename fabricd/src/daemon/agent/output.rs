@@ -1,0 +1,32 @@
+//! Makes sure that an attempt's output is committed before the agent reports its exit.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use fabricd::agent_protocol::{EXIT_LOST, OUTPUT_LOST};
+use kos_fuse::probe::{self, Answer};
+use kos_kernels::Ended;
+use kos_types::Losses;
+
+/// For the mount to commit its buffers: longer than any of its requests waits.
+const FLUSH_LIMIT: Duration = Duration::from_mins(4);
+
+/// Flushes the mount, and returns the end to report: `ended`, or a loss if the mount discarded any writes since the attempt
+/// `began`. The mount does not know which process wrote them, so every attempt that was running counts as affected.
+pub(super) fn verify(mount: &Path, began: Instant, ended: Ended) -> Ended {
+    let Err(why) = flush(mount, began) else { return ended };
+    Ended { exit: EXIT_LOST, reason: format!("{OUTPUT_LOST}: {why}"), ..ended }
+}
+
+fn flush(mount: &Path, began: Instant) -> Result<(), String> {
+    // Unlike the root, this directory leaves the report of a loss to the next `kos sync`.
+    match probe::fsync(&mount.join("sys"), FLUSH_LIMIT, |_waited| ()).map_err(|e| e.to_string())? {
+        Answer::Fuse => {}
+        Answer::Error(errno) => return Err(format!("cannot flush {}: {errno}", mount.display())),
+        Answer::Other | Answer::Silence => return Err(format!("{} does not answer", mount.display())),
+    }
+    match Losses::of_mount(mount).map_err(|e| e.to_string())?.latest.pop() {
+        Some(loss) if loss.age <= began.elapsed() => Err(format!("writes to {} were discarded", loss.path)),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,85 @@
+//! The record of buffered writes that this mount has discarded, so that no loss goes unreported.
+//!
+//! A loss is reported three times: by the next fsync of the file, by the next fsync of the mount's root (`kos sync`), and in the
+//! attribute [`kos_types::xattr::LOSSES`], from which `kos sync` takes the paths and the job agent takes the time.
+
+use std::collections::{HashSet, VecDeque};
+use std::time::Instant;
+
+use kos_types::{Error, Ino, Kind, Loss, Losses as Report, Result};
+
+/// Files whose next fsync is remembered to fail. Beyond this, only descriptors that were open at the loss see the error.
+const UNSYNCED_MAX: usize = 1 << 20;
+/// Paths that are kept. All of them fit into one extended attribute of 64 KiB.
+const LISTED_MAX: usize = 100;
+/// Bytes that are kept of each path.
+const PATH_BYTES_MAX: usize = 512;
+
+#[derive(Debug, Default)]
+pub(crate) struct Losses {
+    unsynced: HashSet<Ino>,
+    /// The latest losses, oldest first.
+    listed: VecDeque<(Instant, String)>,
+    total: u64,
+    /// How many of `total` an fsync of the root has reported, before and with the latest report.
+    reported: (u64, u64),
+}
+
+impl Losses {
+    pub(crate) fn add(&mut self, ino: Ino, path: Option<String>) {
+        if self.unsynced.len() < UNSYNCED_MAX {
+            self.unsynced.insert(ino);
+        }
+        let mut path = path.unwrap_or_else(|| format!("inode {}", ino.0)).replace('\n', "?");
+        path.truncate(path.floor_char_boundary(PATH_BYTES_MAX));
+        if self.listed.len() == LISTED_MAX {
+            self.listed.pop_front();
+        }
+        self.listed.push_back((Instant::now(), path));
+        self.total += 1;
+    }
+
+    /// Fails once after each loss of this file.
+    pub(crate) fn check_file(&mut self, ino: Ino) -> Result<()> {
+        if self.unsynced.remove(&ino) {
+            return Err(Error::new(Kind::Io, "fsync: buffered writes of the file were discarded"));
+        }
+        Ok(())
+    }
+
+    /// Fails once if anything was lost since the last call.
+    pub(crate) fn check_mount(&mut self) -> Result<()> {
+        let before = self.reported.1;
+        self.reported = (before, self.total);
+        match self.total - before {
+            0 => Ok(()),
+            count => {
+                Err(Error::new(Kind::Io, format!("sync: buffered writes of {count} files were discarded")))
+            }
+        }
+    }
+
+    pub(crate) fn report(&self) -> Report {
+        let loss = |(at, path): &(Instant, String)| Loss { age: at.elapsed(), path: path.clone() };
+        Report { since_sync: self.total - self.reported.0, latest: self.listed.iter().map(loss).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_loss_fails_one_fsync_of_the_file_and_one_of_the_mount() {
+        let mut losses = Losses::default();
+        assert_eq!(losses.check_mount(), Ok(()));
+        (0..2 * LISTED_MAX as u64).for_each(|nth| losses.add(Ino(nth), Some("é".repeat(PATH_BYTES_MAX))));
+        assert!(losses.check_file(Ino(0)).is_err() && losses.check_file(Ino(0)).is_ok());
+        assert!(losses.check_mount().is_err());
+        let text = losses.report().to_string();
+        let report = Report::parse(&text).expect("a report");
+        assert!(text.len() < 64 << 10);
+        assert_eq!((report.since_sync, report.latest.len()), (2 * LISTED_MAX as u64, LISTED_MAX));
+        assert_eq!((losses.check_mount(), losses.report().since_sync), (Ok(()), 0));
+    }
+}

@@ -1,0 +1,116 @@
+//! What a mount does with its buffered writes and locks after its session was fenced.
+//!
+//! 1. [`Fs::suspend`] marks every buffered file as *suspended*. A suspended file is not flushed.
+//! 2. In the next session, before any request runs, [`Fs::resume`] reclaims the locks. If one is lost, all buffered writes are
+//!    discarded, because a lock file usually protects other files.
+//! 3. Each suspended file is then resolved under its exclusive lease, which makes any other writer commit first. If the leader
+//!    confirms that nobody changed the file, the buffer is an ordinary one again. Otherwise it is discarded and reported.
+//!
+//! Every request for a suspended file resolves it first. A background pass resolves the files that no program uses.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::Duration;
+
+use kos_types::lease::{Lane, Mode, Want};
+use kos_types::{Error, Fabric, Ino, Kind, Result};
+
+use super::Fs;
+use crate::leases::whole;
+
+/// Between attempts of an operation that the fence interrupted.
+const PAUSE: Duration = Duration::from_millis(20);
+/// Attempts of a request under a lease. The mount learns of its fence within a few, and the next attempt then waits for the lease.
+pub(crate) const ATTEMPTS_MAX: u32 = 50;
+/// Leases that the background pass requests at once: well below the number of requests that may wait.
+const RESOLVING_MAX: usize = 256;
+
+/// Whether a request with `attempts` left should ask for its lease again. Pauses if so.
+pub(crate) fn should_retry<T>(result: &Result<T>, attempts: u32) -> bool {
+    let retries = attempts > 1 && result.as_ref().is_err_and(|e| e.kind() == Kind::Fenced);
+    if retries {
+        thread::sleep(PAUSE);
+    }
+    retries
+}
+
+impl<F: Fabric> Fs<F> {
+    /// The session is lost. The kernel's caches are empty by now, so all stores into mappings are in the buffers.
+    pub(super) fn suspend(&self, fenced: Option<kos_types::SessionId>) {
+        match fenced {
+            Some(fenced) => self.files.suspend_all(fenced),
+            None => self.files.discard_all(&Error::new(Kind::Io, "the mount's session was lost")),
+        }
+    }
+
+    /// The next session is open, and no request has run in it yet.
+    pub(super) fn resume(&self) -> Result<()> {
+        let lost = self.fabric.reclaim_locks()?;
+        if !lost.is_empty() {
+            self.locks.lose(&lost);
+            self.files.discard_all(&Error::new(Kind::Io, "the mount lost a lock while it was fenced"));
+        }
+        // These files have no leases: the later flush wins, as it does without an outage.
+        let relaxed = self.files.suspended().into_iter().filter(|&ino| self.is_relaxed(ino));
+        relaxed.for_each(|ino| self.files.resume(ino));
+        Ok(())
+    }
+
+    /// Adds the leases that the suspended files among `wants` need. Returns whether any was missing.
+    pub(super) fn widen_for_suspended(&self, wants: &mut [Want]) -> bool {
+        let mut was_narrow = false;
+        for want in wants.iter_mut().filter(|want| want.lane == Lane::Data) {
+            let needed = whole(want.ino, Mode::Exclusive);
+            if *want != needed && self.files.suspended_by(want.ino).is_some() {
+                (*want, was_narrow) = (needed, true);
+            }
+        }
+        was_narrow
+    }
+
+    /// Resumes or discards the suspended files among `held`, which the caller holds exclusively.
+    pub(super) fn resolve_suspended(&self, held: &[Want]) -> Result<()> {
+        let files = held.iter().filter(|want| want.lane == Lane::Data);
+        files.into_iter().try_for_each(|want| self.files.resolve(want.ino))
+    }
+
+    /// Starts to resolve and commit suspended files, unless an earlier pass is still waiting for leases.
+    pub(super) fn commit_suspended(self: &Arc<Self>)
+    where
+        F: 'static,
+    {
+        if self.leases.resolving.load(Ordering::SeqCst) > 0 {
+            return;
+        }
+        for ino in self.files.suspended().into_iter().take(RESOLVING_MAX) {
+            self.leases.resolving.fetch_add(1, Ordering::SeqCst);
+            self.ask(vec![whole(ino, Mode::Exclusive)], move |fs, resolved| {
+                // After an error the file is still suspended or dirty, and a later pass or flush tries again.
+                if let Err(e) = resolved.and_then(|()| fs.files.flush(ino)) {
+                    kos_types::log!("kos-fuse: cannot commit inode {} after an outage yet: {e}", ino.0);
+                }
+                fs.leases.resolving.fetch_sub(1, Ordering::SeqCst);
+            });
+        }
+    }
+
+    /// Runs a flush, and repeats it while a fence holds it up. The caller must hold no lease: the next session waits for all
+    /// requests that do.
+    pub(super) fn across_fences(&self, flush: impl Fn() -> Result<()>) -> Result<()> {
+        let deadline = self.files.deadline();
+        loop {
+            match flush() {
+                Err(e) if e.kind() == Kind::Fenced && self.is_remote && deadline.check("flush").is_ok() => {
+                    thread::sleep(PAUSE);
+                }
+                flushed => return flushed,
+            }
+        }
+    }
+
+    /// Commits a file's buffer, for a caller that holds no lease.
+    pub(crate) fn commit(&self, ino: Ino) -> Result<()> {
+        self.across_fences(|| self.files.flush(ino))
+    }
+}

@@ -1,0 +1,25 @@
+//! Finds out from /proc whether a process has one of some kosfs files open. It is needed only while a lock is lost.
+
+use std::fs;
+
+use kos_types::Ino;
+
+/// Whether the process of `thread` has a descriptor of a kosfs file that `is_wanted` selects. A process that this one cannot see
+/// has none.
+pub(super) fn has_open(thread: u32, is_wanted: impl Fn(Ino) -> bool) -> bool {
+    let Ok(descriptors) = fs::read_dir(format!("/proc/{thread}/fdinfo")) else { return false };
+    // A descriptor that cannot be read has just been closed.
+    let mut descriptions = descriptors.flatten().filter_map(|entry| fs::read_to_string(entry.path()).ok());
+    descriptions.any(|text| {
+        let field = |name| text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let ino = field("ino:").and_then(|number| number.parse().ok());
+        ino.is_some_and(|ino| is_wanted(Ino(ino))) && field("mnt_id:").is_some_and(|id| is_kosfs(thread, id))
+    })
+}
+
+fn is_kosfs(thread: u32, mount_id: &str) -> bool {
+    let mounts = fs::read_to_string(format!("/proc/{thread}/mountinfo")).unwrap_or_default();
+    let line = mounts.lines().find(|line| line.split(' ').next() == Some(mount_id));
+    let kind = line.and_then(|line| line.split_once(" - ")?.1.split(' ').next());
+    kind.is_some_and(|kind| kind.ends_with(".kosfs"))
+}

@@ -1,0 +1,105 @@
+//! A machine is cut off for longer than its mount's session lasts. The mount loses only what another client took, and reports that.
+
+use std::fs;
+
+use kos_tests::wait_for;
+
+use super::{Machine, cluster};
+
+/// Locks `argv[1].lock`, writes to `argv[1]` without fsync, and continues after the outage. Prints what each later step returned.
+const WRITER: &str = "
+import errno, fcntl, os, sys, time
+path = sys.argv[1]
+lock = os.open(path + '.lock', os.O_CREAT | os.O_RDWR)
+fcntl.flock(lock, fcntl.LOCK_EX)
+file = os.open(path, os.O_CREAT | os.O_WRONLY)
+os.write(file, b'before,')
+print('ready', flush=True)
+while not os.path.exists('/var/lib/continue'):
+    time.sleep(0.05)
+def outcome(step):
+    try:
+        step()
+        return 'ok'
+    except OSError as error:
+        return errno.errorcode[error.errno]
+steps = [lambda: os.write(file, b'after'), lambda: os.fsync(file), lambda: os.close(os.open(path + '.new', os.O_CREAT))]
+print(*map(outcome, steps), flush=True)
+";
+
+/// Runs [`WRITER`] on `writer` across an outage, during which `meanwhile` runs on `other`. Returns the outcomes that it printed.
+fn across_outage([other, writer, switch]: [&Machine; 3], name: &str, meanwhile: &str) -> String {
+    let port = |state| switch.expect(&["ip", "link", "set", "port2", state]);
+    let fences = || other.expect(&["cat", "/kos/sys/events"]).matches(" fenced ").count();
+    let printed = || fs::read_to_string(writer.root().join("var/lib/printed")).unwrap_or_default();
+    let start =
+        "rm -f /var/lib/continue; : >/var/lib/printed; python3 -c \"$1\" \"$2\" >/var/lib/printed 2>&1 &";
+    let before = fences();
+    writer.expect(&["bash", "-c", start, "bash", WRITER, &format!("/kos/mem/{name}")]);
+    wait_for("the writer", || printed() == "ready\n");
+    port("down");
+    wait_for("the fence", || fences() > before);
+    other.expect(&["sh", "-ec", &format!("cd /kos/mem; {meanwhile}")]);
+    port("up");
+    writer.expect(&["touch", "/var/lib/continue"]);
+    wait_for("the writer's end", || printed().matches('\n').count() > 1);
+    printed().replacen("ready\n", "", 1)
+}
+
+#[test]
+fn fenced_mount_loses_only_what_another_client_took_and_reports_it() {
+    let (machines, switch) = cluster(3);
+    let (other, writer) = (&machines[0], &machines[1]);
+    let all = [other, writer, &switch];
+
+    // A reader, a change of mode and a rename are no conflict.
+    assert_eq!(across_outage(all, "kept", "cat kept; chmod 600 kept; mv kept moved"), "ok ok ok\n");
+    assert_eq!(other.read("moved"), b"before,after");
+    writer.kos(&["sync"]);
+
+    // Another writer wins the file, and the lock stays.
+    assert_eq!(across_outage(all, "taken", "printf theirs, >taken"), "ok EIO ok\n");
+    assert_eq!(other.read("taken"), b"theirs,after");
+    let (code, said) = writer.try_kos(&["sync"]);
+    assert!(code == Some(1) && said.contains("/kos/mem/taken"), "{code:?}: {said}");
+    writer.kos(&["sync"]);
+    let events = other.expect(&["cat", "/kos/sys/events"]);
+    assert!(events.contains("lost /mem/taken: /kos on node-2"), "{events}");
+
+    // The lock may protect any file, so its former holder changes none.
+    assert_eq!(across_outage(all, "locked", "flock -w 20 locked.lock true"), "EIO EIO EIO\n");
+    assert_eq!(other.read("locked"), b"");
+}
+
+#[test]
+fn closed_files_survive_the_loss_of_the_writers_machine() {
+    let (machines, _switch) = cluster(3);
+    let sizes = [100, 20_000, 3_000_000];
+    let write = |size| format!("head -c {size} /dev/zero | tr '\\0' x >/kos/mem/{size}");
+    machines[1].expect(&["sh", "-ec", &sizes.map(write).join("; ")]);
+    machines[1].reboot();
+    for size in sizes {
+        assert!(machines[0].read(&size.to_string()) == vec![b'x'; size], "{size} bytes");
+    }
+}
+
+#[test]
+fn job_whose_output_was_discarded_runs_again() {
+    let (machines, switch) = cluster(3);
+    let (other, worker) = (&machines[0], &machines[1]);
+    let script =
+        "exec 3>>/kos/mem/output; printf attempt, >&3; while [ ! -e /kos/mem/end ]; do sleep 0.1; done";
+    other.expect(&["sh", "-c", "install -m 666 /dev/null /kos/mem/output"]);
+    other.drop_job("writes", "--on=node=node-2 --writes=/kos/mem", script);
+    wait_for("the job's write", || worker.expect(&["cat", "/kos/mem/output"]) == "attempt,");
+    // Only the mount is stopped, so the job keeps its worker.
+    let mounts = worker.with_option(&["mount.kosfs"]);
+    let signal =
+        |signal| mounts.iter().for_each(|pid| rustix::process::kill_process(*pid, signal).expect("a signal"));
+    signal(rustix::process::Signal::STOP);
+    other.expect(&["sh", "-c", "printf theirs, >/kos/mem/output; touch /kos/mem/end"]);
+    signal(rustix::process::Signal::CONT);
+    other.kos(&["wait", "writes"]);
+    assert_eq!(other.read("output"), b"theirs,attempt,");
+    drop(switch);
+}
