@@ -23,11 +23,17 @@ const POLL: Duration = Duration::from_millis(200);
 struct Upgrade {
     older: Vec<u16>,
     silent: Vec<u16>,
+    /// True in a Raft cluster, whose version cannot rise without a machine.
+    #[serde(skip)]
+    is_raft: bool,
 }
 
 impl Upgrade {
     fn at(mount: &Path) -> Outcome<Option<Self>> {
-        let said = status::of_cluster(mount)?.get("upgrade").map(Self::deserialize).transpose();
+        let status = status::of_cluster(mount)?;
+        let is_raft = status.get("leader_may_fail").is_some();
+        let said = status.get("upgrade").map(Self::deserialize).transpose();
+        let said = said.map(|said| said.map(|upgrade| Self { is_raft, ..upgrade }));
         said.map_err(|error| Failure::new(format!("{}/sys/status: {error}", mount.display())))
     }
 
@@ -36,6 +42,12 @@ impl Upgrade {
         let name = |node: &u16| NodeId(*node).name();
         if let Some(node) = self.older.first() {
             return Some(format!("{} has an older program: type kos upgrade there", name(node)));
+        }
+        if self.is_raft {
+            let node = name(self.silent.first()?);
+            return Some(format!(
+                "{node} does not answer, and --without cannot skip it: start it, or remove it with `kos forget {node}`"
+            ));
         }
         let is_awaited =
             |node: &&u16| !without.iter().any(|one| *one == name(node) || *one == node.to_string());
@@ -50,27 +62,54 @@ pub(crate) fn run(node: &State, without: &[String]) -> Outcome {
     let own = || node.run().ok().flatten().map(|run| run.mount);
     let mount = Joined::of(node)?.map(|joined| joined.mount().to_owned()).or_else(own);
     let mount = mount.ok_or_else(|| not_running(node))?;
-    let (file, began) = (mount.join(FILE), Instant::now());
+    let file = mount.join(FILE);
     status::of_cluster(&mount)?;
     if !file.exists() {
         return Err(Failure::new("the machine that leads has an older program: type kos upgrade there"));
     }
-    loop {
-        let Some(upgrade) = Upgrade::at(&mount)? else {
-            say("there is nothing to finish");
+    let Some(upgrade) = Upgrade::at(&mount)? else {
+        say("there is nothing to finish");
+        return Ok(Exit::Done);
+    };
+    // A cluster of the older protocol first changes to Raft, and then raises its version.
+    if !upgrade.is_raft {
+        finish_step(&mount, without, false)?;
+        if Upgrade::at(&mount)?.is_some() && !without.is_empty() {
+            say(
+                "finished: there is no way back to the program before; run this again when all machines answer",
+            );
             return Ok(Exit::Done);
-        };
-        match upgrade.refusal(without) {
-            None => break,
-            Some(why) if began.elapsed() > SEEN_LIMIT => {
-                return Err(Failure::new(format!("not finished: {why}")));
-            }
-            Some(_) => std::thread::sleep(POLL),
         }
     }
-    std::fs::write(&file, "finish\n").map_err(|error| Failure::at("write to", &file, &error))?;
+    finish_step(&mount, without, true)?;
+    say("finished: there is no way back to the program before");
+    Ok(Exit::Done)
+}
+
+/// Finishes the change to Raft, or with `is_raft` the rise of the cluster version.
+fn finish_step(mount: &Path, without: &[String], is_raft: bool) -> Outcome<()> {
+    let (file, began) = (mount.join(FILE), Instant::now());
+    let pending = || Upgrade::at(mount).map(|upgrade| upgrade.filter(|upgrade| upgrade.is_raft == is_raft));
+    loop {
+        let Some(upgrade) = pending()? else { return Ok(()) };
+        let why = match upgrade.refusal(without) {
+            Some(why) => why,
+            None => match std::fs::write(&file, "finish\n") {
+                Ok(()) => break,
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
+                    std::fs::read_to_string(&file).map_err(|error| Failure::at("read", &file, &error))?
+                }
+                Err(error) => return Err(Failure::at("write to", &file, &error)),
+            },
+        };
+        if began.elapsed() > SEEN_LIMIT {
+            let why = why.trim_end().trim_start_matches("the upgrade is not finished: ");
+            return Err(Failure::new(format!("not finished: {why}")));
+        }
+        std::thread::sleep(POLL);
+    }
     // Meanwhile the mount may wait for the next leader.
-    while !matches!(Upgrade::at(&mount), Ok(None)) {
+    while !matches!(pending(), Ok(None)) {
         if began.elapsed() > LIMIT {
             let limit = LIMIT.as_secs();
             return Err(Failure::new(format!(
@@ -79,6 +118,5 @@ pub(crate) fn run(node: &State, without: &[String]) -> Outcome {
         }
         std::thread::sleep(POLL);
     }
-    say("finished: there is no way back to the program before");
-    Ok(Exit::Done)
+    Ok(())
 }

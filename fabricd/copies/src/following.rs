@@ -115,6 +115,7 @@ impl Inner {
                 write(&self.dir, SITE, data)?;
                 Answer::Done
             }
+            Message::Version => Answer::Version(kos_core::cluster::VERSION),
             Message::Reaches(nodes) => Answer::Reached(self.reaches(&nodes)),
         };
         Ok((answer, Vec::new()))

@@ -18,6 +18,9 @@ use crate::Tables;
 use crate::lines::Job;
 use crate::member::{Inner, LET_GO, PAUSE, Role, State};
 
+/// How long a new leader serves before it considers a transfer of its leadership, in microseconds.
+const STABLE: u64 = 5_000_000;
+
 /// What a machine does while it leads: refused once its term is over, also when it leads again.
 pub struct Lead(pub(crate) Arc<Inner>, pub(crate) u64);
 
@@ -47,6 +50,26 @@ impl Lead {
     pub fn may_be_lost(&self) -> bool {
         self.record()
             .is_some_and(|record| record.may_lose_leader() && record.copies == self.0.raft().voters())
+    }
+
+    /// Proposes that a machine gives up its replica and its vote, or may have them again. Does not wait for the commit, so the
+    /// caller repeats the call; it does nothing if the Raft state already agrees.
+    pub fn set_drained(&self, node: NodeId, is_drained: bool) {
+        use kos_core::cluster::State::{Drained, Member};
+        let (from, state) = if is_drained { (Member, Drained) } else { (Drained, Member) };
+        let differs =
+            |record: Arc<Record>| record.machines.get(&node).is_some_and(|known| known.state == from);
+        if self.record().is_some_and(differs) {
+            self.0.propose(&Entry::State { node, state, now: crate::upgrade::unix_seconds() });
+        }
+    }
+
+    /// Returns true while the machine has a replica or a vote.
+    #[must_use]
+    pub fn depends_on(&self, node: NodeId) -> bool {
+        let has_replica =
+            |record: Arc<Record>| record.copies.contains(&node) || record.in_sync.contains(&node);
+        self.record().is_none_or(has_replica) || self.0.raft().is_voter(node)
     }
 
     /// Change the tables: `write` does so with this very batch.
@@ -303,13 +326,29 @@ impl Inner {
             let silent = all.iter().filter(|node| **node != self.own && now > last(node) + time);
             silent.copied().collect::<BTreeSet<_>>()
         };
-        if let Err(e) = self.look_for_better(&all, &silent_for(MISSED)) {
-            kos_types::log!("kos-copies: {e}");
+        let answers =
+            |node: &NodeId| *node == self.own || heard.get(node).is_some_and(|at| now <= at + MISSED);
+        let answering: BTreeSet<NodeId> = all.iter().copied().filter(answers).collect();
+        let current = raft.voters();
+        let (copies, voters) =
+            (place::copies(&record, &silent_for(GONE)), place::voters(&record, &current, &answering));
+        if now >= since + STABLE {
+            if let Err(e) = self.look_for_better(&all, &silent_for(MISSED)) {
+                kos_types::log!("kos-copies: {e}");
+            }
+            // The method of a transfer depends on the voters, so they must not be about to change.
+            let is_settled = copies == record.copies && voters == current;
+            let can_lead =
+                |node: &NodeId| self.lines.keeps(*node) && (current.len() == 1 || current.contains(node));
+            let ready = answering.iter().copied().filter(can_lead).collect();
+            if let Some(successor) = place::successor(&record, &ready).filter(|_| is_settled) {
+                self.lead(Event::Better(successor));
+            }
         }
-        let (copies, voters) = (place::copies(&record, &silent_for(GONE)), place::voters(&record));
         if copies != record.copies {
             self.propose(&Entry::Copies { term, nodes: copies });
         }
         raft.have_vote(&voters, &all);
+        self.poll_versions(&record);
     }
 }

@@ -17,6 +17,7 @@ pub mod set_aside;
 mod summary;
 mod synced;
 mod tables;
+mod upgrade;
 
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ pub use offline::Offline;
 pub use summary::{RECOVERY_TERMS, Summary, newest};
 pub use synced::SyncedNote;
 pub use tables::Tables;
+pub use upgrade::PendingUpgrade;
 
 /// The way to other machines. Calls come from many threads, and may wait.
 pub trait Network: Send + Sync + 'static {

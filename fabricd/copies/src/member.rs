@@ -91,6 +91,7 @@ pub(crate) struct Inner {
     pub(crate) lines: Lines,
     /// Somebody looks for a machine that is to lead in its place.
     pub(crate) looks: AtomicBool,
+    pub(crate) versions: Mutex<crate::upgrade::Versions>,
     roles: Mutex<Sender<Role>>,
 }
 
@@ -146,6 +147,7 @@ impl Member {
             }),
             lines: Lines::new(inner.clone()),
             looks: AtomicBool::new(false),
+            versions: Mutex::default(),
             roles: Mutex::new(roles),
             dir,
         });

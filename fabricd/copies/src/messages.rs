@@ -40,6 +40,8 @@ pub(crate) enum Message {
     Keep,
     /// Which of these machines answer you?
     Reaches(Vec<NodeId>),
+    /// Asks for the newest cluster version that the machine supports. Version 1 rejects this message as invalid.
+    Version,
     /// Describe your replica. Release 0.1.0 rejects this message.
     Summary,
 }
@@ -55,6 +57,7 @@ pub(crate) enum Answer {
     Files(Vec<(String, u64)>),
     Done,
     Reached(Vec<NodeId>),
+    Version(u32),
     /// The files that a leader needs besides the metadata come with this answer.
     Summary(Report),
 }

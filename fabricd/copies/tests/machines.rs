@@ -286,3 +286,42 @@ fn the_leader_knows_who_has_rebooted() {
     wait("somebody to know", || machines.iter().any(|machine| machine.member().has_rebooted(rebooted)));
     assert!(machines.iter().all(|machine| !machine.member().has_rebooted(restarted)));
 }
+
+#[test]
+fn version_rises_only_when_all_machines_and_mounts_support_it() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let first = leader(&mut machines, None);
+    let (lead, absent) = (machines[first].lead(), machines[(first + 1) % 3].node);
+    let version = || lead.record().expect("a record").version;
+    wait("the week to start", || lead.pending_upgrade().expect("version 1").seconds_left.is_some());
+    lead.set_oldest_mount(1);
+    assert_eq!(lead.finish_upgrade().map_err(|e| e.kind()), Err(Kind::Busy));
+    lead.set_oldest_mount(2);
+    lock(&switch.cut_off).insert(absent);
+    let refused = lead.finish_upgrade().expect_err("a machine does not answer");
+    assert!(refused.step().contains(&absent.name()), "{refused}");
+    assert_eq!(version(), 1);
+    lock(&switch.cut_off).clear();
+    wait("the upgrade to finish", || lead.finish_upgrade().is_ok());
+    wait("version 2", || version() == 2);
+    assert_eq!(lead.pending_upgrade(), None);
+}
+
+#[test]
+fn drained_leader_gives_up_its_replica_and_its_vote() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let first = leader(&mut machines, None);
+    let node = machines[first].node;
+    let drains = Entry::State { node, state: State::Drained, now: 1 };
+    assert_eq!(machines[first].member().propose(&drains, LIMIT), Ok(None));
+    wait("a successor", || {
+        machines[first].member().keep(b"cluster files");
+        leader(&mut machines, None) != first
+    });
+    let next = leader(&mut machines, Some(first));
+    wait("the replica and the vote to go", || !machines[next].lead().depends_on(node));
+    machines[first].end();
+    change(&mut machines, Some(first), 9000);
+}

@@ -3,6 +3,7 @@
 //!
 //! Messages between machines are JSON, as openraft adds fields to them.
 
+mod checksum;
 mod clock;
 mod log;
 mod messages;
@@ -10,6 +11,8 @@ mod network;
 mod position;
 mod raft;
 mod state;
+#[cfg(test)]
+mod storage_tests;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -16,6 +16,7 @@ use openraft::{LogState, OptionalSend, RaftLogReader};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
+use crate::checksum;
 use crate::messages::{LogEntry, LogId, SnapshotMeta, Types, Vote};
 
 /// What is in it.
@@ -40,11 +41,25 @@ pub(crate) struct Log {
     writing: Arc<Mutex<()>>,
 }
 
+fn parse(bytes: &[u8]) -> Result<Kept, String> {
+    if !checksum::is_intact(bytes) {
+        return Err("its checksum does not match".to_owned());
+    }
+    serde_json::from_slice(bytes).map_err(|e| e.to_string())
+}
+
+/// The file is not replaced by an empty one, because a machine that forgets its vote could vote twice in one term.
+fn damaged(dir: &Path, why: &str) -> io::Error {
+    let path = dir.join(RECORD);
+    let advice = "remove this machine with `kos forget` on another machine, then join it again";
+    io::Error::new(ErrorKind::InvalidData, format!("{} is damaged ({why}): {advice}", path.display()))
+}
+
 impl Log {
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let kept = match fs::read(dir.join(RECORD)) {
-            Ok(bytes) => serde_json::from_slice(&bytes)?,
+            Ok(bytes) => parse(&bytes).map_err(|why| damaged(dir, &why))?,
             Err(e) if e.kind() == ErrorKind::NotFound => Kept::default(),
             Err(e) => return Err(e),
         };
@@ -59,7 +74,7 @@ impl Log {
     fn write(&self) -> io::Result<()> {
         let _one = lock(&self.writing);
         let text = serde_json::to_vec(&*lock(&self.kept))?;
-        whole_file::write(&self.dir, RECORD, text)
+        whole_file::write(&self.dir, RECORD, checksum::append(text))
     }
 
     /// The same, where the disk may take long.

@@ -92,7 +92,9 @@ impl Raft {
     pub fn start(dir: &Path, own: NodeId, links: Arc<dyn crate::Links>, news: Sender<News>) -> Result<Self> {
         let log = Log::open(dir).map_err(|e| Error::io("the cluster's record", &e))?;
         let record = Shared::default();
-        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("raft").enable_time().build();
+        let mut builder = Builder::new_multi_thread();
+        builder.worker_threads(1).thread_name("raft").on_thread_start(kos_types::raise_thread_priority);
+        let runtime = builder.enable_time().build();
         let runtime = runtime.map_err(|e| Error::io("the cluster's record", &e))?;
         let links = Network(links);
         let core =
@@ -231,6 +233,15 @@ impl Raft {
     #[must_use]
     pub fn voters(&self) -> BTreeSet<NodeId> {
         voter_sets(&self.core()).into_iter().take(1).flatten().map(|node| NodeId(node as u16)).collect()
+    }
+
+    /// Returns true if the machine votes in the current or in the last committed membership.
+    #[must_use]
+    pub fn is_voter(&self, node: NodeId) -> bool {
+        let metrics = self.core().metrics().borrow_watched().clone();
+        let mut voters =
+            metrics.membership_config.voter_ids().chain(metrics.committed_membership_config.voter_ids());
+        voters.any(|voter| voter == u64::from(node.0))
     }
 
     /// Whether nobody else votes, or is about to.

@@ -117,7 +117,10 @@ impl RaftSnapshotBuilder<Types> for State {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let kept = self.log.change(|kept| kept.record.clone());
-        let (meta, snapshot) = kept.ok_or_else(|| io::Error::other("no record yet"))?;
+        // Before the first entry the snapshot is empty.
+        let empty =
+            || (SnapshotMeta { last_log_id: None, last_membership: Membership::default() }, String::new());
+        let (meta, snapshot) = kept.unwrap_or_else(empty);
         Ok(Snapshot { meta, snapshot })
     }
 }

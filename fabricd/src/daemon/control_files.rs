@@ -1,5 +1,7 @@
 //! What the daemon shows of itself: the status file and the control tree.
 
+mod upgrade;
+
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -119,7 +121,7 @@ impl View {
         let behind = numbers(answers.filter(|&id| copy_of(&record, id) == Some("behind")));
         let behind = behind.map(|which| format!("node {which} fetches what its copy of the metadata lacks"));
         let tokens = Token::remarks(&self.state).unwrap_or_else(|e| vec![format!("tokens: {e}")]);
-        behind.into_iter().chain(tokens).collect()
+        behind.into_iter().chain(self.upgrade_remark()).chain(tokens).collect()
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -169,7 +171,7 @@ impl View {
             nodes,
             nodes_may_fail: may_fail,
             leader_may_fail: self.lead.as_ref().map(|lead| may_fail > Some(0) && lead.may_be_lost()),
-            upgrade: self.finish.as_ref().and_then(Finish::status),
+            upgrade: self.upgrade_status(),
             disks: if self.leads.is_some() { Vec::new() } else { self.node.disks() },
             workers: self.workers.status(),
             leader: self.leads.map_or(1, |own| own.0.into()),
@@ -464,7 +466,7 @@ impl View {
         Box::new(move |bytes: &[u8], _: &dyn Fn() -> Result<()>| match bytes.trim_ascii() {
             // Who replaces the text cuts the old one first.
             b"" => Ok(()),
-            b"finish" => view.finish.as_ref().map_or(Ok(()), Finish::ask),
+            b"finish" => view.finish_upgrade(),
             _ => Err(Error::new(Kind::Invalid, "sys/upgrade takes the word finish")),
         })
     }
@@ -545,8 +547,7 @@ impl View {
             ControlFile {
                 write: Some(self.finishes()),
                 ..file("sys/upgrade".into(), |view| {
-                    view.finish.as_ref().and_then(Finish::remark).unwrap_or_else(|| "finished".to_owned())
-                        + "\n"
+                    view.upgrade_remark().unwrap_or_else(|| "finished".to_owned()) + "\n"
                 })
             },
             file(own("status"), Self::node_status),

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use fabricd::{Node, Programs, Upgrade};
 use kos_rpc::disks::LOCK;
 use kos_rpc::{Cluster, Member, site};
+use kos_types::state_files::NEW_CLUSTER;
 use kos_types::{Error, Kind, NodeId, Result, gone, lock, whole_file};
 
 /// After all machines had this program.
@@ -53,8 +54,14 @@ pub(super) fn far(cluster: &Cluster) -> impl Iterator<Item = &Member> {
     cluster.members.iter().filter(|member| member.state.is_none())
 }
 
-/// Nobody goes back from now on.
+/// Records the first join of a standalone node: its cluster is new, so there is no upgrade to finish.
 pub(super) fn note(state: &Path) -> Result<()> {
+    whole_file::write(state, NEW_CLUSTER, b"").map_err(|e| Error::io(NEW_CLUSTER, &e))?;
+    note_finished(state)
+}
+
+/// Nobody goes back from now on.
+fn note_finished(state: &Path) -> Result<()> {
     whole_file::write(state, site::FINISHED, b"").map_err(|e| Error::io(site::FINISHED, &e))
 }
 
@@ -86,7 +93,7 @@ impl Finish {
     pub(super) fn ask(&self) -> Result<()> {
         match self.status() {
             None => return Ok(()),
-            Some(Upgrade { older, .. }) if older.is_empty() => note(&self.state)?,
+            Some(Upgrade { older, .. }) if older.is_empty() => note_finished(&self.state)?,
             Some(Upgrade { older, .. }) => {
                 return Err(Error::new(Kind::Busy, format!("an older program runs on {}", names(&older))));
             }
@@ -153,7 +160,7 @@ impl Finish {
         let is_safe = programs.older.is_empty() && !programs.may_split;
         let seen = lock(&self.seen).clone().unwrap_or_default().then(programs, now);
         if seen.left(now).is_some_and(|left| left.is_zero()) && !self.is_asked() {
-            note(&self.state)?;
+            note_finished(&self.state)?;
         }
         *lock(&self.seen) = Some(seen);
         if !(self.is_asked() && may_be && is_safe && self.is_free() && node.leads()) {

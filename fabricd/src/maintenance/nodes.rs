@@ -13,6 +13,8 @@ use crate::sync::thread::{Stop, Worker};
 
 /// Between two questions to a node.
 const PERIOD: Duration = Duration::from_millis(500);
+/// How long a new leader may take to load the list of drained nodes. Until then every node looks undrained.
+const DRAINS_LOADED: Duration = Duration::from_secs(3);
 
 /// What a mount sent after it was given up is found, and freed, after so long.
 const COMPARED_AGAIN: Duration = Duration::from_hours(24);
@@ -55,6 +57,7 @@ struct Watch<'a> {
     /// It is to say what it has.
     compares: bool,
     compared_at: Instant,
+    started: Instant,
     /// Of what it has, shards that something may be about to name.
     undecided: Vec<ShardName>,
     /// Stripes are to be looked at, as there are other nodes than before.
@@ -75,6 +78,7 @@ impl<'a> Watch<'a> {
             // Nobody knows what it has freed or lost since it was last asked.
             compares: true,
             compared_at: Instant::now(),
+            started: Instant::now(),
             undecided: Vec::new(),
             judges: false,
         }
@@ -166,8 +170,17 @@ impl<'a> Watch<'a> {
 
     /// Say when one that is drained is empty.
     fn let_go(&self) {
+        // A drained machine keeps its replica and its vote until its shards have moved.
+        if let Some(lead) = self.state.db.leadership()
+            && (self.node.may_go() || !self.node.is_drained() && self.started.elapsed() > DRAINS_LOADED)
+        {
+            lead.set_drained(self.node.client.node(), self.node.may_go());
+        }
         if self.were_drained.0 && !self.judges && self.node.answers() {
             match self.node.look_for_shards() {
+                Ok(true) if self.state.db.is_elected() => {
+                    self.say("is empty; `kos status` says when it may go")
+                }
                 Ok(true) => self.say("is empty: it may go"),
                 Ok(false) => {}
                 Err(e) => kos_types::log!("fabricd: {}: whether it is empty: {e}; asked again", self.name),

@@ -12,10 +12,10 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_copies::{Config, Member, Network, Role, forget_record, keeps_record, kept_record};
-use kos_core::cluster::{About, Entry, Machine, Record, State};
+use kos_core::cluster::{About, Entry, Machine, Record, State, VERSION};
 use kos_rpc::site::BEGINS;
 use kos_rpc::{Cluster, Here, Identity, Member as Known, ShardClient, followed, own_host, site};
-use kos_types::state_files::TABLES;
+use kos_types::state_files::{NEW_CLUSTER, TABLES};
 use kos_types::{Error, Kind, NodeId, Result, lock};
 use rustix::rand::{GetRandomFlags, getrandom};
 
@@ -24,8 +24,6 @@ use super::options::options_with_log;
 use super::places::Places;
 use super::recovery;
 
-/// The version of messages and formats that this program speaks.
-const SPEAKS: u32 = 1;
 /// For the record to be changed.
 const LIMIT: Duration = Duration::from_secs(2);
 
@@ -312,8 +310,8 @@ pub(crate) fn start(
 }
 
 /// What this machine says of itself.
-fn about(addr: SocketAddr) -> About {
-    About { host: own_host(), addresses: vec![addr], speaks: SPEAKS, ..About::default() }
+fn about(addr: SocketAddr, speaks: u32) -> About {
+    About { host: own_host(), addresses: vec![addr], speaks, ..About::default() }
 }
 
 /// Where the cluster is to begin here, have it do so. This machine is `own`.
@@ -328,11 +326,13 @@ pub fn begin(state: &Path, member: &Member, own: &Known) -> Result<()> {
     if member.record().is_none() {
         let next = fs::read_to_string(&begins).map_err(|e| Error::io(BEGINS, &e))?;
         member.begin(&if next.is_empty() {
-            Record::new(cluster_id()?, NodeId(own.id), String::new(), about(own.addr))
+            let version = if state.join(NEW_CLUSTER).exists() { VERSION } else { 1 };
+            Record::new(cluster_id()?, NodeId(own.id), String::new(), about(own.addr, version))
         } else {
             Record::of_text(&next)?
         })?;
     }
+    kos_types::gone(fs::remove_file(state.join(NEW_CLUSTER))).map_err(|e| Error::io(NEW_CLUSTER, &e))?;
     fs::remove_file(&begins).map_err(|e| Error::io(BEGINS, &e))
 }
 
@@ -349,14 +349,17 @@ pub fn tell_record(
     for one in &cluster.members {
         let node = NodeId(one.id);
         let known = record.machines.get(&node).filter(|known| known.state != State::Gone);
-        let before =
-            known.map_or_else(|| About { speaks: SPEAKS, ..About::default() }, |known| known.about.clone());
+        let before = known.map_or_else(
+            || About { speaks: record.version, ..About::default() },
+            |known| known.about.clone(),
+        );
         let mut about = About { addresses: vec![one.addr], ..before };
         if let Some((host, rack)) = said.get(&node).filter(|(host, _)| !host.is_empty()) {
             (about.host, about.rack) = (host.clone(), rack.clone());
         }
         if known.is_none_or(|known| known.about != about) {
-            let machine = Machine { key: String::new(), state: State::Member, about };
+            let state = known.map_or(State::Member, |known| known.state);
+            let machine = Machine { key: String::new(), state, about };
             member.propose(&Entry::Machine { node, machine }, LIMIT)?;
         }
     }

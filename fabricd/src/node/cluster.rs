@@ -3,6 +3,7 @@
 use kos_core::cluster::VERSION;
 
 use super::Node;
+use crate::storage::nodes::OtherNode;
 
 /// The cluster version that every release supports.
 const FIRST_VERSION: u32 = 1;
@@ -18,5 +19,10 @@ impl Node {
             None if self.has_other_machines() || self.nodes().is_beside() => FIRST_VERSION,
             None => VERSION,
         }
+    }
+
+    /// Returns true if a drained machine can be switched off: it has no shards, no metadata replica and no vote.
+    pub(super) fn is_removable(&self, node: &OtherNode) -> bool {
+        node.may_go() && !self.state.db.leadership().is_some_and(|lead| lead.depends_on(node.client.node()))
     }
 }

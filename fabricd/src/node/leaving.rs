@@ -56,7 +56,7 @@ impl Node {
     pub fn drained(&self) -> Vec<(NodeId, bool)> {
         let own = self.nodes().is_drained().then(|| (NodeId::FIRST, self.may_go()));
         let others = self.nodes().all().iter().filter(|node| node.is_drained());
-        own.into_iter().chain(others.map(|node| (node.client.node(), node.may_go()))).collect()
+        own.into_iter().chain(others.map(|node| (node.client.node(), self.is_removable(node)))).collect()
     }
 
     /// Whether this node is drained and has no data any more, and another machine can take its place.

@@ -227,7 +227,7 @@ impl Node {
             away: node.away(),
             hangs: node.answers() && node.hangs(),
             is_drained: node.is_drained(),
-            may_go: node.may_go(),
+            may_go: self.is_removable(node),
             is_written_off: node.is_written_off.load(Ordering::Relaxed),
             status: node.status(),
         };

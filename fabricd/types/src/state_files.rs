@@ -10,3 +10,6 @@ pub const SITE: &str = "site";
 pub const LEADS: &str = "leads";
 /// Has it go on without the others at its next start, whatever those say.
 pub const WANTED: &str = "wanted";
+/// In the state directory of a standalone node at its first join: the cluster starts at the newest version. Any other cluster
+/// may have older machines, and starts at version 1.
+pub const NEW_CLUSTER: &str = "new-cluster";

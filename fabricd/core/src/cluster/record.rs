@@ -347,10 +347,16 @@ impl Record {
         self.later_since = could.then(|| self.later_since.unwrap_or(now));
     }
 
+    /// Returns the seconds until the version rises by itself, or `None` unless all machines support a later version.
+    #[must_use]
+    pub fn seconds_until_raise(&self, now: u64) -> Option<u64> {
+        self.later_since.map(|since| WEEK.saturating_sub(now.saturating_sub(since)))
+    }
+
     /// The entry by which the version rises by itself, once it is time.
     #[must_use]
     pub fn raises(&self, now: u64) -> Option<Entry> {
-        let is_due = self.later_since.is_some_and(|since| now.saturating_sub(since) >= WEEK);
+        let is_due = self.seconds_until_raise(now) == Some(0);
         is_due.then_some(Entry::Raise { version: self.version + 1 })
     }
 }

@@ -1,6 +1,6 @@
 //! What a machine does around the shipped [`Leader`]: programs, messages and the record.
 
-use kos_core::cluster::{Ask, Effect, Entry, Event, GONE, Leader, Line, Request, place};
+use kos_core::cluster::{Ask, Effect, Entry, Event, GONE, Leader, Line, MISSED, Request, place};
 use kos_types::NodeId;
 
 use super::machine::{Call, Change, Job, Machine, Op, To, machine, node};
@@ -205,7 +205,10 @@ impl World {
         // All machines hear Raft's leader, and say so.
         let heard = |m: &usize| run.acked.get(&node(*m)).copied().unwrap_or(0).max(run.leads_since);
         let silent = (0..self.machines.len()).filter(|m| own > heard(m) + GONE).map(node).collect();
-        let (copies, voters) = (place::copies(&disk.record, &silent), place::voters(&disk.record));
+        let answers = |node: &NodeId| run.acked.get(node).is_some_and(|&at| own <= at + MISSED);
+        let answering = (0..self.machines.len()).map(node).filter(answers).chain([node(m)]).collect();
+        let copies = place::copies(&disk.record, &silent);
+        let voters = place::voters(&disk.record, &self.raft.voters, &answering);
         let term = leader.term();
         if copies != disk.record.copies {
             self.propose(m, Item::Entry(Entry::Copies { term, nodes: copies }));

@@ -84,7 +84,10 @@ fn a_leader_that_was_replaced_changes_nothing() {
 fn who_goes_on_without_the_others_has_later_terms() {
     let record = cluster(&[None; 3]);
     let alone = record.without_others(2, NodeId(3));
-    assert_eq!((alone.id, alone.in_sync.clone(), place::voters(&alone)), (2, nodes(&[3]), nodes(&[3])));
+    assert_eq!(
+        (alone.id, alone.in_sync.clone(), place::voters(&alone, &nodes(&[3]), &nodes(&[3]))),
+        (2, nodes(&[3]), nodes(&[3]))
+    );
     assert!(alone.term(1) > record.term(3));
     assert_eq!(alone.machines, record.machines);
 }
@@ -155,10 +158,10 @@ fn no_two_copies_are_in_one_rack_where_there_are_enough() {
 fn one_of_two_machines_votes_and_three_of_three() {
     let mut record = cluster(&[None; 2]);
     next(&mut record, &[]);
-    assert_eq!(place::voters(&record), nodes(&[1]));
+    assert_eq!(place::voters(&record, &nodes(&[1]), &record.copies), nodes(&[1]));
     let mut record = cluster(&[None; 3]);
     next(&mut record, &[]);
-    assert_eq!(place::voters(&record), nodes(&[1, 2, 3]));
+    assert_eq!(place::voters(&record, &nodes(&[1]), &record.copies), nodes(&[1, 2, 3]));
 }
 
 /// What version 1 writes: later ones have to read it, and write the same as long as the record has this version.
@@ -185,4 +188,40 @@ fn what_a_later_version_adds_is_refused_with_what_to_type() {
     let later = Record::of_text(&RECORD.replace("version = 1", "version = 3")).expect_err("too new");
     assert!(later.kind() == Kind::Unsupported && later.step().contains("kos upgrade"), "{later}");
     assert_eq!(Record::of_text("id = ").map_err(|e| e.kind()), Err(Kind::Invalid));
+}
+
+#[test]
+fn only_answering_machines_become_voters() {
+    let mut record = cluster(&[None; 5]);
+    (record.copies, record.in_sync) = (nodes(&[1, 2, 3, 4, 5]), nodes(&[1, 2]));
+    let voters =
+        |record: &Record, current, answering| place::voters(record, &nodes(current), &nodes(answering));
+    assert_eq!(voters(&record, &[1], &[1, 2]), nodes(&[1]));
+    assert_eq!(voters(&record, &[1], &[1, 2, 4]), nodes(&[1, 2, 4]));
+    assert_eq!(
+        voters(&record, &[1, 2, 4], &[1, 2]),
+        nodes(&[1, 2, 4]),
+        "an unreachable voter keeps its vote"
+    );
+    record.copies = nodes(&[1, 4, 5]);
+    assert_eq!(
+        voters(&record, &[1, 2, 3, 4, 5], &[1, 2, 3]),
+        nodes(&[1, 2, 3, 4, 5]),
+        "1, 4, 5 lack a quorum"
+    );
+}
+
+#[test]
+fn drained_leader_keeps_its_replica_until_it_has_a_successor() {
+    let mut record = cluster(&[None; 4]);
+    next(&mut record, &[]);
+    assert_eq!(place::successor(&record, &record.copies), None);
+    for node in [1, 2] {
+        record.apply(Entry::State { node: NodeId(node), state: State::Drained, now: 5 }).expect("drains");
+    }
+    assert_eq!(place::successor(&record, &record.copies), Some(NodeId(3)));
+    assert_eq!(place::successor(&record, &nodes(&[1, 2])), None);
+    assert_eq!(next(&mut record, &[]), nodes(&[1, 3, 4]));
+    record.apply(Entry::Leads { term: 4, node: NodeId(3) }).expect("a later term");
+    assert_eq!(next(&mut record, &[]), nodes(&[3, 4]));
 }

@@ -1,0 +1,164 @@
+//! Raises the cluster version once every machine and every connected mount supports the next one.
+//!
+//! The leader asks the machines for their versions, because a machine that went back to version 1 does not announce that. The
+//! leader also decides whether the version may rise: `Record::apply` must stay as version 1 has it, which checks only replicas.
+
+use std::collections::BTreeMap;
+use std::thread;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use kos_core::cluster::{About, Entry, Record, VERSION};
+use kos_types::{Error, Kind, NodeId, Result, lock};
+
+use crate::Lead;
+use crate::member::Inner;
+use crate::messages::{Answer, Message};
+
+/// The pause between two polls of all machines.
+const POLL_PERIOD: Duration = Duration::from_secs(2);
+/// How long a machine may take to state its version.
+const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+/// How long an entry may take to commit.
+const COMMIT_LIMIT: Duration = Duration::from_secs(5);
+
+/// What the leader knows about the versions in its cluster.
+#[derive(Default)]
+pub(crate) struct Versions {
+    /// The machines that answered the last poll.
+    machines: BTreeMap<NodeId, u32>,
+    /// The version of the oldest connected mount, if any was reported.
+    oldest_mount: Option<u32>,
+    polled: Option<Instant>,
+    is_polling: bool,
+}
+
+/// The state of a cluster whose version is older than its leader's.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PendingUpgrade {
+    /// Machines that do not support the next version.
+    pub older: Vec<NodeId>,
+    /// Machines that did not answer the last poll.
+    pub unreachable: Vec<NodeId>,
+    /// True if a connected mount does not support the next version.
+    pub has_older_mount: bool,
+    /// Seconds until the version rises by itself.
+    pub seconds_left: Option<u64>,
+}
+
+impl PendingUpgrade {
+    /// Explains why the version cannot rise now, and what to do.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<String> {
+        if let Some(node) = self.older.first() {
+            return Some(format!("{} has an older program: run `kos upgrade` there", node.name()));
+        }
+        if let Some(node) = self.unreachable.first() {
+            return Some(format!(
+                "{} does not answer: start it, or remove it with `kos forget`",
+                node.name()
+            ));
+        }
+        self.has_older_mount
+            .then(|| "a mount has an older program: run `kos upgrade` on its machine".to_owned())
+    }
+}
+
+pub(crate) fn unix_seconds() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+impl Lead {
+    /// Returns the state of the upgrade, or `None` if the cluster has the newest version.
+    #[must_use]
+    pub fn pending_upgrade(&self) -> Option<PendingUpgrade> {
+        self.0.pending_upgrade()
+    }
+
+    /// Records the cluster version that the oldest connected mount supports.
+    pub fn set_oldest_mount(&self, version: u32) {
+        lock(&self.0.versions).oldest_mount = Some(version);
+    }
+
+    /// Raises the cluster version now, unless it is the newest.
+    ///
+    /// # Errors
+    /// `Busy` if a machine or a mount is older, or a machine does not answer; `TimedOut` without a quorum.
+    pub fn finish_upgrade(&self) -> Result<()> {
+        self.0.upgrade(true)
+    }
+}
+
+impl Inner {
+    fn pending_upgrade(&self) -> Option<PendingUpgrade> {
+        let record = self.record().filter(|record| record.version < VERSION)?;
+        let versions = lock(&self.versions);
+        let (answered, unreachable): (Vec<_>, Vec<_>) =
+            record.there().map(|(node, _)| node).partition(|node| versions.machines.contains_key(node));
+        Some(PendingUpgrade {
+            older: answered.into_iter().filter(|node| versions.machines[node] <= record.version).collect(),
+            unreachable,
+            has_older_mount: versions.oldest_mount.is_some_and(|oldest| oldest <= record.version),
+            seconds_left: record.seconds_until_raise(unix_seconds()),
+        })
+    }
+
+    /// Starts a poll in the background if an upgrade is pending and a poll is due.
+    pub(crate) fn poll_versions(&self, record: &Record) {
+        let mut versions = lock(&self.versions);
+        let is_due = versions.polled.is_none_or(|polled| polled.elapsed() >= POLL_PERIOD);
+        if record.version >= VERSION || versions.is_polling || !is_due {
+            return;
+        }
+        let inner = self.lines.inner();
+        let spawned = thread::Builder::new().name("versions".into()).spawn(move || {
+            let Some(inner) = inner.upgrade() else { return };
+            if let Err(e) = inner.upgrade(false) {
+                kos_types::log!("kos-copies: cannot update the cluster version, will retry: {e}");
+            }
+            let mut versions = lock(&inner.versions);
+            (versions.is_polling, versions.polled) = (false, Some(Instant::now()));
+        });
+        match spawned {
+            Ok(_) => versions.is_polling = true,
+            Err(e) => kos_types::log!("kos-copies: cannot start the thread that polls versions: {e}"),
+        }
+    }
+
+    /// Polls all machines and commits their versions. Then raises the cluster version if that is requested or due.
+    fn upgrade(&self, is_requested: bool) -> Result<()> {
+        let Some(record) = self.record().filter(|record| record.version < VERSION) else { return Ok(()) };
+        let machines: BTreeMap<NodeId, u32> = thread::scope(|scope| {
+            let ask = |(node, _)| scope.spawn(move || Some((node, self.version_of(node)?)));
+            let asked: Vec<_> = record.there().map(ask).collect();
+            asked.into_iter().filter_map(|asked| asked.join().expect("a poll does not panic")).collect()
+        });
+        lock(&self.versions).machines.clone_from(&machines);
+        for (node, speaks) in machines {
+            let about = self.record().and_then(|record| Some(record.machines.get(&node)?.about.clone()));
+            if let Some(about) = about.filter(|about| about.speaks != speaks) {
+                let starts = Entry::Starts { node, about: About { speaks, ..about }, now: unix_seconds() };
+                self.raft().propose(&starts, COMMIT_LIMIT)?;
+            }
+        }
+        let Some(pending) = self.pending_upgrade() else { return Ok(()) };
+        let raise = match pending.obstacle() {
+            Some(why) if is_requested => return Err(Error::new(Kind::Busy, why)),
+            Some(_) => None,
+            None if is_requested => Some(Entry::Raise { version: record.version + 1 }),
+            None => self.record().and_then(|record| record.raises(unix_seconds())),
+        };
+        raise.map_or(Ok(()), |raise| self.raft().propose(&raise, COMMIT_LIMIT).map(drop))
+    }
+
+    /// Returns the newest version that a machine supports, or `None` if the machine does not answer.
+    fn version_of(&self, node: NodeId) -> Option<u32> {
+        if node == self.own {
+            return Some(VERSION);
+        }
+        match self.ask(node, Message::Version, &[], ANSWER_LIMIT) {
+            Ok((Answer::Version(version), _)) => Some(version),
+            Err(e) if e.kind() == Kind::Invalid => Some(1),
+            _ => None,
+        }
+    }
+}

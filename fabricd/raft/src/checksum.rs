@@ -1,0 +1,20 @@
+//! The checksum of `raft.json`: a last JSON field with the BLAKE3 hash of all bytes before that field. Release 0.1.0 ignores the
+//! field and writes files without it.
+
+const FIELD: &[u8] = br#","checksum":""#;
+const END: &[u8] = br#""}"#;
+const HASH_CHARS: usize = 2 * blake3::OUT_LEN;
+
+/// Adds the checksum to a JSON object that has at least one field.
+pub(crate) fn append(mut object: Vec<u8>) -> Vec<u8> {
+    assert_eq!(object.pop(), Some(b'}'), "the state is a JSON object");
+    let hash = blake3::hash(&object).to_hex();
+    [&object[..], FIELD, hash.as_bytes(), END].concat()
+}
+
+/// Returns false if the file has a checksum that does not match its contents.
+pub(crate) fn is_intact(file: &[u8]) -> bool {
+    let Some(at) = file.len().checked_sub(FIELD.len() + HASH_CHARS + END.len()) else { return true };
+    let (covered, trailer) = file.split_at(at);
+    trailer.strip_prefix(FIELD).is_none_or(|hash| hash.starts_with(blake3::hash(covered).to_hex().as_bytes()))
+}

@@ -1,0 +1,41 @@
+//! Shows and finishes an upgrade, for `sys/upgrade` and `sys/status`.
+
+use fabricd::Upgrade;
+use kos_types::{NodeId, Result};
+
+use super::{Finish, View};
+
+impl View {
+    /// Returns the state of an unfinished upgrade.
+    pub(super) fn upgrade_status(&self) -> Option<Upgrade> {
+        let Some(lead) = &self.lead else { return self.finish.as_ref().and_then(Finish::status) };
+        let pending = lead.pending_upgrade()?;
+        let numbers = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
+        Some(Upgrade {
+            older: numbers(&pending.older),
+            silent: numbers(&pending.unreachable),
+            seconds_left: pending.seconds_left,
+            finishes: false,
+        })
+    }
+
+    /// Describes an unfinished upgrade in one line.
+    pub(super) fn upgrade_remark(&self) -> Option<String> {
+        let Some(lead) = &self.lead else { return self.finish.as_ref().and_then(Finish::remark) };
+        let pending = lead.pending_upgrade()?;
+        let advice = pending.obstacle().unwrap_or_else(|| {
+            let hours = pending.seconds_left.map(|left| format!(", or wait {} h", left.div_ceil(3600)));
+            format!(
+                "run `kos upgrade --finish`{}; no downgrade is possible after that",
+                hours.unwrap_or_default()
+            )
+        });
+        Some(format!("the upgrade is not finished: {advice}"))
+    }
+
+    /// Finishes an upgrade at a user's request.
+    pub(super) fn finish_upgrade(&self) -> Result<()> {
+        let Some(lead) = &self.lead else { return self.finish.as_ref().map_or(Ok(()), Finish::ask) };
+        lead.finish_upgrade()
+    }
+}
