@@ -9,6 +9,7 @@ impl View {
     /// Returns the state of an unfinished upgrade.
     pub(super) fn upgrade_status(&self) -> Option<Upgrade> {
         let Some(lead) = &self.lead else { return self.finish.as_ref().and_then(Finish::status) };
+        lead.set_oldest_mount(self.sessions.oldest_mount_version());
         let pending = lead.pending_upgrade()?;
         let numbers = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
         Some(Upgrade {
@@ -36,6 +37,7 @@ impl View {
     /// Finishes an upgrade at a user's request.
     pub(super) fn finish_upgrade(&self) -> Result<()> {
         let Some(lead) = &self.lead else { return self.finish.as_ref().map_or(Ok(()), Finish::ask) };
+        lead.set_oldest_mount(self.sessions.oldest_mount_version());
         lead.finish_upgrade()
     }
 }
