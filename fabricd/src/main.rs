@@ -135,7 +135,7 @@ fn leave_session() {
 }
 
 fn ended(how: Result<()>) -> ExitCode {
-    let how = how.inspect_err(|e| kos_types::log!("fabricd: {e}"));
+    let how = how.inspect_err(|e| kos_types::log_error!("fabricd: {e}"));
     kos_types::log_written();
     if how.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -161,7 +161,7 @@ fn supervise(args: &Args, words: Vec<OsString>) -> ExitCode {
     let program = match std::env::current_exe() {
         Ok(program) => program,
         Err(e) => {
-            kos_types::log!("fabricd: supervisor: own path: {e}");
+            kos_types::log_error!("fabricd: supervisor: own path: {e}");
             return ExitCode::FAILURE;
         }
     };
@@ -188,7 +188,7 @@ fn launch(mount: PathBuf, hidden: &[OsString]) -> ExitCode {
     match hidden.and_then(|hidden| kos_kernels::launch::run(Site::new(mount, hidden))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
-            kos_types::log!("fabricd: launcher: {e}");
+            kos_types::log_error!("fabricd: launcher: {e}");
             ExitCode::FAILURE
         }
     }

@@ -52,7 +52,7 @@ pub(crate) fn run(args: &Args) -> ExitCode {
         }
         Err(e) => {
             let advice = if e.kind() == Kind::NotFound { "" } else { "; the same command goes on from here" };
-            kos_types::log!("fabricd: rescue: {e}{advice}");
+            kos_types::log_line(format_args!("fabricd: rescue: {e}{advice}"));
             kos_types::log_written();
             ExitCode::FAILURE
         }

@@ -51,8 +51,7 @@ pub use job::{
 pub use linux::lacks_linux;
 pub use linux::linux_since;
 pub use lock::{FileLock, LockAnswer, LockKind};
-#[doc(hidden)]
-pub use log::{log_in_thread, log_line, log_written};
+pub use log::{LogLevel, log_at, log_in_thread, log_line, log_written};
 pub use losses::{Loss, Losses};
 pub use mutex::lock;
 pub use placement::{NodeId, Placement};

@@ -1,17 +1,22 @@
-//! Lines in the daemon's log, which is its standard error.
+//! The daemon's log, which is its standard error. Each line starts with the time in UTC and a level.
 
 use std::fmt;
 use std::io::{self, Write as _};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Sender, SyncSender};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-/// Lines that wait to be written; those that find no room are lost.
+use crate::utc;
+
+/// Lines that wait to be written. Further lines are dropped and counted.
 const WAITING_MAX: usize = 1024;
 
 /// Where lines go once there is a thread for them.
 static WRITER: OnceLock<SyncSender<Item>> = OnceLock::new();
+/// Lines that were dropped since the last one was written.
+static DROPPED: AtomicU64 = AtomicU64::new(0);
 
 enum Item {
     Line(String),
@@ -19,20 +24,67 @@ enum Item {
     Written(Sender<()>),
 }
 
-/// A line in the log, formatted as by `format!`. `eprintln!` panics when it cannot be written, and a
-/// disk that is full must not end the daemon.
-#[macro_export]
-macro_rules! log {
-    ($($part:tt)*) => { $crate::log_line(format_args!($($part)*)) };
+/// How much attention a log line needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogLevel {
+    /// Normal operation.
+    Info,
+    /// Something failed, and the process retries or works around it.
+    Warn,
+    /// Data was lost, or the process cannot continue.
+    Error,
 }
 
-/// What [`log!`] calls. One write, so that lines of several threads do not mix.
+/// Logs a warning, formatted as by `format!`. `eprintln!` panics when it cannot write, and a full disk must not stop the daemon.
+#[macro_export]
+macro_rules! log {
+    ($($part:tt)*) => { $crate::log_at($crate::LogLevel::Warn, format_args!($($part)*)) };
+}
+
+/// Like [`log!`], at the level [`LogLevel::Info`].
+#[macro_export]
+macro_rules! log_info {
+    ($($part:tt)*) => { $crate::log_at($crate::LogLevel::Info, format_args!($($part)*)) };
+}
+
+/// Like [`log!`], at the level [`LogLevel::Error`].
+#[macro_export]
+macro_rules! log_error {
+    ($($part:tt)*) => { $crate::log_at($crate::LogLevel::Error, format_args!($($part)*)) };
+}
+
+/// Logs a message with the current time and a level.
+pub fn log_at(level: LogLevel, message: fmt::Arguments<'_>) {
+    send(stamped(now(), level, &message.to_string()));
+}
+
+/// Prints a line to standard error without a time or a level: for the messages of a command that a person runs.
 pub fn log_line(line: fmt::Arguments<'_>) {
-    let line = format!("{line}\n");
-    match WRITER.get() {
-        // Without room the log's disk hangs, or nearly.
-        Some(writer) => drop(writer.try_send(Item::Line(line))),
-        None => write(&line),
+    send(format!("{line}\n"));
+}
+
+fn now() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// Every line of the message gets the prefix, so that a filter by time or level finds all of the message.
+fn stamped(since_epoch: Duration, level: LogLevel, message: &str) -> String {
+    let level = match level {
+        LogLevel::Info => "INFO",
+        LogLevel::Warn => "WARN",
+        LogLevel::Error => "ERROR",
+    };
+    let (time, millis) = (utc(since_epoch.as_secs().cast_signed()), since_epoch.subsec_millis());
+    let prefix = format!("{time}.{millis:03}Z {level} ");
+    message.trim_end_matches('\n').split('\n').flat_map(|line| [&prefix, line, "\n"]).collect()
+}
+
+/// The text goes out in one write, so that the lines of several threads do not mix.
+fn send(text: String) {
+    let Some(writer) = WRITER.get() else { return write(&text) };
+    // The queue is full only if the log's disk is stalled.
+    if writer.try_send(Item::Line(text)).is_err() {
+        DROPPED.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -41,12 +93,21 @@ fn write(line: &str) {
     let _ = io::stderr().write_all(line.as_bytes());
 }
 
+fn report_dropped() {
+    let count = DROPPED.swap(0, Ordering::Relaxed);
+    if count > 0 {
+        let message = format!("log: {count} lines were dropped because the log's disk was too slow");
+        write(&stamped(now(), LogLevel::Warn, &message));
+    }
+}
+
 /// From now on lines are written by a thread, so that nobody waits for the log's disk. Whoever ends the process calls
 /// [`log_written`] first.
 pub fn log_in_thread() {
     let (writer, items) = mpsc::sync_channel(WAITING_MAX);
     let run = move || {
         for item in items {
+            report_dropped();
             match item {
                 Item::Line(line) => write(&line),
                 // It may have waited long enough.
@@ -56,7 +117,7 @@ pub fn log_in_thread() {
     };
     match thread::Builder::new().name("log".into()).spawn(run) {
         Ok(_) => drop(WRITER.set(writer)),
-        Err(e) => crate::log!("log: {e}; lines are written by whoever has them"),
+        Err(e) => crate::log!("log: cannot start the writer thread: {e}; each thread writes its own lines"),
     }
 }
 
@@ -67,5 +128,20 @@ pub fn log_written() {
     if writer.try_send(Item::Written(done)).is_ok() {
         // There is nobody left to tell.
         let _ = written.recv_timeout(Duration::from_secs(1));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_line_of_a_message_has_the_time_and_the_level() {
+        let time = Duration::from_millis(951_782_400_007);
+        assert_eq!(stamped(time, LogLevel::Info, "started"), "2000-02-29T00:00:00.007Z INFO started\n");
+        assert_eq!(
+            stamped(time, LogLevel::Error, "one\ntwo\n"),
+            "2000-02-29T00:00:00.007Z ERROR one\n2000-02-29T00:00:00.007Z ERROR two\n"
+        );
     }
 }
