@@ -1,51 +1,86 @@
-//! What happened to the node, as lines for people: bounded, and kept over restarts.
+//! The event log, `sys/events`. It lives in memory, and a thread copies it to a file, so that it survives a restart and no caller
+//! depends on the disk. A leader also sends its newest events to the metadata replicas, so that they survive a failover.
 
-use std::collections::HashMap;
-use std::fmt::Write as _;
+mod history;
+
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard};
+use std::path::Path;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use kos_store::disk_queue::DiskQueues;
-use kos_types::{Error, Result, lock, utc};
+use kos_types::{Error, LogLevel, Result, lock};
 
-/// Bytes kept; beyond it the older half goes.
-const BYTES_MAX: usize = 512 << 10;
-/// Bytes of one line.
-const LINE_BYTES_MAX: usize = 1024;
-/// Lines of one kind in one [`PERIOD`]; a dying disk must not push out everything else.
-const BURST: u32 = 20;
-const PERIOD: Duration = Duration::from_mins(1);
-/// What is waited for the file, whose disk may hang.
-const LIMIT: Duration = Duration::from_secs(5);
+use self::history::{History, Now, PERIOD, Update};
+
+/// Size limit of the events that survive a failover. Replicas receive all of them again whenever one is added.
+const REPLICATED_BYTES_MAX: usize = 64 << 10;
+/// How long [`Events::add`] waits for an idle disk, so that the event normally survives a crash right after it.
+const ADD_WAIT: Duration = Duration::from_millis(50);
+/// How long the last events may take to reach the file when the log is closed.
+const CLOSE_WAIT: Duration = Duration::from_secs(2);
+/// How often the writer retries a failed write and reports the counts of rate-limited events.
+const TICK: Duration = Duration::from_secs(5);
+/// Kinds of events that are part of normal operation. All other kinds are logged as warnings.
+const ROUTINE: [&str; 13] = [
+    "answers",
+    "backup",
+    "cluster",
+    "ctl",
+    "hand-over",
+    "joined",
+    "lead",
+    "mount",
+    "rebuilt",
+    "scrubbed",
+    "snapshot",
+    "start",
+    "stop",
+];
 
 /// The log of events.
 #[derive(Debug)]
-pub struct Events {
-    path: PathBuf,
-    disk: DiskQueues,
+pub struct Events(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    /// Never held during I/O.
     state: Mutex<State>,
+    changed: Condvar,
 }
 
 #[derive(Debug)]
 struct State {
-    /// Everything that is kept; the file is a copy, which a full disk may cut short.
-    text: String,
-    /// The file lacks lines.
-    is_behind: bool,
-    bursts: HashMap<&'static str, Burst>,
+    history: History,
+    is_writing: bool,
+    is_closed: bool,
 }
 
-#[derive(Debug)]
-struct Burst {
-    since: Instant,
-    lines: u32,
+impl State {
+    fn is_written(&self) -> bool {
+        !self.is_writing && self.history.is_saved()
+    }
+}
+
+fn now() -> Now {
+    let unix_secs = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs().cast_signed());
+    Now { instant: Instant::now(), unix_secs }
 }
 
 fn append_to(path: &Path) -> io::Result<File> {
     File::options().create(true).append(true).open(path)
+}
+
+fn write(path: &Path, update: Update) -> io::Result<()> {
+    match update {
+        Update::Append(text) => append_to(path)?.write_all(text.as_bytes()),
+        Update::Replace(text) => {
+            let new = path.with_extension("new");
+            fs::write(&new, text)?;
+            fs::rename(&new, path)
+        }
+    }
 }
 
 impl Events {
@@ -58,100 +93,114 @@ impl Events {
         if let Some(dir) = path.parent() {
             fs::create_dir_all(dir).map_err(step)?;
         }
-        let mut file = append_to(path).map_err(step)?;
-        let bytes = fs::read(path).map_err(step)?;
-        let mut text = String::from_utf8_lossy(&bytes).into_owned();
-        if !text.is_empty() && !text.ends_with('\n') {
-            // The last end came in the middle of a line.
-            text.push('\n');
-            file.write_all(b"\n").map_err(step)?;
-        }
-        let state = State { text, is_behind: false, bursts: HashMap::new() };
-        Ok(Self { path: path.to_path_buf(), disk: DiskQueues::new("events"), state: Mutex::new(state) })
+        append_to(path).map_err(step)?;
+        let text = String::from_utf8_lossy(&fs::read(path).map_err(step)?).into_owned();
+        let file = path.to_owned();
+        Self::start(History::of_file(text), move |update| write(&file, update)).map_err(step)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+    fn start(
+        history: History,
+        write: impl Fn(Update) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<Self> {
+        let state = Mutex::new(State { history, is_writing: false, is_closed: false });
+        let shared = Arc::new(Shared { state, changed: Condvar::new() });
+        let writer = Arc::clone(&shared);
+        thread::Builder::new().name("events".into()).spawn(move || writer.write_until_closed(&write))?;
+        Ok(Self(shared))
     }
 
-    /// Something happened. It is in the daemon's log too.
+    /// Records an event, also in the daemon's log. It takes no lock but its own, and does not wait for a stalled disk.
     pub fn add(&self, kind: &'static str, text: &str) {
-        kos_types::log!("fabricd: {kind}: {text}");
-        let mut state = self.state();
-        let Some(left_out) = state.admit(kind) else { return };
-        let secs = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
-        let mut line = format!("{}Z {kind} {}", utc(secs as i64), text.replace('\n', " "));
-        line.truncate(line.floor_char_boundary(LINE_BYTES_MAX));
-        if left_out > 0 {
-            let _ = write!(line, " (and {left_out} more like it before)");
-        }
-        line.push('\n');
-        state.text.push_str(&line);
-        let is_long = state.text.len() > BYTES_MAX;
-        if is_long {
-            state.drop_older_half();
-        }
-        let whole = (is_long || state.is_behind).then(|| state.text.clone());
-        let kept = self.keep(line, whole);
-        state.is_behind = kept.is_err();
-        if let Err(e) = kept {
-            kos_types::log!("fabricd: {}: {e}; the event is kept in memory only", self.path.display());
-        }
-    }
-
-    /// Add a line to the file, or write all of it anew.
-    fn keep(&self, line: String, whole: Option<String>) -> Result<()> {
-        self.disk.check()?;
-        let path = self.path.clone();
-        let write = move || match whole {
-            Some(text) => {
-                let new = path.with_extension("new");
-                fs::write(&new, text)?;
-                fs::rename(&new, &path)
-            }
-            None => append_to(&path)?.write_all(line.as_bytes()),
-        };
-        let written = self.disk.writes.ask(write, drop)?.wait_for(LIMIT)?;
-        written.map_err(|e| Error::io("events", &e))
+        let level = if ROUTINE.contains(&kind) { LogLevel::Info } else { LogLevel::Warn };
+        kos_types::log_at(level, format_args!("fabricd: {kind}: {text}"));
+        let mut state = lock(&self.0.state);
+        let was_written = state.is_written();
+        state.history.add(now(), kind, text);
+        self.0.await_written(state, if was_written { ADD_WAIT } else { Duration::ZERO });
     }
 
     /// All lines, the oldest first: time, kind, text.
     #[must_use]
     pub fn text(&self) -> Vec<u8> {
-        self.state().text.clone().into_bytes()
+        lock(&self.0.state).history.text().into()
+    }
+
+    /// The newest lines, for the next leader to [`inherit`](Self::inherit).
+    #[must_use]
+    pub fn for_replicas(&self) -> String {
+        lock(&self.0.state).history.tail(REPLICATED_BYTES_MAX).to_owned()
+    }
+
+    /// Adds the events of earlier leaders that this log lacks.
+    pub fn inherit(&self, lines: &str) {
+        lock(&self.0.state).history.merge(lines);
+        self.0.changed.notify_all();
     }
 }
 
-impl State {
-    /// Whether there is room for one more of its kind, and how many there was none for before.
-    fn admit(&mut self, kind: &'static str) -> Option<u32> {
-        let now = Instant::now();
-        let burst = self.bursts.entry(kind).or_insert(Burst { since: now, lines: 0 });
-        let mut left_out = 0;
-        if now.duration_since(burst.since) >= PERIOD {
-            left_out = burst.lines.saturating_sub(BURST);
-            *burst = Burst { since: now, lines: 0 };
-        }
-        burst.lines = burst.lines.saturating_add(1);
-        (burst.lines <= BURST).then_some(left_out)
+impl Drop for Events {
+    fn drop(&mut self) {
+        let mut state = lock(&self.0.state);
+        state.history.end_bursts(now(), Duration::ZERO);
+        state.is_closed = true;
+        self.0.await_written(state, CLOSE_WAIT);
+    }
+}
+
+impl Shared {
+    fn await_written(&self, state: MutexGuard<'_, State>, limit: Duration) {
+        self.changed.notify_all();
+        drop(self.wait_while(state, limit, |state| !state.is_written()));
     }
 
-    fn drop_older_half(&mut self) {
-        let middle = self.text.len() - BYTES_MAX / 2;
-        let line = self.text.as_bytes()[middle..].iter().position(|&byte| byte == b'\n');
-        self.text.drain(..line.map_or(self.text.len(), |at| middle + at + 1));
+    fn wait_while<'a>(
+        &self,
+        state: MutexGuard<'a, State>,
+        limit: Duration,
+        condition: impl FnMut(&mut State) -> bool,
+    ) -> MutexGuard<'a, State> {
+        self.changed.wait_timeout_while(state, limit, condition).unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    fn write_until_closed(&self, write: &dyn Fn(Update) -> io::Result<()>) {
+        let (mut state, mut is_failing) = (lock(&self.state), false);
+        loop {
+            state = self.wait_while(state, TICK, |state| {
+                !state.is_closed && (is_failing || state.history.is_saved())
+            });
+            state.history.end_bursts(now(), PERIOD);
+            let is_last = state.is_closed;
+            if !state.history.is_saved() {
+                let update = state.history.take_update();
+                state.is_writing = true;
+                drop(state);
+                let written = write(update);
+                if let (Err(e), false) = (&written, is_failing) {
+                    kos_types::log!(
+                        "fabricd: cannot write log/events: {e}; events are kept in memory until it works"
+                    );
+                }
+                is_failing = written.is_err();
+                state = lock(&self.state);
+                state.is_writing = false;
+                if is_failing {
+                    state.history.update_failed();
+                }
+                self.changed.notify_all();
+            }
+            if is_last {
+                return;
+            }
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::sync::mpsc;
 
-    fn events() -> (tempfile::TempDir, Events) {
-        let dir = tempfile::tempdir().expect("directory");
-        let events = Events::open(&dir.path().join("log/events")).expect("opens");
-        (dir, events)
-    }
+    use super::*;
 
     fn lines(events: &Events) -> Vec<String> {
         String::from_utf8(events.text()).expect("text").lines().map(str::to_owned).collect()
@@ -159,48 +208,52 @@ mod tests {
 
     #[test]
     fn events_survive_a_restart_and_a_torn_line() {
-        let (dir, events) = events();
+        let dir = tempfile::tempdir().expect("directory");
+        let path = dir.path().join("log/events");
+        let events = Events::open(&path).expect("opens");
         events.add("start", "one");
         events.add("lost", "two\nlines");
         drop(events);
-        let path = dir.path().join("log/events");
         append_to(&path).and_then(|mut file| file.write_all(b"torn")).expect("writes");
         let events = Events::open(&path).expect("opens");
         events.add("stop", "three");
-        let lines = lines(&events);
+        let (lines, text) = (lines(&events), events.text());
         assert_eq!(lines.len(), 4, "{lines:?}");
         assert!(lines[0].ends_with("Z start one") && lines[1].ends_with("Z lost two lines"), "{lines:?}");
         assert!(lines[2] == "torn" && lines[3].ends_with("Z stop three"), "{lines:?}");
-        assert_eq!(fs::read(path).expect("reads"), events.text(), "the file is the same");
+        drop(events);
+        assert_eq!(fs::read(path).expect("reads"), text, "the file is the same");
     }
 
     #[test]
-    fn the_log_is_bounded_and_keeps_the_newest() {
-        let (dir, events) = events();
-        let long = "x".repeat(2 * LINE_BYTES_MAX);
-        for number in 0..2 * BYTES_MAX / LINE_BYTES_MAX {
-            events.state().bursts.clear();
-            events.add("long", &format!("{number} {long}"));
-        }
-        events.add("short", "the end");
-        let lines = lines(&events);
-        assert!(events.text().len() <= BYTES_MAX && lines.len() > BYTES_MAX / LINE_BYTES_MAX / 4);
-        assert!(lines.iter().all(|line| line.starts_with("20")), "no line is cut at its head");
-        assert!(lines.last().is_some_and(|line| line.ends_with("short the end")));
-        assert_eq!(fs::read(dir.path().join("log/events")).expect("reads"), events.text());
+    fn file_has_inherited_events_and_the_count_of_an_unfinished_burst() {
+        let dir = tempfile::tempdir().expect("directory");
+        let path = dir.path().join("events");
+        let events = Events::open(&path).expect("opens");
+        (0..history::BURST + 7).for_each(|_| events.add("lost", "a file"));
+        events.inherit("2000-01-01T00:00:00Z ctl scrub\n");
+        drop(events);
+        let text = fs::read_to_string(path).expect("reads");
+        assert!(text.starts_with("2000-01-01T00:00:00Z ctl scrub\n"), "{text}");
+        assert!(text.contains("lost 7 more events"), "{text}");
     }
 
     #[test]
-    fn one_kind_does_not_push_out_the_others() {
-        let (_dir, events) = events();
-        for _ in 0..10 * BURST {
-            events.add("repaired", "a shard");
-        }
-        events.add("stop", "at last");
-        assert_eq!(lines(&events).len(), BURST as usize + 1);
-        let earlier = Instant::now().checked_sub(PERIOD).expect("the machine runs longer");
-        events.state().bursts.values_mut().for_each(|burst| burst.since = earlier);
-        events.add("repaired", "another");
-        assert!(lines(&events).last().is_some_and(|line| line.ends_with("(and 180 more like it before)")));
+    fn stalled_disk_blocks_neither_add_nor_text() {
+        let (resume, stalled) = mpsc::channel::<()>();
+        let (written, updates) = mpsc::channel();
+        let write = move |update| {
+            // Returns when the test drops the sender.
+            assert!(stalled.recv().is_err());
+            let (Update::Append(text) | Update::Replace(text)) = update;
+            written.send(text).map_err(io::Error::other)
+        };
+        let events = Events::start(History::of_file(String::new()), write).expect("starts");
+        ["one", "two", "three"].iter().for_each(|text| events.add("lost", text));
+        assert_eq!(lines(&events).len(), 3);
+        let text = events.text();
+        drop(resume);
+        drop(events);
+        assert_eq!(updates.iter().collect::<String>().into_bytes(), text);
     }
 }

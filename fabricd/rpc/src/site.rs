@@ -49,6 +49,9 @@ pub const COPY: &str = "first";
 /// Files and directories of which some may change while it leads.
 pub const CHANGES: [&str; 5] = [FILE, DRAINED, "tls", "tls/guests", "tls/tokens"];
 
+/// The entry with the leader's newest events. It is no file; 0.1.0 unpacks it as one, and never reads it.
+const EVENTS: &str = "inherited-events";
+
 /// Files by their names in the state directory.
 type Files = Vec<(String, String)>;
 
@@ -65,10 +68,33 @@ pub fn pack(state: &Path) -> io::Result<Vec<u8>> {
 /// # Errors
 /// When one cannot be read.
 pub fn pack_for_others(state: &Path) -> io::Result<Vec<u8>> {
+    encode(&files_for_others(state)?).map_err(io::Error::other)
+}
+
+/// Like [`pack_for_others`], with the leader's newest events.
+///
+/// # Errors
+/// When a file cannot be read.
+pub fn pack_with_events(state: &Path, events: String) -> io::Result<Vec<u8>> {
+    let mut files = files_for_others(state)?;
+    files.push((EVENTS.to_owned(), events));
+    encode(&files).map_err(io::Error::other)
+}
+
+/// The events that [`pack_with_events`] packed; empty if the bytes have none.
+///
+/// # Errors
+/// `Invalid` when the bytes are not packed files.
+pub fn events(bytes: &[u8]) -> Result<String> {
+    let files: Files = decode(bytes)?;
+    Ok(files.into_iter().find(|(name, _)| name == EVENTS).map(|(_, text)| text).unwrap_or_default())
+}
+
+fn files_for_others(state: &Path) -> io::Result<Files> {
     let mut files = files(state)?;
     let own = [CERTIFICATE, KEY].map(|name| format!("{DIR}/{name}"));
     files.retain(|(name, _)| !own.contains(name));
-    encode(&files).map_err(io::Error::other)
+    Ok(files)
 }
 
 fn files(state: &Path) -> io::Result<Files> {
@@ -155,7 +181,7 @@ pub(crate) fn told(state: &Path) -> Vec<Member> {
 /// When one cannot be written, or the bytes are none of [`pack`].
 pub fn unpack(bytes: &[u8], state: &Path) -> io::Result<()> {
     let files: Files = decode(bytes).map_err(io::Error::other)?;
-    for (name, text) in files {
+    for (name, text) in files.into_iter().filter(|(name, _)| name != EVENTS) {
         let path = Path::new(&name);
         let is_below = path.components().all(|part| matches!(part, Component::Normal(_)));
         let (Some(dir), Some(name), true) =

@@ -108,6 +108,8 @@ impl Leading {
     pub(super) fn begin(here: Here<'_>, begins: Begins, predecessor: &mut Predecessor) -> Result<Self> {
         let Here { state, mount, own, copy, store } = here;
         let (began, dir) = (Instant::now(), state.join(site::COPY));
+        // A machine that was the last leader itself has no such file, and all events.
+        let events = copy.kept().map_or_else(|_| Ok(String::new()), |kept| site::events(&kept))?;
         let cluster = take_files(here, &dir).map_err(|e| failed(&e))?;
         let options = Options {
             state: vec![dir.clone()],
@@ -122,6 +124,7 @@ impl Leading {
             None => None,
         };
         let node = Arc::new(Node::lead(&options, copy, Begins { silent, ..begins })?);
+        node.events().inherit(&events);
         node.events().add("lead", &format!("{} leads from now on", NodeId(own.id).name()));
         let workers = Arc::new(node.workers(&dir, Vec::new(), false)?);
         for id in node.others().into_iter().map(|other| other.id).filter(|id| workers.is_drained(&id.name()))
@@ -251,15 +254,20 @@ impl Leading {
             whole_file::write(&self.dir, site::BESIDE, beside).map_err(|e| failed(&e))?;
         }
         publish(&self.dir.join("status.json"), &self.view.status())?;
-        copy.keep(&site::pack_for_others(&self.dir).map_err(|e| failed(&e))?);
+        copy.keep(&self.pack().map_err(|e| failed(&e))?);
         let said = self.view.node.others().into_iter().map(|other| (other.id, (other.host, other.rack)));
         tell_record(copy, &self.dir, &said.collect())
+    }
+
+    /// What the next leader needs in addition to the metadata.
+    fn pack(&self) -> io::Result<Vec<u8>> {
+        site::pack_with_events(&self.dir, self.view.node.events().for_replicas())
     }
 
     /// This process is about to end: have the next leader wait for nobody who is gone, and know what this one was told.
     pub(super) fn part(&self, copy: &Copy) {
         self.view.sessions.await_leaving(PART_LIMIT);
-        match site::pack_for_others(&self.dir) {
+        match self.pack() {
             Ok(bytes) => copy.keep_now(&bytes, PART_LIMIT),
             Err(e) => kos_types::log!("fabricd: {}", failed(&e)),
         }

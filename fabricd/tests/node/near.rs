@@ -209,8 +209,8 @@ fn a_damaged_copy_is_given_to_nobody_and_made_anew() {
     drop(old);
     taker.near(Some(&[source.from(&file)])).expect("told");
     assert!(taker.bytes(&file) == bytes);
-    let events = fs::read_to_string(source.state.join("log/events")).expect("events");
-    assert!(events.contains("damaged"), "{events}");
+    let events = || fs::read_to_string(source.state.join("log/events")).expect("events");
+    wait_for("the event", || events().contains("damaged"));
     wait_for("another copy", || fs::read(source.path(&file)).is_ok_and(|copy| copy == bytes));
 }
 

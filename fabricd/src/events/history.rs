@@ -1,0 +1,208 @@
+//! The text of the event log: its size limit, its rate limit, and the merge with another leader's events. No I/O.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
+
+/// Size limit of the text. When the text exceeds it, the older half is discarded.
+pub(super) const BYTES_MAX: usize = 512 << 10;
+/// Longer lines are truncated. The daemon's log has the full text.
+pub(super) const LINE_BYTES_MAX: usize = 1024;
+/// Events of one kind that are listed in one [`PERIOD`]; a failing disk must not push out all other events.
+pub(super) const BURST: u32 = 20;
+pub(super) const PERIOD: Duration = Duration::from_mins(1);
+/// Length of the time at the start of each line, as in `2026-12-24T08:00:00Z`.
+const TIME_BYTES: usize = 20;
+
+/// The current time on both clocks.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Now {
+    pub(super) instant: Instant,
+    pub(super) unix_secs: i64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct History {
+    text: String,
+    /// How many bytes of the text the file has; `None` if the file must be rewritten.
+    saved: Option<usize>,
+    bursts: BTreeMap<&'static str, Burst>,
+}
+
+#[derive(Debug)]
+struct Burst {
+    since: Instant,
+    events: u32,
+}
+
+/// What brings the file up to date.
+#[derive(Debug)]
+pub(super) enum Update {
+    Append(String),
+    Replace(String),
+}
+
+impl History {
+    /// Continues from the contents of the file.
+    pub(super) fn of_file(mut text: String) -> Self {
+        let saved = Some(text.len());
+        if !text.is_empty() && !text.ends_with('\n') {
+            // The last process stopped in the middle of a line.
+            text.push('\n');
+        }
+        Self { text, saved, bursts: BTreeMap::new() }
+    }
+
+    pub(super) fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// The newest whole lines that fit into `bytes_max`.
+    pub(super) fn tail(&self, bytes_max: usize) -> &str {
+        let Some(from) = self.text.len().checked_sub(bytes_max + 1) else { return &self.text };
+        let line_end = self.text.as_bytes()[from..].iter().position(|&byte| byte == b'\n');
+        line_end.map_or("", |at| &self.text[from + at + 1..])
+    }
+
+    /// Lists an event, or counts it if its kind is over the rate limit.
+    pub(super) fn add(&mut self, now: Now, kind: &'static str, text: &str) {
+        self.end_bursts(now, PERIOD);
+        let burst = self.bursts.entry(kind).or_insert(Burst { since: now.instant, events: 0 });
+        burst.events = burst.events.saturating_add(1);
+        if burst.events <= BURST {
+            self.push(now, kind, text);
+        } else if burst.events == BURST + 1 {
+            self.push(now, kind, "further events of this kind are only counted for up to a minute; the daemon's log has them all");
+        }
+    }
+
+    /// Reports how many events were not listed in each burst that is at least `age` old.
+    pub(super) fn end_bursts(&mut self, now: Now, age: Duration) {
+        let is_over = |burst: &Burst| now.instant.duration_since(burst.since) >= age;
+        let ended: Vec<_> = self.bursts.extract_if(.., |_, burst| is_over(burst)).collect();
+        for (kind, burst) in ended.into_iter().filter(|(_, burst)| burst.events > BURST) {
+            let count = burst.events - BURST;
+            self.push(
+                now,
+                kind,
+                &format!("{count} more events of this kind were not listed; see the daemon's log"),
+            );
+        }
+    }
+
+    fn push(&mut self, now: Now, kind: &str, text: &str) {
+        let mut line = format!("{}Z {kind} {}", kos_types::utc(now.unix_secs), text.replace('\n', " "));
+        if line.len() > LINE_BYTES_MAX {
+            line.truncate(line.floor_char_boundary(LINE_BYTES_MAX - 3));
+            line.push_str("...");
+        }
+        self.text.push_str(&line);
+        self.text.push('\n');
+        self.limit_size();
+    }
+
+    fn limit_size(&mut self) {
+        if self.text.len() > BYTES_MAX {
+            (self.text, self.saved) = (self.tail(BYTES_MAX / 2).to_owned(), None);
+        }
+    }
+
+    /// Inserts, by time, the lines of another leader that are missing here.
+    pub(super) fn merge(&mut self, other: &str) {
+        // Identical lines are separate events, so each own line cancels only one of the other leader's.
+        let mut known = HashMap::<&str, usize>::new();
+        self.text.lines().for_each(|line| *known.entry(line).or_default() += 1);
+        let is_new = |line: &&str| {
+            let count = known.get_mut(line).filter(|count| **count > 0);
+            count.map(|count| *count -= 1).is_none()
+        };
+        let mut new = other.lines().filter(is_new).peekable();
+        if new.peek().is_none() {
+            return;
+        }
+        let mut merged = Vec::new();
+        for own in self.text.lines() {
+            merged.extend(std::iter::from_fn(|| new.next_if(|line| time(line) <= time(own))));
+            merged.push(own);
+        }
+        let text = merged.into_iter().chain(new).flat_map(|line| [line, "\n"]).collect();
+        (self.text, self.saved) = (text, None);
+        self.limit_size();
+    }
+
+    pub(super) fn is_saved(&self) -> bool {
+        self.saved == Some(self.text.len())
+    }
+
+    /// Returns what the file lacks, which counts as saved from now on.
+    pub(super) fn take_update(&mut self) -> Update {
+        match self.saved.replace(self.text.len()) {
+            Some(saved) => Update::Append(self.text[saved..].to_owned()),
+            None => Update::Replace(self.text.clone()),
+        }
+    }
+
+    /// The last update could not be written, so the file's contents are unknown.
+    pub(super) const fn update_failed(&mut self) {
+        self.saved = None;
+    }
+}
+
+/// A torn line has no time, and sorts before all others.
+fn time(line: &str) -> Option<&str> {
+    line.get(..TIME_BYTES).filter(|time| time.ends_with('Z'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(start: Instant, secs: u32) -> Now {
+        Now { instant: start + Duration::from_secs(secs.into()), unix_secs: secs.into() }
+    }
+
+    fn history(events: &[(u32, &str)]) -> History {
+        let (start, mut history) = (Instant::now(), History::default());
+        events.iter().for_each(|&(secs, text)| history.add(at(start, secs), "kind", text));
+        history
+    }
+
+    #[test]
+    fn size_limit_keeps_the_newest_whole_lines() {
+        let (start, mut history) = (Instant::now(), History::default());
+        let long = "x".repeat(2 * LINE_BYTES_MAX);
+        for number in 0..(2 * BYTES_MAX / LINE_BYTES_MAX) as u32 {
+            history.add(at(start, number * 60), "long", &long);
+        }
+        history.add(at(start, 100_000), "short", "the end");
+        let text = history.text();
+        assert!(text.len() <= BYTES_MAX && text.len() > BYTES_MAX / 4);
+        assert!(text.lines().all(|line| line.starts_with("1970") && line.len() <= LINE_BYTES_MAX));
+        assert!(text.ends_with("short the end\n"));
+        assert_eq!(history.tail(100).lines().count(), 1);
+    }
+
+    #[test]
+    fn events_over_the_rate_limit_are_counted_even_if_none_follows() {
+        let (start, mut history) = (Instant::now(), History::default());
+        (0..10 * BURST).for_each(|_| history.add(at(start, 0), "lost", "a file"));
+        history.add(at(start, 1), "stop", "at last");
+        let lines: Vec<_> = history.text().lines().skip(BURST as usize).collect();
+        assert!(lines.len() == 2 && lines[0].contains("lost further events"), "{lines:?}");
+        history.end_bursts(at(start, 60), PERIOD);
+        assert!(history.text().lines().last().is_some_and(|line| line.contains("lost 180 more events")));
+        history.add(at(start, 61), "lost", "another file");
+        assert!(history.text().ends_with("lost another file\n"));
+    }
+
+    #[test]
+    fn merge_inserts_missing_lines_by_time_and_only_once() {
+        let mut own = history(&[(1, "shared"), (2, "twice"), (3, "own"), (9, "newest")]);
+        let other = history(&[(1, "shared"), (2, "twice"), (2, "twice"), (5, "other")]);
+        let merged =
+            history(&[(1, "shared"), (2, "twice"), (2, "twice"), (3, "own"), (5, "other"), (9, "newest")]);
+        for _ in 0..2 {
+            own.merge(other.text());
+            assert_eq!(own.text(), merged.text());
+        }
+    }
+}
