@@ -22,10 +22,35 @@ pub(super) struct Job {
 }
 
 impl Job {
+    /// Whether the job was submitted to one of these partitions, or none is named. Every job is also in the default partition.
+    pub(super) fn is_in_partition(&self, tree: &Tree, partitions: &[&str]) -> bool {
+        if partitions.is_empty() || partitions.contains(&super::PARTITION) {
+            return true;
+        }
+        // A job that was removed meanwhile is in no partition.
+        let script = tree.job(self.status.count("id")).read("spec").unwrap_or_default();
+        partition_of(&script).is_some_and(|own| own.split(',').any(|one| partitions.contains(&one)))
+    }
+
     /// What another version accepted and this one cannot read asks for nothing.
     pub(super) fn spec(&self, tree: &Tree) -> &Spec {
         self.spec.get_or_init(|| tree.job(self.status.count("id")).spec().unwrap_or_default())
     }
+}
+
+/// The value of the last partition option in a script's head, where `sbatch` also records its own options.
+fn partition_of(script: &str) -> Option<&str> {
+    let head = script.lines().map(str::trim).take_while(|line| line.is_empty() || line.starts_with('#'));
+    let options = head.filter_map(|line| line.strip_prefix("#SBATCH")?.split(" #").next());
+    let mut words = options.flat_map(str::split_whitespace).map(|word| word.trim_matches(['"', '\'']));
+    let mut found = None;
+    while let Some(word) = words.next() {
+        found = match word {
+            "-p" | "--partition" => words.next(),
+            _ => word.strip_prefix("--partition=").or_else(|| word.strip_prefix("-p")).or(found),
+        };
+    }
+    found.map(|value| value.trim_matches(['"', '\'']))
 }
 
 /// A job without tasks of its own numbers, or one of those tasks.
@@ -169,4 +194,15 @@ fn tasks(tree: &Tree, job: &Rc<Job>, first: u64) -> Vec<Entry> {
         Entry { job: Rc::clone(job), number: first + index, task: Some(number), state, exit, node }
     };
     (0..status.count("tasks")).map(entry).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_partition_in_the_head_counts() {
+        let script = "#!/bin/sh\n#SBATCH -p cpu\n#SBATCH \"--partition=gpu\" # -p no\ntrue\n#SBATCH -plate\n";
+        assert_eq!((partition_of(script), partition_of("#!/bin/sh\n")), (Some("gpu"), None));
+    }
 }

@@ -112,8 +112,3 @@ fn users_of(names: &[&str], me: bool) -> Said<Vec<u64>> {
     uids.extend(me.then(|| u64::from(geteuid().as_raw())));
     Ok(uids)
 }
-
-/// Whether somebody asks for other queues alone.
-fn is_elsewhere(partitions: &[&str]) -> bool {
-    !partitions.is_empty() && !partitions.contains(&PARTITION)
-}

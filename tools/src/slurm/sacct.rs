@@ -36,9 +36,7 @@ pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
         ended: true,
     };
     let (mut entries, _missing) = find(tree, &wanted)?;
-    if super::is_elsewhere(&typed.list("partition")) {
-        entries.clear();
-    }
+    entries.retain(|entry| entry.job.is_in_partition(tree, &typed.list("partition")));
     let look = Look::new(tree);
     let delimiter = typed.value("delimiter").unwrap_or("|");
     let parsable = typed.has("parsable") || typed.has("parsable2");

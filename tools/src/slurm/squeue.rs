@@ -45,9 +45,7 @@ pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
     let look = Look::new(tree);
     entries
         .retain(|entry| at(entry, "ended").is_none_or(|ended| look.now.saturating_sub(ended) <= KEPT_SECS));
-    if super::is_elsewhere(&typed.list("partition")) {
-        entries.clear();
-    }
+    entries.retain(|entry| entry.job.is_in_partition(tree, &typed.list("partition")));
     if !typed.has("noheader") {
         say(line(&columns, |_, heading| heading.to_owned()));
     }
