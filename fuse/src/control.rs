@@ -8,6 +8,7 @@ use kos_types::{Attr, Cred, Error, FileKind, HOMES, Ino, JOBS, KERNELS, Kind, RO
 use rustix::process::{getegid, geteuid};
 
 use crate::questions::Questions;
+use crate::settings::Drafts;
 
 /// The mount's root directory, FUSE's own root.
 pub(crate) const TOP: Ino = Ino(1);
@@ -42,9 +43,53 @@ pub struct ControlFile {
 /// Takes the name of such a file, and answers its contents now.
 pub type AskControl = Box<dyn Fn(&str) -> Vec<u8> + Send + Sync>;
 
-/// Takes the bytes of one write(2), or none when the file is cut to nothing, and a function that makes everything written to the mount
-/// stable.
-pub type WriteControl = Box<dyn Fn(&[u8], &dyn Fn() -> Result<()>) -> Result<()> + Send + Sync>;
+/// The settings files: their text is edited as that of a regular file.
+pub const SETTINGS: [&str; 3] = ["sched/policy", "sched/quotas", "sys/snapshots"];
+
+/// Takes the bytes of one write(2), or none for a truncation, and a function that makes all writes to the mount durable.
+type RunCommands = Box<dyn Fn(&[u8], &dyn Fn() -> Result<()>) -> Result<()> + Send + Sync>;
+type EditSettings = Box<dyn Fn(Edit, &[u8]) -> Result<()> + Send + Sync>;
+
+/// What writing to a control file does.
+pub enum WriteControl {
+    /// Each write is executed on its own.
+    Commands(RunCommands),
+    /// The writes of one descriptor make one text.
+    Settings(EditSettings),
+}
+
+impl fmt::Debug for WriteControl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if matches!(self, Self::Commands(_)) { "Commands" } else { "Settings" })
+    }
+}
+
+/// What to do with a text for a settings file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Edit {
+    /// The text follows the text in force, and does not replace it.
+    pub appends: bool,
+    /// More text may follow: check it for bad lines, and change nothing.
+    pub only_checks: bool,
+}
+
+impl Edit {
+    const NAMES: [&str; 4] = ["replace", "append", "check-replace", "check-append"];
+
+    /// The path under which a mount sends this edit to the leader. A leader of 0.1.0 does not find it.
+    #[must_use]
+    pub fn path(self, file: &str) -> String {
+        format!("{file}?{}", Self::NAMES[usize::from(self.appends) + 2 * usize::from(self.only_checks)])
+    }
+
+    /// The reverse of [`Self::path`].
+    #[must_use]
+    pub fn of_path(path: &str) -> Option<(&str, Self)> {
+        let (file, name) = path.split_once('?')?;
+        let at = Self::NAMES.iter().position(|known| *known == name)?;
+        Some((file, Self { appends: at % 2 == 1, only_checks: at >= 2 }))
+    }
+}
 
 impl fmt::Debug for ControlFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -90,6 +135,7 @@ impl Size {
 pub(crate) struct Tree {
     nodes: RwLock<Vec<(Ino, Node)>>,
     questions: Questions,
+    pub(crate) drafts: Drafts,
     mounted: Time,
     /// Whose the mount is: root's, or the user's who made it.
     owner: Cred,
@@ -104,7 +150,13 @@ impl Tree {
         // The first to be added, so it has the number of `SNAP`; its entries are the fabric's.
         let mut nodes = vec![(TOP, root)];
         insert(&mut nodes, 0, "snap", Node::Dir(Vec::new()));
-        let tree = Self { nodes: RwLock::new(nodes), questions: Questions::default(), mounted, owner };
+        let tree = Self {
+            nodes: RwLock::new(nodes),
+            questions: Questions::default(),
+            drafts: Drafts::default(),
+            mounted,
+            owner,
+        };
         tree.add(files);
         tree
     }
@@ -177,10 +229,16 @@ impl Tree {
         }
     }
 
+    /// The file, if the inode is a settings file.
+    pub(crate) fn settings(&self, ino: Ino) -> Option<Arc<ControlFile>> {
+        let file = owns(ino).then(|| self.file(ino).ok())??;
+        matches!(file.write, Some(WriteControl::Settings(_))).then_some(file)
+    }
+
     /// Contents of a file.
     pub(crate) fn read(&self, ino: Ino) -> Result<Vec<u8>> {
         match &self.node(ino)?.1 {
-            Node::File(file, size) => Ok(size.make(file)),
+            Node::File(file, size) => Ok(self.drafts.text(ino).unwrap_or_else(|| size.make(file))),
             Node::Answer(file) => Ok((file.read)()),
             Node::Dir(_) => Err(Error::new(Kind::IsDir, "control directory")),
         }
@@ -196,7 +254,12 @@ impl Tree {
                     None if file.path.starts_with(PROGRAMS) => 0o555,
                     None => 0o444,
                 };
-                (FileKind::File, mode, 1, size.of(file))
+                (
+                    FileKind::File,
+                    mode,
+                    1,
+                    self.drafts.text(ino).map_or_else(|| size.of(file), |text| text.len() as u64),
+                )
             }
         };
         Ok(Attr { nlink, size, ..Attr::new(ino, kind, mode, self.owner, self.mounted) })

@@ -16,6 +16,7 @@ mod pause;
 pub mod probe;
 mod questions;
 mod session;
+mod settings;
 mod side_by_side;
 pub mod supervisor;
 #[cfg(test)]
@@ -23,7 +24,7 @@ mod tests;
 mod waiting;
 
 pub use arena::LAYOUT;
-pub use control::{AskControl, ControlFile, FIND, WriteControl};
+pub use control::{AskControl, ControlFile, Edit, FIND, SETTINGS, WriteControl};
 pub use jobs::{found_table, jobs_table};
 pub use meter::take_calls;
 pub use mount::{

@@ -73,6 +73,10 @@ pub fn rules<T: Tables>(tables: &T) -> Result<String> {
     Ok(said.map_or_else(|| PRESET.to_string(), |text| String::from_utf8_lossy(&text).into_owned()))
 }
 
+pub(crate) fn check_rules(text: &str) -> Result<()> {
+    parse(text).map(drop)
+}
+
 pub(crate) fn set_rules<T: Tables>(txn: &mut Txn<'_, T>, text: &str) -> Result<()> {
     parse(text)?;
     txn.tables.put(keys::SNAPSHOT_RULES.to_vec(), text.as_bytes().to_vec());

@@ -24,6 +24,7 @@ pub mod read;
 pub mod record;
 pub mod rights;
 mod session;
+pub mod settings;
 mod site;
 mod tables;
 mod txn;

@@ -12,14 +12,16 @@ use fabricd::{
 };
 use kos_copies::Lead;
 use kos_core::cluster::Record;
+use kos_core::settings::{check_policy, check_snapshots};
 use kos_fuse::{ControlFile, WriteControl, jobs_table};
 use kos_kernels::gpu_memory;
 /// The machine's name, for the node's directory.
 pub(crate) use kos_rpc::own_host as host;
 use kos_rpc::{MachinePart, Token, rack};
-use kos_types::{Error, Fabric, Kind, NodeId, Result, SpaceUsage, limits, utf8_text};
+use kos_types::{Error, Fabric, Kind, NodeId, Result, SpaceUsage, limits};
 
 use super::finish::Finish;
+use super::settings::Setting;
 use super::{commands, figure_files};
 
 /// What a healthy node says.
@@ -49,7 +51,7 @@ fn exposed(redundancy: Redundancy) -> Option<String> {
     let count = redundancy.exposed;
     (count > 0 && redundancy.is_full()).then(|| {
         format!(
-            "{count} stripes are lost with any one state directory: user.kos.ec has more shards on each than may be lost; \
+            "{count} stripes would be lost with any one state directory: user.kos.ec has more shards on each than may be lost; \
              with two directories 2+2 survives it, and is what is written where nobody says another"
         )
     })
@@ -88,6 +90,11 @@ fn may_go_line(may_go: bool) -> String {
 fn copy_of(record: &Record, node: NodeId) -> Option<&'static str> {
     let is_behind = record.copies.contains(&node).then_some("behind");
     record.in_sync.contains(&node).then_some("in sync").or(is_behind)
+}
+
+fn silent_mount(who: &Who) -> String {
+    let host = who.addr.map(|addr| format!(" on {}", addr.ip())).unwrap_or_default();
+    format!("the mount {}{host} does not answer", who.dir)
 }
 
 /// That of another process.
@@ -183,6 +190,7 @@ impl View {
             remarks: [troubles, self.leaving(), drained(&drained_nodes).collect(), self.cluster_remarks()]
                 .into_iter()
                 .flatten()
+                .chain(self.sessions.silent().iter().map(silent_mount))
                 .chain(exposed(redundancy))
                 .collect(),
         }
@@ -397,7 +405,7 @@ impl View {
             ControlFile { path: format!("nodes/{dir}/{name}"), read, live: false, write: None, ask: None }
         };
         let view = Arc::clone(self);
-        let ctl: WriteControl = Box::new(move |bytes: &[u8], sync: &dyn Fn() -> Result<()>| {
+        let ctl = Box::new(move |bytes: &[u8], sync: &dyn Fn() -> Result<()>| {
             commands::run_other((&view.node, &view.workers), id, bytes, &|| view.sync_all(sync))
         });
         let part = |name, part| {
@@ -411,7 +419,10 @@ impl View {
             part("memory", MachinePart::Memory),
             part("disks", MachinePart::Disks),
             file("gpus", Box::new(move |view| view.other_gpus(id))),
-            ControlFile { write: Some(ctl), ..file("ctl", Box::new(|_| commands::help(true))) },
+            ControlFile {
+                write: Some(WriteControl::Commands(ctl)),
+                ..file("ctl", Box::new(|_| commands::help(true)))
+            },
         ]
     }
 
@@ -448,27 +459,17 @@ impl View {
         text
     }
 
-    /// Has a setting be what is written there.
-    fn takes_text(self: &Arc<Self>, name: &'static str, set: fn(&Node, &str) -> Result<()>) -> WriteControl {
-        let view = Arc::clone(self);
-        Box::new(move |bytes: &[u8], _: &dyn Fn() -> Result<()>| {
-            let text = utf8_text(bytes)
-                .map_err(|(line, why)| Error::new(Kind::Invalid, format!("line {line}: {why}")));
-            // Only here can whoever wrote it read the reason.
-            text.and_then(|text| set(&view.node, &text))
-                .inspect_err(|e| view.node.events().add(name, &e.to_string()))
-        })
-    }
-
     /// Has an upgrade finished.
     fn finishes(self: &Arc<Self>) -> WriteControl {
         let view = Arc::clone(self);
-        Box::new(move |bytes: &[u8], _: &dyn Fn() -> Result<()>| match bytes.trim_ascii() {
-            // Who replaces the text cuts the old one first.
-            b"" => Ok(()),
-            b"finish" => view.finish_upgrade(),
-            _ => Err(Error::new(Kind::Invalid, "sys/upgrade takes the word finish")),
-        })
+        WriteControl::Commands(Box::new(move |bytes: &[u8], _: &dyn Fn() -> Result<()>| {
+            match bytes.trim_ascii() {
+                // Who replaces the text cuts the old one first.
+                b"" => Ok(()),
+                b"finish" => view.finish_upgrade(),
+                _ => Err(Error::new(Kind::Invalid, "sys/upgrade takes the word finish")),
+            }
+        }))
     }
 
     /// How jobs are scheduled, and which wait.
@@ -478,16 +479,21 @@ impl View {
             let read = Box::new(move || make(&view.node).into_bytes());
             ControlFile { path: format!("sched/{name}"), read, live: false, write, ask: None }
         };
-        let set = |name: &'static str, set: fn(&Node, &str) -> Result<()>| {
-            let write = self.takes_text(name, set);
-            // Who replaces the text cuts the old one first.
-            let write: WriteControl =
-                Box::new(move |bytes, sync| if bytes.is_empty() { Ok(()) } else { write(bytes, sync) });
-            Some(write)
+        let policy = Setting {
+            name: "policy",
+            stored: Node::stored_policy,
+            check_start: check_policy,
+            set: Node::schedule_by,
+        };
+        let quotas = Setting {
+            name: "quotas",
+            stored: Node::stored_quotas,
+            check_start: Node::check_quotas,
+            set: Node::set_quotas,
         };
         [
-            file("policy", Node::scheduled_by, set("policy", Node::schedule_by)),
-            file("quotas", Node::quotas, set("quotas", Node::set_quotas)),
+            file("policy", Node::scheduled_by, Some(policy.writer(&self.node))),
+            file("quotas", Node::quotas, Some(quotas.writer(&self.node))),
             file("queue", Node::queue, None),
             file(
                 "jobs",
@@ -511,7 +517,13 @@ impl View {
         let help = Box::new(|| commands::AGENT_HELP.as_bytes().to_vec());
         [
             ControlFile { path: path("status"), read: status, live: false, write: None, ask: None },
-            ControlFile { path: path("ctl"), read: help, live: false, write: Some(ctl), ask: None },
+            ControlFile {
+                path: path("ctl"),
+                read: help,
+                live: false,
+                write: Some(WriteControl::Commands(ctl)),
+                ask: None,
+            },
         ]
     }
 
@@ -529,6 +541,12 @@ impl View {
         let ctl = Box::new(move |bytes: &[u8], sync: &dyn Fn() -> Result<()>| {
             commands::run((&view.node, &view.workers, &view.state), bytes, &|| view.sync_all(sync))
         });
+        let snapshots = Setting {
+            name: "snapshots",
+            stored: Node::stored_snapshot_rules,
+            check_start: check_snapshots,
+            set: Node::schedule_snapshots,
+        };
         let mut files = vec![
             file("sys/health".into(), Self::health_text),
             file("sys/status".into(), |view| {
@@ -541,7 +559,7 @@ impl View {
             file("sys/usage".into(), |view| view.usage().unwrap_or_else(|e| format!("error {e}\n"))),
             ControlFile { path: "sys/events".into(), read: events, live: true, write: None, ask: None },
             ControlFile {
-                write: Some(self.takes_text("snapshots", Node::schedule_snapshots)),
+                write: Some(snapshots.writer(&self.node)),
                 ..file("sys/snapshots".into(), |view| view.node.snapshot_rules())
             },
             ControlFile {
@@ -565,7 +583,7 @@ impl View {
             }),
             ControlFile {
                 path: own("ctl"),
-                write: Some(ctl),
+                write: Some(WriteControl::Commands(ctl)),
                 ..file(own("ctl"), |view| commands::help(view.node.has_other_machines()))
             },
         ];

@@ -17,6 +17,7 @@ mod progress;
 mod published;
 pub(crate) mod rescue;
 pub(crate) mod serve;
+mod settings;
 mod socket;
 pub(crate) mod store;
 mod supervised;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use fabricd::{Node, Session, Sessions, Who, Workers, agent_connection};
-use kos_fuse::ControlFile;
+use kos_fuse::{ControlFile, Edit, WriteControl};
 use kos_rpc::{Claim, ControlInfo, Host, Line, Peer};
 use kos_types::{Error, Fabric, Kind, Result, calls};
 
@@ -66,8 +66,17 @@ impl Host for SocketHost {
             return Ok(());
         }
         let refused = || Error::new(Kind::NotPermitted, "this control file takes no writes");
-        let write = self.file(path)?.write.as_ref().ok_or_else(refused)?;
-        write(bytes, &|| self.node.sync())
+        let (file, edit) = Edit::of_path(path).map_or((path, None), |(file, edit)| (file, Some(edit)));
+        match (self.file(file)?.write.as_ref().ok_or_else(refused)?, edit) {
+            (WriteControl::Commands(run), None) => run(bytes, &|| self.node.sync()),
+            (WriteControl::Commands(_), Some(_)) => Err(refused()),
+            (WriteControl::Settings(write), Some(edit)) => write(edit, bytes),
+            // A mount of 0.1.0 sends each write as a whole text, and an empty one for O_TRUNC.
+            (WriteControl::Settings(_), None) if bytes.is_empty() && file.starts_with("sched/") => Ok(()),
+            (WriteControl::Settings(write), None) => {
+                write(Edit { appends: false, only_checks: false }, bytes)
+            }
+        }
     }
 }
 

@@ -34,7 +34,10 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         let mut measure = Instant::now();
         while stop.sleep(PERIOD) {
             let asked = node.snapshots.asked.swap(false, Ordering::Relaxed);
-            if asked || Instant::now() >= look {
+            // Taking a snapshot drops those that the rules do not keep, and new rules may be incomplete: `>>` may add to them.
+            if asked && !automatic::names(&*node.db).is_ok_and(|names| names.is_empty()) {
+                look = Instant::now() + FIRST_LOOK;
+            } else if asked || Instant::now() >= look {
                 look = Instant::now() + LOOK;
                 match take(&node, taken.filter(|_| !asked)) {
                     Ok(true) => taken = Some(Instant::now()),
@@ -64,6 +67,10 @@ fn take(node: &NodeState, last: Option<Instant>) -> Result<bool> {
         kos_types::log!("fabricd: a snapshot is taken without what a mount has not written: {e}");
     }
     destage::destage(node, true);
+    if node.snapshots.asked.load(Ordering::Relaxed) {
+        // The rules changed meanwhile.
+        return Ok(false);
+    }
     let Reply::Snapshot(taken) = node.propose(Op::TakeDueSnapshot)? else { return Ok(false) };
     node.events.add("snapshot", &format!("{} was taken", String::from_utf8_lossy(&taken.name)));
     Ok(true)

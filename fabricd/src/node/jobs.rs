@@ -51,6 +51,30 @@ impl Node {
         job::policy(&*self.state.db).map_or_else(|e| format!("# {e}\n"), |policy| policy.to_string())
     }
 
+    /// The policy as it was written.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn stored_policy(&self) -> Result<String> {
+        kos_core::settings::policy_text(&*self.state.db)
+    }
+
+    /// The quotas as they were written.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn stored_quotas(&self) -> Result<String> {
+        job::quotas_text(&*self.state.db)
+    }
+
+    /// Checks the start of a text for [`Self::set_quotas`].
+    ///
+    /// # Errors
+    /// `Invalid`, with the bad line.
+    pub fn check_quotas(start: &str) -> Result<()> {
+        kos_core::settings::check_quotas(start, |text| sched::with_numbers(text, number_of))
+    }
+
     /// Have users, groups and types of jobs hold no more than that at once from now on. Users and groups may be named.
     ///
     /// # Errors

@@ -23,6 +23,14 @@ impl Node {
         automatic::rules(&*self.state.db).unwrap_or_else(|e| format!("# {e}\n"))
     }
 
+    /// The rules as they were written.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn stored_snapshot_rules(&self) -> Result<String> {
+        automatic::rules(&*self.state.db)
+    }
+
     /// Take them by other rules from now on. Without any none is taken, and those that are there stay.
     ///
     /// # Errors

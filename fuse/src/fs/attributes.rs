@@ -4,6 +4,7 @@ use kos_types::{Attr, Fabric, Ino, Result, SetAttr};
 
 use super::Fs;
 use super::place::{Place, fixed};
+use crate::control::WriteControl;
 
 /// Whether nothing but a size is set, as a shell's redirection does. For users the kernel asks to clear setuid bits with it.
 pub(super) fn is_truncation(set: &SetAttr) -> bool {
@@ -39,11 +40,11 @@ impl<F: Fabric> Fs<F> {
         attr
     }
 
-    /// O_TRUNC of a control file that takes commands or settings.
+    /// O_TRUNC of a control file that takes commands.
     fn truncate_control(&self, ino: Ino, set: &SetAttr) -> Result<Attr> {
         let file = self.control.file(ino)?;
         match (&file.write, set.size) {
-            (Some(write), Some(to)) if is_truncation(set) => {
+            (Some(WriteControl::Commands(write)), Some(to)) if is_truncation(set) => {
                 if to.size == 0 {
                     write(&[], &|| Ok(()))?;
                 }

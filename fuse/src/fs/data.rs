@@ -7,6 +7,7 @@ use kos_types::{Error, Fabric, Ino, Kind, Op, Result, SetAttr, Source, limits};
 use super::handles::{Handle, Opened};
 use super::place::{Place, fixed};
 use super::{Allocate, Fs, SUID_SGID, is_privileged};
+use crate::control::WriteControl;
 use crate::file::{Read, Way};
 
 const CAPABILITY: &[u8] = b"security.capability";
@@ -51,7 +52,12 @@ impl<F: Fabric> Fs<F> {
             }
             Place::Control | Place::Snapshots => {
                 let file = self.control.file(ino)?;
-                let write = file.write.as_ref().ok_or_else(fixed)?;
+                let WriteControl::Commands(write) = file.write.as_ref().ok_or_else(fixed)? else {
+                    return Err(Error::new(
+                        Kind::Stale,
+                        "the mount restarted while this settings file was open",
+                    ));
+                };
                 // A command does not see files that were removed before it.
                 self.files.reap();
                 write(data, &|| self.flush_all(None)).map(|()| off.unwrap_or(0))

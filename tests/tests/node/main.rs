@@ -19,6 +19,7 @@ mod metadata;
 mod restart;
 mod scrub;
 mod seal;
+mod settings;
 mod small;
 mod snapshots;
 mod space;

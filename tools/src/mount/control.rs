@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use kos_fuse::{AddControl, AskControl, ControlFile, FIND, WriteControl};
+use kos_fuse::{AddControl, AskControl, ControlFile, Edit, FIND, SETTINGS, WriteControl};
 use kos_kernels::gpu_memory;
 use kos_rpc::{Client, ControlInfo};
-use kos_types::lock;
+use kos_types::{Kind, Result, lock};
 
 /// Between two looks whether another daemon answers.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -22,7 +22,11 @@ pub(crate) fn files(client: &Arc<Client>, state: &Path, files: &[ControlInfo]) -
         let read = move || read_control(&reader, &name);
         let (writer, name) = (Arc::clone(client), info.path.clone());
         // What is to be stable then is stable with the daemon: nothing waits here.
-        let write: WriteControl = Box::new(move |bytes, _sync| writer.write_control(&name, bytes));
+        let write = if SETTINGS.contains(&name.as_str()) {
+            WriteControl::Settings(Box::new(move |edit, bytes| edit_settings(&writer, &name, edit, bytes)))
+        } else {
+            WriteControl::Commands(Box::new(move |bytes, _sync| writer.write_control(&name, bytes)))
+        };
         let write = info.writable.then_some(write);
         if info.path == gpu_memory::FILE {
             // Of this machine, wherever the others are.
@@ -37,6 +41,19 @@ pub(crate) fn files(client: &Arc<Client>, state: &Path, files: &[ControlInfo]) -
         ControlFile { path: info.path, read: Box::new(read), live: info.live, write, ask }
     };
     files.iter().cloned().map(file).collect()
+}
+
+fn edit_settings(client: &Client, path: &str, edit: Edit, bytes: &[u8]) -> Result<()> {
+    match client.write_control(&edit.path(path), bytes) {
+        Err(e) if e.kind() == Kind::NotFound => {}
+        done => return done,
+    }
+    // A leader of 0.1.0 can only replace the whole text, so a bad line fails the close. It ignores an empty text.
+    if edit.only_checks {
+        return Ok(());
+    }
+    let text = [if edit.appends { client.control(path)? } else { Vec::new() }, bytes.to_vec()].concat();
+    client.write_control(path, if text.is_empty() { b"\n" } else { &text })
 }
 
 fn read_control(client: &Client, path: &str) -> Vec<u8> {

@@ -180,6 +180,10 @@ impl<F: Fabric + 'static> Requests<F> {
         if let Err(e) = self.may_change(node, from) {
             return reply(Err(errno(&e)));
         }
+        if let (Some(file), Some(to)) = (self.fs.control.settings(node), set.size) {
+            let truncated = self.fs.control.drafts.truncate(node, file, to.size, from.caller.pid);
+            return reply(attributes(&self.fs, truncated.and_then(|()| self.fs.attr(node))));
+        }
         let empties = set.size == Some(SetSize { size: 0 }) && !is_open;
         if empties && self.fs.is_own_output(node, from.caller.pid) {
             return self.getattr(node, from, reply);
@@ -219,6 +223,11 @@ impl<F: Fabric + 'static> Requests<F> {
             let may = leased
                 .and_then(|()| if is_stored { fs.locks.check_process(from.caller.pid) } else { Ok(()) });
             let mut opened = may.and_then(|()| fs.open(node, how, &|copy| reply.register(copy)));
+            if let (true, Ok((handle, _))) = (flags & libc::O_ACCMODE != libc::O_RDONLY, &opened)
+                && let Some(file) = fs.control.settings(node)
+            {
+                fs.control.drafts.open((node, *handle), file, from.caller.pid);
+            }
             if appends && let Ok((handle, caching)) = &mut opened {
                 fs.outputs.add(*handle);
                 // The kernel would keep the bytes where it takes them to be.
@@ -271,6 +280,12 @@ impl<F: Fabric + 'static> Requests<F> {
 
     /// Answers the bytes written: all of them.
     pub(crate) fn write(&self, node: Ino, write: Write<'_>, from: From, reply: impl Reply<u32>) {
+        let offset = (write.flags & libc::O_APPEND == 0).then_some(write.off);
+        if control::owns(node)
+            && let Some(written) = self.fs.control.drafts.write(write.handle, offset, write.data)
+        {
+            return reply(plain(written).map(|()| write.data.len() as u32));
+        }
         if self.fs.outputs.has(write.handle) && !write.mapped {
             let (fs, flags) = (Arc::clone(&self.fs), write.flags | libc::O_APPEND);
             return self.write_there(node, Write { flags, ..write }, from, move |answer| {
@@ -309,6 +324,11 @@ impl<F: Fabric + 'static> Requests<F> {
     }
 
     pub(crate) fn flush(&self, node: Ino, handle: u64, owner: u64, from: From) -> Answer<()> {
+        if self.fs.control.settings(node).is_some()
+            && let Err(e) = self.fs.control.drafts.flush(handle, Some(from.caller.pid))
+        {
+            return Err(errno(&e));
+        }
         let _held_up = self.watch(from);
         let closed = self.fs.closing(node, handle);
         let unlocked = self.fs.locks.closed(&*self.fs.fabric, node, owner);
@@ -360,11 +380,15 @@ impl<F: Fabric + 'static> Requests<F> {
     }
 
     pub(crate) fn release(&self, handle: u64) -> Answer<()> {
+        self.fs.control.drafts.release(handle);
         self.fs.release(handle);
         plain(self.fs.locks.released(&*self.fs.fabric, handle))
     }
 
     pub(crate) fn fsync(&self, node: Ino, handle: u64, from: From, reply: impl Reply<()>) {
+        if self.fs.control.settings(node).is_some() {
+            return reply(plain(self.fs.control.drafts.flush(handle, None)));
+        }
         fsync(&self.fs, (node, handle), self.watch(from), ATTEMPTS_MAX, reply);
     }
 

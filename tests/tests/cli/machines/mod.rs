@@ -1,5 +1,6 @@
 //! Several machines, each with a network and a root of its own, that store and mount one filesystem.
 
+mod administration;
 mod data;
 mod disks;
 mod firsts;

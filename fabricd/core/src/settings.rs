@@ -1,0 +1,78 @@
+//! Checks the start of a settings file while the rest is still being written.
+
+use alloc::format;
+
+use kos_types::Result;
+use toml::de::DeTable;
+
+use crate::job::sched::{Policy, Quotas};
+use crate::{Tables, automatic, keys};
+
+/// Parts of the error messages for faults that later lines can repair.
+const INCOMPLETE: [&str; 3] = ["names neither node nor cpus", "until is missing", "in [shares]"];
+
+/// The scheduling policy as it was written, without the defaults.
+///
+/// # Errors
+/// `Io`.
+pub fn policy_text<T: Tables>(tables: &T) -> Result<alloc::string::String> {
+    Ok(alloc::string::String::from_utf8_lossy(&tables.get(keys::POLICY)?.unwrap_or_default()).into_owned())
+}
+
+/// Checks the start of `sched/policy`.
+///
+/// # Errors
+/// `Invalid`, with the bad line.
+pub fn check_policy(start: &str) -> Result<()> {
+    check_toml(start, |text| Policy::parse(text).map(drop))
+}
+
+/// Checks the start of `sched/quotas`. `numbered` replaces the names of users and groups.
+///
+/// # Errors
+/// `Invalid`, with the bad line.
+pub fn check_quotas(start: &str, numbered: impl Fn(&str) -> alloc::string::String) -> Result<()> {
+    check_toml(start, |text| Quotas::parse(&numbered(text)).map(drop))
+}
+
+/// Checks the start of `sys/snapshots`.
+///
+/// # Errors
+/// `Invalid`, with the bad line.
+pub fn check_snapshots(start: &str) -> Result<()> {
+    let (lines, rest) = split_last_line(start);
+    let may_continue = ["hourly ", "daily ", "weekly "].iter().any(|word| word.starts_with(rest));
+    automatic::check_rules(if may_continue { lines } else { start })
+}
+
+/// The complete lines, and the text after the last line end.
+fn split_last_line(text: &str) -> (&str, &str) {
+    text.split_at(text.rfind('\n').map_or(0, |at| at + 1))
+}
+
+fn check_toml(start: &str, parse: impl Fn(&str) -> Result<()>) -> Result<()> {
+    let is_toml = |text: &str| DeTable::parse(text).is_ok();
+    let text = if is_toml(start) { start } else { split_last_line(start).0 };
+    // An array may span several lines.
+    let closed = format!("{text}]");
+    match parse(if !is_toml(text) && is_toml(&closed) { &closed } else { text }) {
+        Err(e) if INCOMPLETE.iter().any(|part| e.step().contains(part)) => Ok(()),
+        checked => checked,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_start_of_a_valid_text_passes_and_a_bad_line_fails() {
+        let policy = "policy = \"fair\"\n[[reservation]]\nnode = \"a\"\nuids = [\n1,\n]\n";
+        (0..=policy.len()).for_each(|len| check_policy(&policy[..len]).expect("a valid start"));
+        let quotas = "[memory.A]\nshare = \"a\"\n[shares]\n";
+        (0..=quotas.len())
+            .for_each(|len| check_quotas(&quotas[..len], |text| text.into()).expect("a valid start"));
+        assert!(check_policy("nonsense\n").is_err() && check_policy("policy = \"best\"").is_err());
+        assert!(check_snapshots("daily 2\nhour").is_ok() && check_snapshots("yearly 2").is_err());
+    }
+}

@@ -1,0 +1,42 @@
+//! The leader's side of the settings files: it checks, appends to and replaces their texts.
+
+use std::sync::{Arc, Mutex};
+
+use fabricd::Node;
+use kos_fuse::{Edit, WriteControl};
+use kos_types::{Error, Kind, Result, lock, utf8_text};
+
+/// One settings file.
+pub(super) struct Setting {
+    /// The kind of the event that says why a text was refused.
+    pub(super) name: &'static str,
+    /// The text in force, as it was written.
+    pub(super) stored: fn(&Node) -> Result<String>,
+    pub(super) check_start: fn(&str) -> Result<()>,
+    pub(super) set: fn(&Node, &str) -> Result<()>,
+}
+
+impl Setting {
+    pub(super) fn writer(self, node: &Arc<Node>) -> WriteControl {
+        // Appends from several mounts take turns, so that none is lost.
+        let (node, turn) = (Arc::clone(node), Mutex::new(()));
+        WriteControl::Settings(Box::new(move |edit, bytes| {
+            let _turn = lock(&turn);
+            // The writer gets only an errno, so the reason goes into the events.
+            self.edit(&node, edit, bytes).inspect_err(|e| node.events().add(self.name, &e.to_string()))
+        }))
+    }
+
+    fn edit(&self, node: &Node, edit: Edit, mut bytes: &[u8]) -> Result<()> {
+        if let (true, Err(e)) = (edit.only_checks, str::from_utf8(bytes))
+            && e.error_len().is_none()
+        {
+            // The next write completes this character.
+            bytes = &bytes[..e.valid_up_to()];
+        }
+        let new = utf8_text(bytes)
+            .map_err(|(line, why)| Error::new(Kind::Invalid, format!("line {line}: {why}")))?;
+        let text = if edit.appends { (self.stored)(node)? + new.as_str() } else { new };
+        if edit.only_checks { (self.check_start)(&text) } else { (self.set)(node, &text) }
+    }
+}
