@@ -83,33 +83,36 @@ impl Cluster {
         let bad = |text: String, more: &str| Sentence {
             sign: "▲",
             class: "bad",
-            word: "look",
+            word: "degraded",
             text,
             more: more.to_owned(),
         };
         let away: Vec<_> = self.nodes.iter().filter(|node| !node.answers()).map(Node::name).collect();
         if self.lost_stripes > 0 {
             let text = format!("{} of files cannot be read now.", counted(self.lost_stripes, "stripe"));
-            return Sentence { sign: "■", class: "worse", word: "act now", ..bad(text, "") };
+            return Sentence { sign: "■", class: "worse", word: "critical", ..bad(text, "") };
         }
         if !away.is_empty() {
             let verb = if away.len() == 1 { "does" } else { "do" };
             let who =
                 if away.len() > NAMED_MAX { counted(away.len() as u64, "node") } else { away.join(", ") };
-            return bad(format!("{who} {verb} not answer. Nothing is lost."), "");
+            return bad(format!("{who} {verb} not answer. All files are still readable."), "");
         }
         if self.under_replicated_stripes > 0 {
             let lack = counted(self.under_replicated_stripes, "stripe");
-            return bad("Data is being made whole again. Nothing is lost.".into(), &format!("{lack} to go."));
+            return bad(
+                "Redundancy is being restored. All files are still readable.".into(),
+                &format!("{lack} left to rebuild."),
+            );
         }
         if self.health != "ok" {
-            return bad("It needs a look.".to_owned(), "");
+            return bad("The cluster is degraded.".to_owned(), "");
         }
         let text = match self.nodes.len() {
             1 => "The node answers, and every stripe is whole.".to_owned(),
             nodes => format!("All {} nodes answer, and every stripe is whole.", count(nodes as u64)),
         };
-        Sentence { sign: "✓", class: "", word: "well", text, more: self.may_fail() }
+        Sentence { sign: "✓", class: "", word: "healthy", text, more: self.may_fail() }
     }
 
     fn may_fail(&self) -> String {
@@ -266,16 +269,19 @@ mod tests {
         };
         let away = r#""nodes":[{"id":3,"addr":"a","host":"c","state":"down"}],"health":"degraded""#;
         assert_eq!(says("{}"), ": All 2 nodes answer, and every stripe is whole.");
-        assert_eq!(says(&format!("{{{away}}}")), "bad: node-3 does not answer. Nothing is lost.");
+        assert_eq!(
+            says(&format!("{{{away}}}")),
+            "bad: node-3 does not answer. All files are still readable."
+        );
         assert_eq!(
             says(&format!(r#"{{{away},"lost_stripes":1}}"#)),
             "worse: 1 stripe of files cannot be read now."
         );
         assert_eq!(
             says(r#"{"health":"degraded","under_replicated_stripes":3}"#),
-            "bad: Data is being made whole again. Nothing is lost."
+            "bad: Redundancy is being restored. All files are still readable."
         );
-        assert_eq!(says(r#"{"health":"degraded"}"#), "bad: It needs a look.");
+        assert_eq!(says(r#"{"health":"degraded"}"#), "bad: The cluster is degraded.");
         assert_eq!(
             cluster("{}").sentence().more,
             "Any one of the nodes beside box may fail now without a loss."

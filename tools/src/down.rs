@@ -1,6 +1,8 @@
 //! `kos down`: asks the daemon to flush, unmount and exit, waits for it, and clears away what a daemon left behind.
 //! It never kills, and deletes data only with `--wipe`.
 
+mod risks;
+
 use crate::cli::{self, Exit, Failure, Outcome, say};
 use crate::console;
 use crate::daemon::{self, Daemon};
@@ -13,6 +15,7 @@ use crate::nodes;
 use crate::notify::Patience;
 use crate::recover;
 use crate::state::{Condition, LOST_FOUND, MARKER, State};
+use crate::status;
 use crate::up::PROBE_LIMIT;
 use kos_fuse::probe;
 use std::io;
@@ -45,6 +48,10 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
     let held = gpu_memory::stop(&node)?;
     console::stop(&node);
     let did_something = if let Some(joined) = Joined::of(&node)? {
+        // Without a leader there is no status, and nothing left to warn of.
+        if let Some(cluster) = status::if_prompt(joined.mount()) {
+            risks::warnings(&cluster, &kos_rpc::own_host()).into_iter().for_each(cli::complain);
+        }
         if let Some(first) = recover::first_here(&node)?
             && let Some(daemon) = Daemon::find(&first)?
         {

@@ -1,5 +1,8 @@
 //! `kos status`: what the daemon last wrote about itself, checked against whether it lives and its mount answers.
 
+mod reading;
+
+use self::reading::read_within;
 use crate::cli::{self, Exit, Failure, Outcome, say};
 use crate::console;
 use crate::daemon::Daemon;
@@ -18,6 +21,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// The daemon writes every second; one that is this late hangs.
 const AGE_MAX: Duration = Duration::from_secs(10);
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
+/// How long the leader may take to send the cluster's status; longer than a failover.
+const READ_LIMIT: Duration = Duration::from_secs(15);
 /// How the cluster is, below a mount.
 const STATUS: &str = "sys/status";
 
@@ -84,7 +89,7 @@ fn of_mount(mount: &Path) -> Option<Report> {
     if probe::statfs(&dir, PROBE_LIMIT).ok()? != Answer::Fuse {
         return None;
     }
-    let body = merged(&std::fs::read(dir.join(STATUS)).ok()?)?;
+    let body = merged(&read_within(&dir.join(STATUS), READ_LIMIT).ok()??)?;
     let remarks = remarks_in(&body);
     Some(Report { body, remarks })
 }
@@ -94,6 +99,11 @@ pub(crate) fn of_cluster(mount: &Path) -> Outcome<Map<String, Value>> {
     let silent =
         || Failure::new(format!("{} does not say how the cluster is; see kos status", mount.display()));
     of_mount(mount).map(|report| report.body).ok_or_else(silent)
+}
+
+/// The cluster's status, if the mount delivers it without delay.
+pub(crate) fn if_prompt(mount: &Path) -> Option<Map<String, Value>> {
+    merged(&read_within(&mount.join(STATUS), PROBE_LIMIT).ok()??)
 }
 
 /// What the daemon of a state last wrote, if it can be read.
@@ -215,23 +225,29 @@ fn mark_mount(body: &mut Map<String, Value>, dir: &str, state: &str) {
 
 /// Of a machine that belongs to another one's cluster: how both are.
 fn of_joined(state: &State, joined: &Joined) -> Outcome<Report> {
-    let Standing { mut health, mounted, mut remarks } = joined.status(state)?;
+    let Standing { mut health, mut mounted, mut remarks } = joined.status(state)?;
     let mut body = blank(health);
     // Guests see no such file.
-    let tells = mounted == Some(true) && joined.mount().join(STATUS).exists();
-    match tells.then(|| of_mount(joined.mount())).flatten() {
-        Some(cluster) => {
-            if cluster.body["health"] != "ok" {
+    let read =
+        if mounted == Some(true) { read_within(&joined.mount().join(STATUS), READ_LIMIT) } else { Ok(None) };
+    match read.map(|bytes| bytes.map(|bytes| merged(&bytes))) {
+        Ok(Some(Some(cluster))) => {
+            if cluster["health"] != "ok" {
                 health = "degraded";
             }
-            body = cluster.body;
-            remarks.extend(cluster.remarks);
+            remarks.extend(remarks_in(&cluster));
+            body = cluster;
         }
-        None if tells => {
+        Err(error) => {
+            health = "degraded";
+            mounted = Some(error.kind() != io::ErrorKind::TimedOut);
+            remarks.push(format!("cannot read {}: {error}", joined.mount().join(STATUS).display()));
+        }
+        Ok(Some(None)) => {
             health = "degraded";
             remarks.push("the first node does not say how the cluster is".to_owned());
         }
-        None => {}
+        Ok(None) => {}
     }
     let how = |answers| if answers { "mounted" } else { "hung" };
     let mount = |answers| json!({ "dir": joined.mount(), "source": joined.host(), "pid": null, "state": how(answers) });

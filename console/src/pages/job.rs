@@ -218,7 +218,11 @@ fn used_now(source: &Source, id: u64) -> Vec<Used> {
         Used { name: "Memory now", text: size(used) + &of, bar: asked.map(|asked| Bar::used(used, asked)) }
     });
     let left = places.iter().filter_map(|place| whole(place, "seconds_left")).max();
-    let left = left.map(|left| Used { name: "To go", text: format!("about {}", span(left)), bar: None });
+    let left = left.filter(|&left| left > 0).map(|left| Used {
+        name: "Time left",
+        text: format!("about {}", span(left)),
+        bar: None,
+    });
     [cores, memory, left].into_iter().flatten().collect()
 }
 

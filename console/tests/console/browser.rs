@@ -114,7 +114,7 @@ fn pages_fit_each_screen_and_tell_what_is_wrong() {
     browser.open(ADDRESS);
     let status: Value = serde_json::from_str(&node.kos("root", &["status", "--json"])).expect("json");
     send(status["nodes"][2]["pid"].as_u64().expect("a pid") as u32, Signal::KILL);
-    browser.shows("node-3 does not answer. Nothing is lost.");
+    browser.shows("node-3 does not answer. All files are still readable.");
     browser.look("node-lost");
 
     node.kos("root", &["up"]);

@@ -1,0 +1,43 @@
+//! Reads a file of a mount that may hang. A child process does the reading, because a process cannot exit while one of its threads
+//! waits for a FUSE reply.
+
+use std::io::{self, Read as _};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+/// The contents, or `None` if the file cannot be read. Fails with `TimedOut` after `limit`.
+pub(super) fn read_within(path: &Path, limit: Duration) -> io::Result<Option<Vec<u8>>> {
+    let mut command = Command::new("cat");
+    command.arg("--").arg(path).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut child = command.spawn()?;
+    let mut stdout = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+    let (done, read) = mpsc::channel();
+    thread::Builder::new().spawn(move || {
+        let mut bytes = Vec::new();
+        // The receiver is gone after a timeout.
+        drop(done.send(stdout.read_to_end(&mut bytes).map(|_| bytes)));
+    })?;
+    let Ok(bytes) = read.recv_timeout(limit) else {
+        child.kill()?;
+        return Err(io::ErrorKind::TimedOut.into());
+    };
+    child.wait()?.success().then_some(bytes).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_that_never_opens_times_out() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let fifo = dir.path().join("fifo");
+        assert!(read_within(&fifo, Duration::from_mins(1)).expect("cat runs").is_none());
+        assert!(Command::new("mkfifo").arg(&fifo).status().expect("mkfifo").success());
+        let error = read_within(&fifo, Duration::from_millis(50)).expect_err("no writer");
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+}
