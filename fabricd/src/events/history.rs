@@ -112,7 +112,7 @@ impl History {
         let mut known = HashMap::<&str, usize>::new();
         self.text.lines().for_each(|line| *known.entry(line).or_default() += 1);
         let is_new = |line: &&str| {
-            let count = known.get_mut(line).filter(|count| **count > 0);
+            let count = known.get_mut(*line).filter(|count| **count > 0);
             count.map(|count| *count -= 1).is_none()
         };
         let mut new = other.lines().filter(is_new).peekable();

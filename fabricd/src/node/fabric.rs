@@ -32,8 +32,7 @@ impl Node {
         use kos_types::{HOMES, JOBS, KERNELS, ROOT};
         let db = &*self.state.db;
         let tops = [(ROOT, "/mem"), (JOBS, "/jobs"), (HOMES, "/home"), (KERNELS, "/kernels")];
-        let (dir, top) =
-            tops.into_iter().find(|(dir, _)| read::is_below(db, ino, *dir) == Ok(true))?;
+        let (dir, top) = tops.into_iter().find(|(dir, _)| read::is_below(db, ino, *dir) == Ok(true))?;
         let path = read::path(db, ino).ok()?;
         // The other top directories have no name in the metadata.
         let path = if dir == ROOT { &path } else { path.strip_prefix(b"/?")? };

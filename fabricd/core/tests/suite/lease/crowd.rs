@@ -157,6 +157,7 @@ impl Crowd {
             ToClient::Granted { ref grants, .. } => mount.kept.extend(grants.iter().map(|want| want.ino)),
             ToClient::Refused { .. } => self.refused += 1,
             ToClient::Gone => mount.is_cut_off = true,
+            ToClient::Flush { id } => self.say(nth, ToLeader::Ack { recall: id, seq: 0 }),
             ToClient::Recall { id, ino, .. } => {
                 mount.kept.remove(&ino);
                 self.recalls += 1;
