@@ -6,14 +6,13 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kos_rpc::{Disks, ShardName};
-use kos_types::{Error, Result, lock, patience};
+use kos_rpc::ShardName;
+use kos_types::{Result, lock, patience};
 
 use super::Inner;
 use crate::events::Events;
 use crate::maintenance::disks::Owner;
 use crate::metadata::db::Db;
-use crate::node::Options;
 use crate::storage::location::{PlaceId, ShardLocation, TierId};
 use crate::storage::shards;
 use crate::storage::tiers::Tiers;
@@ -40,13 +39,6 @@ pub(super) struct Moving {
     even_at: Option<Instant>,
     /// Places that the leader was told are lost.
     lost: Vec<PathBuf>,
-}
-
-/// Those that the first directory remembers, else those that are given.
-pub(super) fn listed(options: &Options) -> Result<Disks> {
-    let Some(first) = options.state.first() else { return Ok(Disks::default()) };
-    let listed = Disks::read(first).map_err(|e| Error::io("open: the list of disks", &e))?;
-    Ok(listed.map_or_else(|| Disks::begun(&options.state), |list| list.at(first)))
 }
 
 impl Owner for Inner {

@@ -7,17 +7,23 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use kos_core::Tables as _;
+use kos_rpc::Disks;
 use kos_store::Location;
 use kos_types::state_files::TABLES;
 use kos_types::{Error, Kind, Result, gone};
 use rustix::fs::{FlockOperation, flock};
 
-use super::{FORMAT, MARK, check_mark, disks};
 use crate::events::Events;
 use crate::metadata::{self, db::Db};
 use crate::node::Options;
 use crate::rescue::shards::{Shards, segment_number};
 use crate::storage::location::{ShardLocation, TierId};
+
+/// Says that the tables are those of such a node. The state machine's have capital letters.
+pub(super) const MARK: &[u8] = b"n";
+/// Counts up whenever the layout of its index changes.
+pub(super) const FORMAT: &[u8] = b"kosfs shards, format 1";
 use crate::storage::shards::{self, Indexed};
 
 /// The directory of the new index until it is complete.
@@ -105,10 +111,37 @@ fn rebuild(options: &Options, first: &Path, say: &dyn Fn(&str)) -> Result<usize>
 
 /// The shard directories on all disks, and in the memory tier if it is still mounted.
 fn shard_dirs(options: &Options, first: &Path) -> Result<Vec<(TierId, usize, PathBuf)>> {
-    let disks = disks::listed(options)?;
+    let disks = listed(options)?;
     let on_disk = disks.all().iter().flat_map(kos_rpc::disks::Disk::places);
     let in_memory =
         (0..).map(|place: usize| (TierId::Memory, place, first.join("ram").join(place.to_string())));
     let in_memory = in_memory.take_while(|(.., dir)| dir.exists());
     Ok(on_disk.map(|(place, dir)| (TierId::Disk, place, dir)).chain(in_memory).collect())
+}
+
+/// Refuse the state of another kind of node, and mark a new one.
+fn check_mark(db: &Db, options: &Options) -> Result<()> {
+    let refused = |what: &str| Err(Error::new(Kind::Invalid, format!("open: {what}")));
+    match db.get(MARK)? {
+        Some(mark) if mark == FORMAT => Ok(()),
+        Some(_) => refused("the shards were written by another version of kosfs: use that"),
+        None if db.get(kos_core::keys::STATE)?.is_some() => {
+            refused("this state has files: start it by kos up")
+        }
+        // Without the index every shard would count as garbage.
+        None if options.places().iter().any(|place| place.join("lock").exists()) => {
+            Err(Error::new(Kind::Io, "open: there are shards and no index of them"))
+        }
+        None => {
+            db.write([(MARK.to_vec(), Some(FORMAT.to_vec()))])?;
+            db.sync_alone()
+        }
+    }
+}
+
+/// Those that the first directory remembers, else those that are given.
+pub(super) fn listed(options: &Options) -> Result<Disks> {
+    let Some(first) = options.state.first() else { return Ok(Disks::default()) };
+    let listed = Disks::read(first).map_err(|e| Error::io("open: the list of disks", &e))?;
+    Ok(listed.map_or_else(|| Disks::begun(&options.state), |list| list.at(first)))
 }

@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use kos_code::shard::{self, HEADER_BYTES};
 use kos_copies::{Member as Copy, Role};
-use kos_core::Tables;
 use kos_rpc::backups::{self, BackupPiece};
 use kos_rpc::{
     Here, Identity, Lobby, MachinePart, Member, NearFile, NearStatus, ShardHost, ShardName, ShardServer,
@@ -51,10 +50,6 @@ use crate::sync::thread::Worker;
 use self::near::Near;
 use self::owed::Owed;
 
-/// Says that the tables are those of such a node. The state machine's have capital letters.
-const MARK: &[u8] = b"n";
-/// Counts up whenever the layout of its index changes.
-const FORMAT: &[u8] = b"kosfs shards, format 1";
 /// What such a node has.
 struct Inner {
     shards: Shards,
@@ -121,7 +116,7 @@ impl ShardStore {
             let last = old.entry(spot.place).or_insert(0);
             *last = spot.location.segment.max(*last);
         }
-        let disks = disks::listed(options)?;
+        let disks = index::listed(options)?;
         let tiers = Tiers::open(&disks, volatile, &live, Nodes::default())?;
         for failed in tiers.failed() {
             events.add("failed", &failed.to_string());
@@ -176,7 +171,7 @@ impl ShardStore {
     /// # Errors
     /// `Io`; the next call goes on.
     pub fn split(options: &Options) -> Result<()> {
-        split::run(options, (MARK.to_vec(), Some(FORMAT.to_vec())))
+        split::run(options, (index::MARK.to_vec(), Some(index::FORMAT.to_vec())))
     }
 
     /// Keep shards for the other nodes of a cluster.
@@ -296,26 +291,6 @@ impl ShardStore {
         inner.shards.leave_memory()?;
         inner.db.close(&[]);
         Ok(())
-    }
-}
-
-/// Refuse the state of another kind of node, and mark a new one.
-fn check_mark(db: &Db, options: &Options) -> Result<()> {
-    let refused = |what: &str| Err(Error::new(Kind::Invalid, format!("open: {what}")));
-    match db.get(MARK)? {
-        Some(mark) if mark == FORMAT => Ok(()),
-        Some(_) => refused("the shards were written by another version of kosfs: use that"),
-        None if db.get(kos_core::keys::STATE)?.is_some() => {
-            refused("this state has files: start it by kos up")
-        }
-        // Without the index every shard would count as garbage.
-        None if options.places().iter().any(|place| place.join("lock").exists()) => {
-            Err(Error::new(Kind::Io, "open: there are shards and no index of them"))
-        }
-        None => {
-            db.write([(MARK.to_vec(), Some(FORMAT.to_vec()))])?;
-            db.sync_alone()
-        }
     }
 }
 

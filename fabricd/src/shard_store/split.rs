@@ -41,7 +41,7 @@ pub(super) fn run(options: &Options, mark: Change) -> Result<()> {
         return Ok(());
     }
     // Copies on its other disks are left behind, and would be taken for the metadata one day.
-    for other in super::disks::listed(options)?.others() {
+    for other in super::index::listed(options)?.others() {
         if let Err(e) = gone(fs::remove_dir_all(other.dir.join(TABLES))) {
             kos_types::log!("fabricd: {}: an old copy of the metadata stays: {e}", other.dir.display());
         }

@@ -351,7 +351,7 @@ fn a_client_that_was_away_for_too_long_gets_another_session() {
     hub.expire(Instant::now() + KEPT).expect("expire");
     let server = serve();
     for op in [commit(), mkdir("c")] {
-        assert_eq!(client.propose(op).map_err(|e| e.kind()), Err(Kind::Io));
+        assert_eq!(client.propose(op).map_err(|e| e.kind()), Err(Kind::Fenced));
     }
     assert_eq!(client.attr(ino).expect("it reads").size, 0);
     client.lease_session().expect("the next session");

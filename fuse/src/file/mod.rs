@@ -13,6 +13,7 @@ mod read_cache;
 mod recover;
 mod state;
 mod suspended;
+mod writers;
 mod zeros;
 
 use std::collections::hash_map::Entry;
@@ -330,6 +331,26 @@ impl<F: Fabric> Files<F> {
     /// Buffer what was stored into a mapping. No program can be refused it any more: where space or quota is short the
     /// bytes are taken all the same, as long as there is memory.
     pub(crate) fn store(&self, ino: Ino, off: u64, data: &[u8]) -> Result<u64> {
+        let stored = self.buffer_store(ino, off, data);
+        self.note_writer(ino, writers::UNKNOWN);
+        stored
+    }
+
+    /// Records which thread wrote to a file's buffer.
+    pub(crate) fn note_writer(&self, ino: Ino, thread: u32) {
+        if let Some(file) = self.find(ino) {
+            file.state().writers.add(thread);
+        }
+    }
+
+    /// Whether all of a file's buffer was written by other processes than `thread`'s, which will close the file themselves.
+    pub(crate) fn is_written_by_others(&self, ino: Ino, thread: u32) -> bool {
+        self.find(ino)
+            .map(|file| file.state().writers.clone())
+            .is_some_and(|writers| writers.are_others_than(thread))
+    }
+
+    fn buffer_store(&self, ino: Ino, off: u64, data: &[u8]) -> Result<u64> {
         let file = self.file(ino);
         if !file.is_beyond() {
             match self.write(ino, Some(off), data) {

@@ -321,6 +321,7 @@ impl OpenFile {
                 state.failing = false;
                 if state.dirty.is_empty() {
                     (state.beyond, state.untold) = (None, false);
+                    state.writers.clear();
                 }
                 state.size = state.size.filter(|&size| size > attr.size);
                 state.mtime = state.mtime.filter(|&time| Some(time) != taken.mtime);

@@ -7,6 +7,7 @@ use kos_types::{Attr, Consistency, Error, Seal, SessionId, Time};
 
 use super::dirty::Dirty;
 use super::opens::Opens;
+use super::writers::Writers;
 use crate::kernel_cache::Backing;
 
 pub(crate) fn now() -> Time {
@@ -40,6 +41,8 @@ pub(crate) struct State {
     pub(super) has_lost: bool,
     /// The buffer was written in this session, which was fenced. It must not be flushed until it is resolved.
     pub(super) suspended: Option<SessionId>,
+    /// The threads that wrote what is buffered.
+    pub(crate) writers: Writers,
     /// The last flush failed, and that was reported.
     pub(super) failing: bool,
     /// Why there is no space for bytes that were taken all the same, because no program could be refused them.

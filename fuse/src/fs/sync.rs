@@ -9,13 +9,14 @@ use crate::file::Way;
 impl<F: Fabric> Fs<F> {
     /// close(2) of one descriptor. It reports a flush error of the background, and leaves it for fsync to report again:
     /// a forked child that closes its copy would take the error away otherwise.
-    pub(crate) fn closing(&self, ino: Ino, handle: u64) -> Result<()> {
+    pub(crate) fn closing(&self, ino: Ino, handle: u64, (owner, thread): (u64, u32)) -> Result<()> {
         let writes = self.handles.file(handle).is_some_and(|opened| opened.writes);
         if writes {
             self.files.quiet(ino);
         }
         // Closing any descriptor releases the process's POSIX locks on the file.
-        let commits = writes || self.locks.is_locked(ino);
+        let commits =
+            writes && !self.files.is_written_by_others(ino, thread) || self.locks.is_held_by(ino, owner);
         let committed = if commits { self.release_to_others(ino) } else { Ok(()) };
         self.unseen_error(handle).0.and(committed)?;
         self.locks.check(handle)?;

@@ -95,9 +95,14 @@ impl Locks {
         Ok(())
     }
 
-    /// Whether a program of this mount may hold a lock on the file.
-    pub(crate) fn is_locked(&self, ino: Ino) -> bool {
-        lock(&self.owners).iter().any(|own| own.0 == ino)
+    /// Whether a process may hold a POSIX lock on the file.
+    pub(crate) fn is_held_by(&self, ino: Ino, owner: u64) -> bool {
+        lock(&self.owners).iter().any(|own| own.0 == ino && own.1 == owner && !own.3)
+    }
+
+    /// The file on which a lock may have been taken through an open file.
+    pub(crate) fn locked_through(&self, handle: u64) -> Option<Ino> {
+        lock(&self.owners).iter().find(|own| own.2 == handle).map(|own| own.0)
     }
 
     /// Whether any open file has lost a lock.

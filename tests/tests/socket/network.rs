@@ -129,14 +129,19 @@ fn a_mount_that_is_cut_off_neither_keeps_its_locks_nor_shows_what_is_old() {
         }
     });
     assert_eq!(file.sync_all().expect_err("it is lost").raw_os_error(), Some(libc::EIO));
-    wait_for("news", || fs::read(second.mem().join("file")).is_ok_and(|read| read == b"newer"));
-    file.write_all_at(b"again", 0).expect("the mount goes on");
-    assert_eq!(fs::read(daemon.mem().join("file")).expect("read"), b"again");
     // Who believes to have the lock still must not go on.
     let is_refused = |done: std::io::Result<()>| done.is_err_and(|e| e.raw_os_error() == Some(libc::EIO));
     assert!(is_refused(there.write_all_at(b"x", 0)) && is_refused(there.read_exact_at(&mut [0], 0)));
     assert!(is_refused(there.sync_all()) && !locks(&there));
+    // The lock may protect any other file.
+    assert!(
+        is_refused(file.write_all_at(b"late", 0))
+            && is_refused(fs::read(second.mem().join("file")).map(drop))
+    );
     drop((there, here));
+    wait_for("news", || fs::read(second.mem().join("file")).is_ok_and(|read| read == b"newer"));
+    file.write_all_at(b"again", 0).expect("the mount goes on");
+    assert_eq!(fs::read(daemon.mem().join("file")).expect("read"), b"again");
     let there = open(&second.mem(), "lock");
     wait_for("the lock", || locks(&there));
     there.write_all_at(b"x", 0).expect("with a new descriptor");

@@ -330,7 +330,7 @@ impl<F: Fabric + 'static> Requests<F> {
             return Err(errno(&e));
         }
         let _held_up = self.watch(from);
-        let closed = self.fs.closing(node, handle);
+        let closed = self.fs.closing(node, handle, (owner, from.caller.pid));
         let unlocked = self.fs.locks.closed(&*self.fs.fabric, node, owner);
         plain(closed.and(unlocked))
     }
@@ -381,6 +381,8 @@ impl<F: Fabric + 'static> Requests<F> {
 
     pub(crate) fn release(&self, handle: u64) -> Answer<()> {
         self.fs.control.drafts.release(handle);
+        // An error stays with the file, for its next fsync or close. The locks are released all the same.
+        drop(self.fs.locks.locked_through(handle).map(|ino| self.fs.release_to_others(ino)));
         self.fs.release(handle);
         plain(self.fs.locks.released(&*self.fs.fabric, handle))
     }

@@ -40,6 +40,7 @@ impl LeasedWrite {
                 drop(doing);
                 return self.run(fs, attempts - 1, reply);
             }
+            fs.files.note_writer(node, self.thread);
             let landed = *written.as_ref().unwrap_or(&self.off);
             // A request holds at most a megabyte.
             let len = self.data.len() as u32;

@@ -83,15 +83,24 @@ fn closed_files_survive_the_loss_of_the_writers_machine() {
     }
 }
 
+/// Always has buffered writes until `end` exists. An attempt that starts after that only appends `again`.
+const JOB: &str = "exec python3 -c \"
+import os, time
+file = os.open('/kos/mem/output', os.O_WRONLY | os.O_APPEND)
+if os.path.exists('/kos/mem/end'):
+    os.write(file, b'again')
+while not os.path.exists('/kos/mem/end'):
+    os.write(file, b'x')
+    time.sleep(0.01)
+\"";
+
 #[test]
 fn job_whose_output_was_discarded_runs_again() {
-    let (machines, switch) = cluster(3);
+    let (machines, _switch) = cluster(3);
     let (other, worker) = (&machines[0], &machines[1]);
-    let script =
-        "exec 3>>/kos/mem/output; printf attempt, >&3; while [ ! -e /kos/mem/end ]; do sleep 0.1; done";
     other.expect(&["sh", "-c", "install -m 666 /dev/null /kos/mem/output"]);
-    other.drop_job("writes", "--on=node=node-2 --writes=/kos/mem", script);
-    wait_for("the job's write", || worker.expect(&["cat", "/kos/mem/output"]) == "attempt,");
+    other.drop_job("writes", "--on=node=node-2 --writes=/kos/mem", JOB);
+    wait_for("the job's write", || worker.expect(&["cat", "/kos/mem/output"]).starts_with('x'));
     // Only the mount is stopped, so the job keeps its worker.
     let mounts = worker.with_option(&["mount.kosfs"]);
     let signal =
@@ -100,6 +109,6 @@ fn job_whose_output_was_discarded_runs_again() {
     other.expect(&["sh", "-c", "printf theirs, >/kos/mem/output; touch /kos/mem/end"]);
     signal(rustix::process::Signal::CONT);
     other.kos(&["wait", "writes"]);
-    assert_eq!(other.read("output"), b"theirs,attempt,");
-    drop(switch);
+    let output = String::from_utf8(other.read("output")).expect("text");
+    assert!(output.starts_with("theirs,") && output.ends_with("again"), "{output}");
 }
