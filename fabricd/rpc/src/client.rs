@@ -269,7 +269,8 @@ impl Client {
                 return Err(Error::new(kind, "the session ended meanwhile: it may have been done or not"));
             }
             // A connection may get the next session before the mount hears that its own has ended.
-            if request.needs_leases() && lock(&self.leased).is_some_and(|leased| leased != claim.session) {
+            let is_other = || lock(&self.leased).is_some_and(|leased| leased != claim.session);
+            if request.needs_leases() && (is_other() || lock(&self.locks).is_in_doubt()) {
                 lent.give_back();
                 // It is asked for again, in the session that the mount takes next.
                 if matches!(request, Request::SetLock(..)) {

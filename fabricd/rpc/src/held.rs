@@ -13,6 +13,9 @@ const RANGES_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct Held {
     held: BTreeMap<(Ino, u64, bool), Vec<FileLock>>,
+    /// For each owner with releases that the leader has not confirmed: its locks before them, and the released ranges. The
+    /// session may have been fenced while the owner still relied on those locks, so a reclaim must check them too.
+    unconfirmed: BTreeMap<(Ino, u64, bool), (Vec<FileLock>, Vec<FileLock>)>,
     suspension: Option<Suspension>,
 }
 
@@ -30,6 +33,8 @@ struct Suspension {
     released: Locks,
     /// The leader's answer is in, and only `released` remains to be sent.
     is_decided: bool,
+    /// Whether any lock is at stake, also after the decision.
+    has_locks: bool,
 }
 
 impl Held {
@@ -71,17 +76,34 @@ impl Held {
 
     /// The session is lost, so other clients may take these locks. The first `fenced` session that is named is the one that had them.
     pub(crate) fn suspend(&mut self, fenced: Option<SessionId>) {
+        let mut released = Vec::new();
+        for (owner, (before, ranges)) in std::mem::take(&mut self.unconfirmed) {
+            self.held.insert(owner, before);
+            released.extend(ranges.into_iter().map(|range| (owner.0, range)));
+        }
         let locks = self.all();
         self.held.clear();
         let suspension = self.suspension.take().filter(|earlier| !earlier.is_decided);
         let suspension = self.suspension.insert(suspension.unwrap_or_default());
         suspension.locks.extend(locks);
+        suspension.released.extend(released);
+        suspension.has_locks = !suspension.locks.is_empty();
         suspension.fenced = suspension.fenced.or(fenced);
     }
 
     /// Whether new locks must wait.
     pub(crate) const fn is_suspended(&self) -> bool {
         self.suspension.is_some()
+    }
+
+    /// Whether changes must wait, because a lock that protects them may be lost.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.suspension.as_ref().is_some_and(|suspension| suspension.has_locks)
+    }
+
+    /// The leader has answered a request of this lock's owner, so the session was alive after the owner's earlier releases.
+    pub(crate) fn confirm(&mut self, ino: Ino, lock: &FileLock) {
+        self.unconfirmed.remove(&(ino, lock.owner, lock.flock));
     }
 
     pub(crate) fn fenced(&self) -> Option<SessionId> {
@@ -95,6 +117,14 @@ impl Held {
     /// Notes that a program released a range. Returns whether the leader is to be told now rather than after the reclaim.
     pub(crate) fn release(&mut self, ino: Ino, range: FileLock) -> bool {
         let Some(suspension) = self.suspension.as_mut().filter(|suspension| !suspension.is_decided) else {
+            let before = self.of(ino, range.owner, range.flock);
+            if !before.is_empty() && self.unconfirmed.len() < LOCKS_TOLD_MAX {
+                let unconfirmed = self.unconfirmed.entry((ino, range.owner, range.flock));
+                let (_, ranges) = unconfirmed.or_insert_with(|| (before, Vec::new()));
+                if !ranges.contains(&range) {
+                    ranges.push(range);
+                }
+            }
             self.note(ino, range);
             return true;
         };
@@ -115,7 +145,8 @@ impl Held {
         let Some(Suspension { locks, released, .. }) = self.suspension.take() else {
             return Default::default();
         };
-        self.suspension = Some(Suspension { is_decided: true, ..Suspension::default() });
+        self.suspension =
+            Some(Suspension { is_decided: true, has_locks: !locks.is_empty(), ..Suspension::default() });
         if !is_back {
             return (locks, Vec::new());
         }
@@ -160,6 +191,20 @@ mod tests {
         held.suspend(None);
         assert_eq!((held.all(), held.resume(false).0), (Vec::new(), vec![(ino, lock(2, read, 5, 6))]));
         assert_eq!(held.resume(false).0, []);
+    }
+
+    #[test]
+    fn a_lock_whose_release_was_not_confirmed_is_still_checked() {
+        let (ino, write) = (Ino(2), Some(LockKind::Write));
+        let mut held = Held::default();
+        for owner in [1, 2] {
+            held.note(ino, lock(owner, write, owner, owner + 1));
+            assert!(held.release(ino, lock(owner, None, 0, 9)));
+        }
+        held.confirm(ino, &lock(1, None, 0, 9));
+        held.suspend(None);
+        assert!(held.is_in_doubt() && held.suspended() == [(ino, lock(2, write, 2, 3))]);
+        assert_eq!((held.resume(true).1, held.all()), (vec![(ino, lock(2, None, 0, 9))], Vec::new()));
     }
 
     #[test]

@@ -139,6 +139,8 @@ impl Session {
             _ => None,
         };
         let changed = contents_changed_by(&op);
+        // Before the change as well as after it, in case this session is fenced in between.
+        self.record_changes(changed);
         let propose = || self.sessions.node.propose_as(origin, op);
         let reply = match touches.seal {
             Some((ino, seals)) => self.sessions.seal(ino, seals, propose),

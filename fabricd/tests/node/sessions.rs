@@ -386,7 +386,7 @@ fn nothing_is_asked_in_a_session_that_the_mount_has_lost_or_left() {
             .and_then(|()| client.lease_session())
             .expect("the next");
     });
-    assert_eq!(client.reclaim_locks(), Ok(Vec::new()));
+    client.reclaim_locks(&|lost| panic!("it had no lock: {lost:?}")).expect("an answer");
     client.propose(mkdir("a")).expect("made in the next session");
     assert_eq!(client.set_lock(ROOT, &wanted, None), Ok(LockAnswer::Granted));
     client.leave().expect("leaves");

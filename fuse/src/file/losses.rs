@@ -39,6 +39,11 @@ impl Losses {
         self.total += 1;
     }
 
+    /// Files whose loss no fsync has reported yet.
+    pub(crate) fn unsynced(&self) -> Vec<Ino> {
+        self.unsynced.iter().copied().collect()
+    }
+
     /// Fails once after each loss of this file.
     pub(crate) fn check_file(&mut self, ino: Ino) -> Result<()> {
         if self.unsynced.remove(&ino) {

@@ -357,14 +357,14 @@ impl<F: Fabric> Files<F> {
                 // Beyond a quota alone the bytes are committed all the same.
                 Err(e) if e.kind() == Kind::QuotaExceeded => file.go_beyond(e, false),
                 Err(e) if e.kind() == Kind::NoSpace => file.go_beyond(e, true),
-                // The bytes are suspended with the rest of the buffer.
-                Err(e) if e.kind() == Kind::Fenced => {}
+                // The leader is out of reach, so the bytes are buffered without a reservation.
+                Err(e)
+                    if matches!(e.kind(), Kind::Fenced | Kind::Io | Kind::TimedOut)
+                        && !self.holds_writers_up(ino) => {}
                 result => return result,
             }
         }
-        let (at, grown) = file.write(&*self.fabric, Some(off), data).inspect_err(|e| {
-            self.record_loss(ino, &format!("{} bytes stored into a mapping: {e}", data.len()));
-        })?;
+        let (at, grown) = file.write(&*self.fabric, Some(off), data)?;
         self.dirty.fetch_add(grown, Ordering::Relaxed);
         Ok(at)
     }
@@ -431,7 +431,8 @@ impl<F: Fabric> Files<F> {
         self.known_files().into_iter().for_each(|ino| self.discard(ino, why));
     }
 
-    fn record_loss(&self, ino: Ino, reason: &str) {
+    /// Reports bytes that could not even be buffered.
+    pub(crate) fn record_loss(&self, ino: Ino, reason: &str) {
         let path = self.fabric.report_loss(ino, reason);
         lock(&self.losses).add(ino, path);
     }

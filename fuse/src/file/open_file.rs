@@ -318,7 +318,7 @@ impl OpenFile {
         match result {
             Ok(attr) => {
                 state.flushes += 1;
-                state.failing = false;
+                (state.failing, state.missed_unlock) = (false, false);
                 if state.dirty.is_empty() {
                     (state.beyond, state.untold) = (None, false);
                     state.writers.clear();
@@ -457,7 +457,7 @@ impl OpenFile {
         let bytes = state.dirty.bytes();
         state.dirty = Dirty::default();
         (state.size, state.size_least, state.mtime, state.since) = (None, None, None, None);
-        (state.suspended, state.has_lost) = (None, true);
+        (state.suspended, state.has_lost, state.missed_unlock) = (None, true, false);
         state.flushes += 1;
         state.errors += 1;
         state.error = Some(why.clone());

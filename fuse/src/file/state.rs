@@ -41,6 +41,9 @@ pub(crate) struct State {
     pub(super) has_lost: bool,
     /// The buffer was written in this session, which was fenced. It must not be flushed until it is resolved.
     pub(super) suspended: Option<SessionId>,
+    /// A lock was released although the buffer could not be committed. After a fence, a commit could land inside the next
+    /// holder's transaction.
+    pub(super) missed_unlock: bool,
     /// The threads that wrote what is buffered.
     pub(crate) writers: Writers,
     /// The last flush failed, and that was reported.

@@ -39,6 +39,13 @@ impl<F: Fabric> Files<F> {
         files
     }
 
+    /// Makes a fence discard the file's present buffer.
+    pub(crate) fn forbid_reclaim(&self, ino: Ino) {
+        if let Some(file) = self.find(ino) {
+            file.state().missed_unlock = true;
+        }
+    }
+
     /// Makes a suspended buffer an ordinary one again.
     pub(crate) fn resume(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
@@ -60,7 +67,8 @@ impl<F: Fabric> Files<F> {
         // Otherwise a second request could take the first one's commit for another client's change.
         let _one_at_a_time = self.resolving.lock(self.deadline())?;
         let Some(fenced) = self.suspended_by(ino) else { return Ok(()) };
-        if self.fabric.is_unchanged_since(fenced, ino)? {
+        let missed_unlock = self.find(ino).is_some_and(|file| file.state().missed_unlock);
+        if !missed_unlock && self.fabric.is_unchanged_since(fenced, ino)? {
             self.resume(ino);
         } else {
             let why = "another client may have changed the file while this mount was fenced";

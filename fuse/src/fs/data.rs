@@ -69,7 +69,11 @@ impl<F: Fabric> Fs<F> {
     /// Write pages that were stored into a mapping.
     pub(crate) fn store(&self, ino: Ino, off: u64, data: &[u8], kill: bool) -> Result<u64> {
         Place::of(ino).check_stored()?;
-        self.change_bytes(ino, kill, || self.files.store(ino, off, data))
+        let stored = self.change_bytes(ino, kill, || self.files.store(ino, off, data));
+        // The kernel drops the pages whatever the answer is.
+        stored.inspect_err(|e| {
+            self.files.record_loss(ino, &format!("{} bytes stored into a mapping: {e}", data.len()))
+        })
     }
 
     /// Run a change of a file's bytes. The file loses its privileges first, and a job's file is judged again after it.

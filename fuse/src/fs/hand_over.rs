@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_types::lease::TREE;
-use kos_types::{Error, Fabric, Ino, Kind, Result};
+use kos_types::{Error, Fabric, Ino, Kind, Result, lock};
 
 use super::Fs;
 
@@ -73,6 +73,7 @@ impl<F: Fabric> Fs<F> {
         let outputs = self.handles.files().into_iter().filter(|&(handle, _)| self.outputs.has(handle));
         lines.extend(outputs.map(|(handle, _)| format!("output {handle}\n")));
         lines.extend(self.confined.in_words().iter().map(|job| format!("confined {job}\n")));
+        lines.extend(lock(&self.files.losses).unsynced().iter().map(|ino| format!("lost {}\n", ino.0)));
         lines.concat()
     }
 
@@ -81,6 +82,7 @@ impl<F: Fabric> Fs<F> {
         let take = |line: &str| match line.split_once(' ')? {
             ("unnamed", ino) => ino.parse().ok().map(|ino| self.lost_its_names(Ino(ino))),
             ("output", handle) => handle.parse().ok().map(|handle| self.outputs.add(handle)),
+            ("lost", ino) => ino.parse().ok().map(|ino| lock(&self.files.losses).add(Ino(ino), None)),
             ("confined", job) => self.confined.inherit(job),
             _ => None,
         };

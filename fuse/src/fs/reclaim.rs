@@ -46,11 +46,10 @@ impl<F: Fabric> Fs<F> {
 
     /// The next session is open, and no request has run in it yet.
     pub(super) fn resume(&self) -> Result<()> {
-        let lost = self.fabric.reclaim_locks()?;
-        if !lost.is_empty() {
-            self.locks.lose(&lost);
+        self.fabric.reclaim_locks(&|lost| {
+            self.locks.lose(lost);
             self.files.discard_all(&Error::new(Kind::Io, "the mount lost a lock while it was fenced"));
-        }
+        })?;
         // These files have no leases: the later flush wins, as it does without an outage.
         let relaxed = self.files.suspended().into_iter().filter(|&ino| self.is_relaxed(ino));
         relaxed.for_each(|ino| self.files.resume(ino));
@@ -106,6 +105,14 @@ impl<F: Fabric> Fs<F> {
                 }
                 flushed => return flushed,
             }
+        }
+    }
+
+    /// Commits a file before a lock on it is released or weakened. The lock is given up even if that fails: the error stays with
+    /// the file for its next fsync or close, and the buffer can no longer be reclaimed after a fence.
+    pub(crate) fn commit_before_unlock(&self, ino: Ino) {
+        if self.release_to_others(ino).is_err() {
+            self.files.forbid_reclaim(ino);
         }
     }
 

@@ -14,10 +14,14 @@ impl<F: Fabric> Fs<F> {
         if writes {
             self.files.quiet(ino);
         }
-        // Closing any descriptor releases the process's POSIX locks on the file.
-        let commits =
-            writes && !self.files.is_written_by_others(ino, thread) || self.locks.is_held_by(ino, owner);
+        let commits = writes && !self.files.is_written_by_others(ino, thread);
         let committed = if commits { self.release_to_others(ino) } else { Ok(()) };
+        // Closing any descriptor releases the process's POSIX locks on the file.
+        match (self.locks.is_held_by(ino, owner), &committed) {
+            (false, _) => {}
+            (true, Ok(())) => self.commit_before_unlock(ino),
+            (true, Err(_)) => self.files.forbid_reclaim(ino),
+        }
         self.unseen_error(handle).0.and(committed)?;
         self.locks.check(handle)?;
         self.job_flushed(ino, handle)

@@ -189,8 +189,8 @@ impl fabric::Locks for Client {
         self.suspend()
     }
 
-    fn reclaim_locks(&self) -> Result<Vec<(Ino, FileLock)>> {
-        self.reclaim()
+    fn reclaim_locks(&self, lose: fabric::LoseLocks<'_>) -> Result<()> {
+        self.reclaim(lose)
     }
 
     fn cancel_lock(&self, request: u64) -> Result<()> {
@@ -208,12 +208,15 @@ impl Client {
         let leased = *lock(&self.leased);
         let ask = || answer!(LockSet, self.ask(request));
         let answer = match ask() {
-            // It is asked for again in the mount's next session.
+            // A lock is asked for again in the mount's next session, and a release is repeated after the reclaim.
             Err(e) if e.kind() == Kind::Fenced && matches!(request, Request::SetLock(..)) => {
-                LockAnswer::Waiting
+                return Ok(if wanted.kind.is_some() { LockAnswer::Waiting } else { LockAnswer::Granted });
             }
             answer => answer?,
         };
+        if answer == LockAnswer::Granted {
+            lock(&self.locks).confirm(ino, wanted);
+        }
         if answer == LockAnswer::Granted && wanted.kind.is_some() {
             let mut locks = lock(&self.locks);
             // The answer was on its way while the session was lost, and the lock with it.

@@ -1,7 +1,8 @@
 //! The client's side of a return after its session was fenced: it keeps its locks aside, and asks the leader whether it may have
 //! them back and whether its buffered files are unchanged.
 
-use kos_types::{FileLock, Ino, Kind, Result, SessionId, lock};
+use kos_types::fabric::LoseLocks;
+use kos_types::{Kind, Result, SessionId, lock};
 
 use super::{Client, answer, unexpected};
 use crate::limits::LOCKS_TOLD_MAX;
@@ -22,8 +23,8 @@ impl Client {
         fenced
     }
 
-    /// Takes the suspended locks again, all or none. Returns the locks that are lost.
-    pub(super) fn reclaim(&self) -> Result<Vec<(Ino, FileLock)>> {
+    /// Takes the suspended locks again, all or none. Calls `lose` with them if they are lost.
+    pub(super) fn reclaim(&self, lose: LoseLocks<'_>) -> Result<()> {
         let (fenced, locks) = {
             let held = lock(&self.locks);
             (held.fenced(), held.suspended().to_vec())
@@ -36,6 +37,9 @@ impl Client {
             _ => false,
         };
         let (lost, released) = lock(&self.locks).resume(is_back);
+        if !lost.is_empty() {
+            lose(&lost);
+        }
         // New locks wait until these releases are done, because a late release could remove a new lock of the same owner.
         let sent = released.into_iter().try_for_each(|(ino, range)| {
             answer!(LockSet, self.ask(&Request::SetLock(ino, range, None))).map(drop)
@@ -43,7 +47,7 @@ impl Client {
         // The caller leaves this session after an error, which releases the locks that were just reclaimed.
         sent.inspect_err(|_| lock(&self.locks).suspend(None))?;
         lock(&self.locks).end_suspension();
-        Ok(lost)
+        Ok(())
     }
 
     /// Asks a question to which a leader of version 1, which does not know it, would have to say no.

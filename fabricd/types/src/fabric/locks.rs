@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use crate::{Error, FileLock, Ino, Kind, LockAnswer, Result, SessionId};
 
+/// Receives the locks that a mount could not reclaim.
+pub type LoseLocks<'a> = &'a dyn Fn(&[(Ino, FileLock)]);
+
 /// Locks of fcntl(2) and flock(2) that hold in all mounts. A fabric that keeps none has these methods as they are.
 pub trait Locks: Send + Sync {
     /// The first lock in the way of this one, of any mount.
@@ -44,12 +47,13 @@ pub trait Locks: Send + Sync {
         None
     }
 
-    /// Takes the locks of the lost session again in the present one, all or none. Returns the locks that are lost.
+    /// Takes the locks of the lost session again in the present one, all or none. If they are lost, `lose` is called with them before
+    /// any change can be sent.
     ///
     /// # Errors
     /// `Io` or `Fenced` if the leader's answer is unknown. The caller opens another session and tries again.
-    fn reclaim_locks(&self) -> Result<Vec<(Ino, FileLock)>> {
-        Ok(Vec::new())
+    fn reclaim_locks(&self, _lose: LoseLocks<'_>) -> Result<()> {
+        Ok(())
     }
 
     /// The request of that number waits no more.

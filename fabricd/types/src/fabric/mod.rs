@@ -9,7 +9,7 @@ mod stripes;
 pub use copies::Copies;
 pub use files::Files;
 pub use jobs::Jobs;
-pub use locks::Locks;
+pub use locks::{Locks, LoseLocks};
 pub use stripes::Stripes;
 
 use crate::{Attr, Ino, Once, Op, Reply, Result, SessionId, SpaceUsage, StripeId};

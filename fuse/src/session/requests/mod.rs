@@ -363,6 +363,10 @@ impl<F: Fabric + 'static> Requests<F> {
             if let Err(e) = self.fs.locks.check(handle) {
                 return reply(Err(errno(&e)));
             }
+            // A read lock may replace a write lock.
+            if wanted.kind == Some(LockKind::Read) && self.fs.locks.locked_through(handle).is_some() {
+                self.fs.commit_before_unlock(node);
+            }
             let fs = Arc::clone(&self.fs);
             let tell = move |answer| fs.acquire_from_others(node, answer, |answer| reply(locked(answer)));
             let deliver = Box::new(tell);
@@ -374,15 +378,15 @@ impl<F: Fabric + 'static> Requests<F> {
                 deliver,
             );
         }
-        // What fails is told at fsync or close; the lock goes all the same.
-        drop(self.fs.release_to_others(node));
+        self.fs.commit_before_unlock(node);
         reply(locked(self.fs.locks.give_back(&*self.fs.fabric, (node, handle), &wanted)));
     }
 
     pub(crate) fn release(&self, handle: u64) -> Answer<()> {
         self.fs.control.drafts.release(handle);
-        // An error stays with the file, for its next fsync or close. The locks are released all the same.
-        drop(self.fs.locks.locked_through(handle).map(|ino| self.fs.release_to_others(ino)));
+        if let Some(ino) = self.fs.locks.locked_through(handle) {
+            self.fs.commit_before_unlock(ino);
+        }
         self.fs.release(handle);
         plain(self.fs.locks.released(&*self.fs.fabric, handle))
     }

@@ -254,7 +254,7 @@ fn a_machine_whose_mount_was_killed_runs_no_jobs_until_it_has_another() {
 }
 
 #[test]
-fn a_job_that_ends_just_after_its_mount_was_given_up_begins_again() {
+fn job_that_lost_nothing_in_a_fence_of_its_mount_runs_once() {
     let (machines, _switch) = cluster(2);
     let [first, second] = &machines[..] else { panic!("two") };
     let file = |name: &str| format!("/kos/jobs/by-name/writes/{name}");
@@ -265,7 +265,7 @@ fn a_job_that_ends_just_after_its_mount_was_given_up_begins_again() {
     wait_for("the end of its session", || first.expect(&["cat", "/kos/sys/events"]).contains("fenced"));
     first.expect(&["touch", &file("work/go")]);
     drop(stopped);
-    assert_eq!(first.expect(&["cat", &file("wait"), "/kos/mem/result"]), "0\n2\n");
+    assert_eq!(first.expect(&["cat", &file("wait"), "/kos/mem/result"]), "0\n1\n");
     for machine in [second, first] {
         machine.kos(&["down"]);
     }
