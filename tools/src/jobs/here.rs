@@ -25,6 +25,11 @@ pub(super) fn wrap(mount: &Path, command: &[String]) -> Outcome<Vec<String>> {
 
 /// Warns about the first word that names a file relative to the current directory, which the job will not find.
 pub(super) fn warn_about_relative_paths(command: &[String]) {
+    // A command that is told the current directory usually changes to it by itself.
+    let names_current = |current: std::path::PathBuf| command.iter().any(|word| Path::new(word) == current);
+    if std::env::current_dir().is_ok_and(names_current) {
+        return;
+    }
     // A program name without a slash is looked up in PATH, not in the current directory.
     let skipped = usize::from(command.first().is_some_and(|program| !program.contains('/')));
     let is_relative_file = |word: &&String| {
