@@ -53,8 +53,7 @@ pub(crate) fn answer<H: Host>(
             Answer::Data
         }
         Request::Reserve { ino, bytes, grows } => {
-            session.reserve(ino, bytes, grows)?;
-            Answer::Done
+            session.reserve(ino, bytes, grows).map(|()| Answer::Done)?
         }
         Request::Release { ino, bytes } => {
             session.release(ino, bytes);
@@ -112,18 +111,21 @@ pub(crate) fn answer<H: Host>(
             session.leave();
             Answer::Done
         }
-        // They tell of all, and command it.
         Request::ControlFiles if session.is_guest() => Answer::ControlFiles(Vec::new()),
-        Request::Control(_) | Request::WriteControl(..) if session.is_guest() => {
-            return Err(Error::new(Kind::NotPermitted, "control files are not for guests"));
-        }
         Request::ControlFiles => Answer::ControlFiles(host.control_files()),
-        Request::Control(path) => Answer::Bytes(host.control(&path)?),
+        Request::Control(path) => Answer::Bytes(for_members(session, host)?.control(&path)?),
         Request::WriteControl(path, bytes) => {
-            host.write_control(&path, &bytes)?;
-            Answer::Done
+            for_members(session, host)?.write_control(&path, &bytes).map(|()| Answer::Done)?
         }
     })
+}
+
+/// Refuses a guest: control files show the whole cluster, and command it.
+fn for_members<'a, H: Host>(session: &H::Session, host: &'a H) -> Result<&'a H> {
+    if session.is_guest() {
+        return Err(Error::new(Kind::NotPermitted, "control files are not for guests"));
+    }
+    Ok(host)
 }
 
 /// The change is made, whatever else fails: that the client asks for by itself, and hears why.

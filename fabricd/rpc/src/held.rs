@@ -12,12 +12,15 @@ const RANGES_MAX: usize = 1024;
 /// The ranges that each owner has of each file, the oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
-    held: BTreeMap<(Ino, u64, bool), Vec<FileLock>>,
+    held: BTreeMap<Owner, Vec<FileLock>>,
     /// For each owner with releases that the leader has not confirmed: its locks before them, and the released ranges. The
     /// session may have been fenced while the owner still relied on those locks, so a reclaim must check them too.
-    unconfirmed: BTreeMap<(Ino, u64, bool), (Vec<FileLock>, Vec<FileLock>)>,
+    unconfirmed: BTreeMap<Owner, (Vec<FileLock>, Vec<FileLock>)>,
     suspension: Option<Suspension>,
 }
+
+/// A file, an owner of locks on it, and whether those are locks of flock(2).
+type Owner = (Ino, u64, bool);
 
 /// Locks, each with its file.
 type Locks = Vec<(Ino, FileLock)>;

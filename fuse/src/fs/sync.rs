@@ -50,7 +50,8 @@ impl<F: Fabric> Fs<F> {
             return flushed;
         }
         // This also marks an error of the flush above as reported.
-        let told = self.tell_error(handle).and(lock(&self.files.losses).check_file(ino));
+        let lost = lock(&self.files.losses).check_file(ino);
+        let told = self.tell_error(handle).and(lost);
         flushed.and(told).and_then(|()| self.locks.check(handle))?;
         // Files of memory and scratch are to survive a killed process, which needs no disk.
         match self.fabric.policy(ino)?.class {

@@ -81,7 +81,8 @@ impl Reclaims {
     /// is granted to another client.
     pub fn fenced(&mut self, now: u64, session: SessionId) {
         let tick = self.next();
-        self.fenced.entry(session).or_insert(Fence { tick, expires: now.saturating_add(STALE_MAX) });
+        let expires = now.saturating_add(STALE_MAX);
+        self.fenced.entry(session).or_insert(Fence { tick, expires });
         if self.fenced.len() > SESSIONS_MAX {
             self.fenced.pop_first();
         }

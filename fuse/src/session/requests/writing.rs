@@ -74,6 +74,7 @@ pub(super) fn fsync<F: Fabric + 'static>(
                 return fsync(fs, (node, handle), held_up, attempts - 1, reply);
             }
             reply(plain(synced));
+            drop(held_up);
         },
     );
 }
