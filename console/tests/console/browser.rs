@@ -105,7 +105,7 @@ fn pages_fit_each_screen_and_tell_what_is_wrong() {
         browser.screen(width, colours);
         for page in ["", "storage", "jobs", "nodes", "sched"] {
             browser.open(&format!("{ADDRESS}/{page}"));
-            browser.until("document.querySelector('#how').innerText.includes('well')");
+            browser.until("document.querySelector('#how').innerText.includes('healthy')");
             browser.look(&format!("{colours}-{page}"));
         }
     }
