@@ -228,12 +228,16 @@ impl Roster {
     }
 
     /// Go by another list, once it is on disk.
-    fn change(&self, change: impl FnOnce(&mut List) -> Result<()>) -> Result<()> {
+    fn change(&self, change: impl Fn(&mut List) -> Result<()>) -> Result<()> {
         let _one = lock(&self.file);
+        // Every handshake needs the list, so it is not locked during the write: a hung disk would cut the node off.
+        let mut written = lock(&self.inner).list.clone();
+        change(&mut written)?;
+        self.write(&written.text())?;
+        // Keys that were added meanwhile stay, and whoever added them writes the file again.
         let mut inner = lock(&self.inner);
         let mut list = inner.list.clone();
         change(&mut list)?;
-        self.write(&list.text())?;
         inner.open.retain(|(key, socket)| {
             let stays = list.admits(key);
             if let Some(socket) = socket.upgrade().filter(|_| !stays) {
@@ -311,7 +315,7 @@ impl Roster {
             }
             let noted = told.and_then(|told| {
                 self.change(|list| {
-                    *list = told;
+                    list.clone_from(&told);
                     Ok(())
                 })
             });
