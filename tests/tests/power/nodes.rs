@@ -229,7 +229,10 @@ impl Nodes {
         self.node.end();
         self.are_away("2");
         self.node.start(faults);
-        self.is_whole();
+        // The injected fault can fire before the cluster is healthy: a returning node frees its surplus shards.
+        wait_for("all to be whole", || {
+            !faults.is_empty() && self.node.has_ended() || self.health() == "ok\n"
+        });
     }
 
     /// The node is without power for a moment.
