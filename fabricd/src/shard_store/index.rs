@@ -139,7 +139,7 @@ fn check_mark(db: &Db, options: &Options) -> Result<()> {
     }
 }
 
-/// Those that the first directory remembers, else those that are given.
+/// Returns the disks that the first state directory records, or else the configured disks.
 pub(super) fn listed(options: &Options) -> Result<Disks> {
     let Some(first) = options.state.first() else { return Ok(Disks::default()) };
     let listed = Disks::read(first).map_err(|e| Error::io("open: the list of disks", &e))?;
