@@ -81,7 +81,9 @@ fn snapshots() {
     best.iter().for_each(|(_, row)| println!("{row}"));
     let (before, events) = (cpu_of(daemon.pid()), daemon.mount().join("sys/events"));
     daemon.ctl("backup");
-    wait_for("a backup", || fs::read_to_string(&events).expect("events").contains("the metadata is in"));
+    wait_for("a backup", || {
+        fs::read_to_string(&events).expect("events").contains("the metadata is backed up in")
+    });
     let cpu = cpu_of(daemon.pid()) - before;
     let backups = fs::read_dir(daemon.state().join("backups")).expect("backups");
     let bytes =

@@ -224,7 +224,9 @@ impl NodeState {
         let tiers = self.stripes.tiers();
         match tiers.ram_usage().and_then(|(_, total)| kos_core::shares(&*self.db, total)) {
             Ok(table) => tiers.shares.limit(table),
-            Err(e) => kos_types::log!("fabricd: shares of memory: {e}; they stay as they were"),
+            Err(e) => kos_types::log!(
+                "fabricd: cannot update the shares of the memory tier: {e}; keeping the previous limits"
+            ),
         }
     }
 
@@ -367,5 +369,5 @@ impl Log for NodeState {
 
 /// Every command has an answer.
 fn no_answer() -> Result<Reply> {
-    Err(Error::new(Kind::Io, "propose: no answer"))
+    Err(Error::new(Kind::Io, "a metadata change received no response"))
 }

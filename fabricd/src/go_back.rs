@@ -74,17 +74,17 @@ impl Bereft {
         }
         all.sort_by_key(|(backup, _)| std::cmp::Reverse(*backup));
         let Some((newest, _)) = all.first() else {
-            let what = "has no backup of the metadata: copy one there from backups/ of another machine";
+            let what = "has no metadata backup; copy one into its backups/ directory from another machine";
             return Err(Error::new(Kind::NotFound, format!("{} {what}", state.display())));
         };
         for tables in dirs.iter().map(|dir| dir.join(TABLES)) {
             if backup::last_of_whole(&tables)?.is_some_and(|seq| seq.0 >= newest.seq) {
-                let what = "is whole, and newer than the backups: leave --from-backup out";
+                let what = "is intact and newer than the backups; run the command without --from-backup";
                 return Err(Error::new(Kind::Exists, format!("the metadata in {} {what}", tables.display())));
             }
         }
         if let Some(node) = backup::copy_among(&copying::candidates(state, &members)?) {
-            let what = format!("node {} has a copy of the metadata: on its machine type kos recover", node.0);
+            let what = format!("node {} has a metadata replica; run `kos recover` on that machine", node.0);
             return Err(Error::new(Kind::Exists, what));
         }
         Ok(Self { disks, dirs, backups: all })
@@ -107,7 +107,7 @@ impl Bereft {
             let (tables, files) = match backup::unpack(path, &draft) {
                 Ok((tables, files)) => (Frozen::of(tables), files),
                 Err(e) => {
-                    say(&format!("{e}: it is done without"));
+                    say(&format!("{e}; skipping it"));
                     continue;
                 }
             };
@@ -121,11 +121,14 @@ impl Bereft {
                 None => take_files(dir, &files, *backup).map_err(at(dir))?,
             }
             self.exchange(&draft, say).map_err(at(dir))?;
-            say(&format!("the metadata is as it was at {}, by {}", backup.time(), path.display()));
+            say(&format!("restored the metadata as of {} from {}", backup.time(), path.display()));
             return Ok(());
         }
         gone(fs::remove_dir_all(&draft)).map_err(at(&draft))?;
-        Err(Error::new(Kind::Io, "no backup here can be used: copy one from backups/ of another machine"))
+        Err(Error::new(
+            Kind::Io,
+            "no usable backup was found; copy one from the backups/ directory of another machine",
+        ))
     }
 
     /// Put all other tables aside, and these in their place.
@@ -134,7 +137,7 @@ impl Bereft {
             let aside = dir.join(format!("{TABLES}.before-{}", now().secs));
             fs::rename(dir.join(TABLES), &aside)?;
             File::open(dir)?.sync_all()?;
-            say(&format!("what was left of the metadata is now {}", aside.display()));
+            say(&format!("moved the remains of the old metadata to {}", aside.display()));
         }
         let dir = &self.dirs[0];
         if self.disks.is_none() {
@@ -159,7 +162,7 @@ fn find_shards(tables: &Frozen, disks: Option<&Disks>, say: &dyn Fn(&str)) -> Re
     let (mut segments, mut unread) = (BTreeMap::new(), Vec::new());
     for (place, dir) in disks.iter().flat_map(|disks| disks.all()).flat_map(kos_rpc::disks::Disk::places) {
         let Ok(entries) = fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) else {
-            say(&format!("{} cannot be read: its shards are taken to be where they were", dir.display()));
+            say(&format!("{} cannot be read; assuming that its shards have not moved", dir.display()));
             unread.push(place);
             continue;
         };

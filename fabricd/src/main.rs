@@ -117,9 +117,9 @@ fn all_states(given: &mut Vec<PathBuf>) -> Result<()> {
     // By the paths that such a list has.
     for dir in given.iter_mut().skip(1) {
         let whole = dir.canonicalize().or_else(|_| std::path::absolute(&*dir));
-        *dir = whole.map_err(|e| Error::io("state directory", &e))?;
+        *dir = whole.map_err(|e| Error::io("data directory", &e))?;
     }
-    let disks = Disks::of(given).map_err(|e| Error::io("the list of state directories", &e))?;
+    let disks = Disks::of(given).map_err(|e| Error::io("the list of data directories", &e))?;
     *given = disks.dirs();
     // One that is to go may have been taken away, or been cleared when the last daemon was killed.
     given.retain(|dir| disks.find(dir).is_some_and(Disk::is_used) || dir.join(FIRST).exists());
@@ -129,7 +129,7 @@ fn all_states(given: &mut Vec<PathBuf>) -> Result<()> {
 fn leave_session() {
     // Fails only for a group leader, which has its own session already or is run by hand.
     if let Err(e) = rustix::process::setsid() {
-        kos_types::log!("fabricd: stays in the session of its starter: {e}");
+        kos_types::log!("fabricd: cannot detach from the parent's session: {e}");
     }
     kos_types::log_in_thread();
 }
@@ -150,7 +150,7 @@ fn go_on_elsewhere(args: &Args) -> Result<()> {
     if args.no_jobs || !is_elsewhere || !keeps_mount() {
         return Ok(());
     }
-    let own = std::env::current_exe().map_err(|e| Error::io("own path", &e))?;
+    let own = std::env::current_exe().map_err(|e| Error::io("cannot find the path of this program", &e))?;
     let mut command = Command::new(own.with_file_name("kos"));
     command.arg("go-on").arg(state).arg(&args.mount).arg(args.tier_ram.to_string());
     Err(Error::io("kos go-on", &command.exec()))
@@ -161,7 +161,7 @@ fn supervise(args: &Args, words: Vec<OsString>) -> ExitCode {
     let program = match std::env::current_exe() {
         Ok(program) => program,
         Err(e) => {
-            kos_types::log_error!("fabricd: supervisor: own path: {e}");
+            kos_types::log_error!("fabricd: supervisor: cannot find the path of this program: {e}");
             return ExitCode::FAILURE;
         }
     };

@@ -43,7 +43,7 @@ pub(crate) fn side_by_side<T: Copy + Send + Sync + 'static>(
                 }
             };
             if let Err(e) = thread::Builder::new().stack_size(STACK_BYTES).spawn(run) {
-                kos_types::log!("kos-fuse: thread: {e}");
+                kos_types::log!("kos-fuse: cannot start a thread: {e}");
             }
         }
         threads += more;

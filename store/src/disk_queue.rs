@@ -260,7 +260,10 @@ impl DiskQueue {
     fn push(&self, job: Job) -> Result<()> {
         let mut state = lock(&self.shared.state);
         if state.queue.len() >= QUESTIONS_MAX {
-            return Err(Error::new(Kind::Busy, format!("{}: too many wait for it", self.name)));
+            return Err(Error::new(
+                Kind::Busy,
+                format!("{}: too many requests are waiting for the disk", self.name),
+            ));
         }
         if state.queue.len() >= state.idle && state.threads < self.threads_max {
             let shared = Arc::clone(&self.shared);

@@ -129,7 +129,10 @@ impl GroupSync {
         match outcome {
             Ok(()) => state.stable = ticket,
             Err(e) => {
-                state.poison = Some(Error::new(Kind::Io, format!("sync of a place failed for good: {e}")))
+                state.poison = Some(Error::new(
+                    Kind::Io,
+                    format!("the sync of a shard directory failed permanently: {e}"),
+                ))
             }
         }
         self.round_over.notify_all();

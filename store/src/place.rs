@@ -93,7 +93,7 @@ impl Opening {
             Claim::Asked(asked) => asked.wait(until).unwrap_or_else(|_| {
                 // What it answers later is of no use, and must not look as if the place came back.
                 queues = None;
-                let why = "its disk has not answered at the start; look at the disk (dmesg), then start anew";
+                let why = "its disk did not answer during startup; check dmesg, then restart the node";
                 Err(Error::new(Kind::Io, why))
             }),
         };
@@ -103,7 +103,7 @@ impl Opening {
         let log = match opened {
             Ok(log) => Ok(Arc::new(log)),
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Invalid) => return Err(e),
-            Err(e) => Err(Error::new(Kind::Io, format!("place {} failed: {e}", dir.display()))),
+            Err(e) => Err(Error::new(Kind::Io, format!("shard directory {} failed: {e}", dir.display()))),
         };
         Ok(Place { dir, log, queues })
     }
@@ -136,7 +136,8 @@ fn claim(dir: &Path, number: usize, claimed: bool) -> Result<File> {
             return Err(Error::new(
                 Kind::Io,
                 format!(
-                    "its shards are not here: is the disk mounted? To start empty, touch {}",
+                    "its shards are missing: is the disk mounted? To start with \
+                     an empty directory, run: touch {}",
                     path.display()
                 ),
             ));
@@ -147,8 +148,9 @@ fn claim(dir: &Path, number: usize, claimed: bool) -> Result<File> {
     match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
         Err(Errno::WOULDBLOCK) => {
-            let why = "is in use: stop the daemon that has it (kos down), and list no directory twice";
-            return Err(Error::new(Kind::Busy, format!("place {} {why}", dir.display())));
+            let why =
+                "is in use; stop the daemon that uses it with `kos down`, and do not list a directory twice";
+            return Err(Error::new(Kind::Busy, format!("shard directory {} {why}", dir.display())));
         }
         Err(errno) => return Err(step(errno.into())),
     }
@@ -162,7 +164,8 @@ fn claim(dir: &Path, number: usize, claimed: bool) -> Result<File> {
         return Err(Error::new(
             Kind::Invalid,
             format!(
-                "{} is listed as place {number} but was '{}': keep the order",
+                "{} is listed as place {number} but was '{}'; list the data \
+                 directories in their original order",
                 dir.display(),
                 said.trim()
             ),

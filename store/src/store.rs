@@ -131,19 +131,22 @@ impl Store {
         segment_bytes: u64,
     ) -> Result<Self> {
         if dirs.is_empty() || dirs.len() > PLACES_MAX {
-            return Err(Error::new(Kind::Invalid, format!("{} places, not 1 to {PLACES_MAX}", dirs.len())));
+            return Err(Error::new(
+                Kind::Invalid,
+                format!("{} shard directories were given; expected 1 to {PLACES_MAX}", dirs.len()),
+            ));
         }
         // They are claimed all at once below, and either of two could be first.
         let is_twice = |nth: usize, dir: &PathBuf| dirs[..nth].iter().any(|(_, other)| other == dir);
         if let Some((_, (_, dir))) = dirs.iter().enumerate().find(|(nth, (_, dir))| is_twice(*nth, dir)) {
-            return Err(Error::new(Kind::Busy, format!("place {} is listed twice", dir.display())));
+            return Err(Error::new(Kind::Busy, format!("shard directory {} is listed twice", dir.display())));
         }
         let mut claims: BTreeMap<usize, BTreeMap<u64, Vec<(u64, u64)>>> =
             dirs.iter().map(|&(number, _)| (number, BTreeMap::new())).collect();
         for (place, location) in live {
             let Some(claim) = claims.get_mut(&place) else {
-                let why = "is claimed but not listed: keep the directories as they were";
-                return Err(Error::new(Kind::Invalid, format!("place {place} {why}")));
+                let why = "holds shards but is not listed; give the same data directories as before";
+                return Err(Error::new(Kind::Invalid, format!("shard directory {place} {why}")));
             };
             claim.entry(location.segment).or_default().push((location.offset, location.len));
         }
@@ -168,7 +171,10 @@ impl Store {
     /// `Invalid` for a number of another place, or above 31; and as [`Self::open_numbered`].
     pub fn add(&self, number: usize, dir: &Path) -> Result<()> {
         if number >= PLACES_MAX || self.place(number).is_ok() {
-            return Err(Error::new(Kind::Invalid, format!("{}: place {number} is none", dir.display())));
+            return Err(Error::new(
+                Kind::Invalid,
+                format!("{}: shard directory number {number} is out of range or in use", dir.display()),
+            ));
         }
         let begun = Opening::begin(dir, number, false, self.medium);
         let share = (self.segment_bytes, READ_FDS_MAX / PLACES_MAX);
@@ -414,7 +420,7 @@ impl Store {
             disk.takes_appends |= all_silent || place.failed().is_none();
         }
         if disks.is_empty() {
-            return Err(Error::new(Kind::Io, "usage: no place works"));
+            return Err(Error::new(Kind::Io, "cannot measure disk usage: no shard directory works"));
         }
         Ok(disks.into_values().collect())
     }
@@ -427,6 +433,6 @@ impl Store {
     fn place(&self, place: usize) -> Result<Arc<Place>> {
         let places = self.places.read().unwrap_or_else(PoisonError::into_inner);
         let found = places.get(&place).cloned();
-        found.ok_or_else(|| Error::new(Kind::Invalid, format!("place {place} does not exist")))
+        found.ok_or_else(|| Error::new(Kind::Invalid, format!("shard directory {place} does not exist")))
     }
 }

@@ -51,7 +51,7 @@ class Scene:
 
     def outlast_rebuild_delay(self) -> None:
         """Writes witnesses and waits until the leader logs that the victim's rebuild delay has expired."""
-        event = re.compile(rf"10\.77\.0\.{self.victim}:\d+ stays away")
+        event = re.compile(rf"10\.77\.0\.{self.victim}:\d+ (?:is still unreachable|stays away)")
 
         def expiries() -> int:
             return len(event.findall((self.machines.directory / "timeline").read_text(errors="replace")))

@@ -248,7 +248,7 @@ mod tests {
             ("agents = true", "1: agents: this is no value of it"),
             ("tier-ram = 1.5", "1: tier-ram: this is no value of it; write it as tier-ram = \"2G\""),
             ("tier-ram = \"5X\"", "1: tier-ram: unknown unit \"X\""),
-            ("session = \"tcp\"", "1: session: there is no session \"tcp\""),
+            ("session = \"tcp\"", "1: session: unknown session \"tcp\""),
             ("state = []", "1: state: this is no value of it; write it as state = [\"/data/a\""),
             ("state = \"~/kosfs\"", "1: state: a directory is named by its whole path"),
             ("accept-loss = true", "1: accept-loss is for one start only"),

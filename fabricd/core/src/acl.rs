@@ -34,7 +34,7 @@ struct Entry {
 pub(crate) struct Acl(Vec<Entry>);
 
 fn bad() -> Error {
-    Error::new(Kind::Invalid, "access control list: not a valid one")
+    Error::new(Kind::Invalid, "the access control list is not valid")
 }
 
 impl Acl {

@@ -46,7 +46,7 @@ pub fn apply<T: Tables>(tables: &T, command: &Command) -> Result<Applied> {
         return Ok(Applied { reply, changes: Changes::new(), effects: Vec::new() });
     }
     if command.op.touches().inodes.iter().flatten().any(|ino| ino.view() != 0) {
-        return Err(Error::new(Kind::ReadOnly, "a snapshot is not changed"));
+        return Err(Error::new(Kind::ReadOnly, "snapshots are read-only"));
     }
     let reply = run(&mut txn, &command.op)?;
     quota::settle(&mut txn)?;

@@ -34,7 +34,7 @@ impl<'a, T: Tables + ?Sized> AsOf<'a, T> {
             return Ok(Self::now(tables));
         }
         let record = tables.get(&keys::snapshot(ino.view()))?;
-        let record = record.ok_or_else(|| Error::new(Kind::Stale, "the snapshot was dropped"))?;
+        let record = record.ok_or_else(|| Error::new(Kind::Stale, "the snapshot was deleted"))?;
         let SnapshotRecord { seq, taken, .. } = SnapshotRecord::decode(&record)?;
         Ok(Self { tables, seq, taken: Some(taken) })
     }

@@ -15,12 +15,12 @@ pub(crate) fn class(value: &[u8]) -> Result<Class> {
         b"disk" => Ok(Class::Disk),
         b"memory" => Ok(Class::Memory),
         b"scratch" => Ok(Class::Scratch),
-        _ => Err(Error::new(Kind::Invalid, "user.kos.durability: disk, memory or scratch")),
+        _ => Err(Error::new(Kind::Invalid, "user.kos.durability: expected disk, memory or scratch")),
     }
 }
 
 pub(crate) fn geometry(value: &[u8]) -> Result<Geometry> {
-    let bad = || Error::new(Kind::Invalid, "user.kos.ec: k+m, as 4+2");
+    let bad = || Error::new(Kind::Invalid, "user.kos.ec: expected k+m, such as 4+2");
     let text = core::str::from_utf8(value).map_err(|_| bad())?;
     let (k, m) = text.split_once('+').ok_or_else(bad)?;
     // parse() would take it for a sign; `k` holds none.
@@ -35,7 +35,7 @@ pub(crate) fn compress(value: &[u8]) -> Result<Compress> {
         b"auto" => Ok(Compress::Auto),
         b"lz4" => Ok(Compress::Lz4),
         b"none" => Ok(Compress::None),
-        _ => Err(Error::new(Kind::Invalid, "user.kos.compress: auto, lz4 or none")),
+        _ => Err(Error::new(Kind::Invalid, "user.kos.compress: expected auto, lz4 or none")),
     }
 }
 
@@ -43,7 +43,7 @@ pub(crate) fn pin(value: &[u8]) -> Result<Pin> {
     match value {
         b"none" => Ok(Pin::None),
         b"ram" => Ok(Pin::Ram),
-        _ => Err(Error::new(Kind::Invalid, "user.kos.pin: none or ram")),
+        _ => Err(Error::new(Kind::Invalid, "user.kos.pin: expected none or ram")),
     }
 }
 
@@ -55,7 +55,10 @@ pub(crate) fn seals(kind: FileKind, value: &[u8]) -> Result<bool> {
     match (kind, value) {
         (FileKind::File | FileKind::Dir, b"0") | (FileKind::Dir, ON_CLOSE) => Ok(false),
         (FileKind::File, SEALED) => Ok(true),
-        _ => Err(Error::new(Kind::Invalid, "user.kos.seal: 0 or 1 on a file, on-close or 0 on a directory")),
+        _ => Err(Error::new(
+            Kind::Invalid,
+            "user.kos.seal: expected 0 or 1 on a file, and on-close or 0 on a directory",
+        )),
     }
 }
 
@@ -64,7 +67,7 @@ pub(crate) fn consistency(value: &[u8]) -> Result<Consistency> {
         b"strong" => Ok(Consistency::Strong),
         b"release" => Ok(Consistency::Release),
         b"eventual" => Ok(Consistency::Eventual),
-        _ => Err(Error::new(Kind::Invalid, "user.kos.consistency: strong, release or eventual")),
+        _ => Err(Error::new(Kind::Invalid, "user.kos.consistency: expected strong, release or eventual")),
     }
 }
 
@@ -73,13 +76,18 @@ pub(crate) fn on_gpu(value: &[u8]) -> Result<bool> {
     match value {
         b"gpu" => Ok(true),
         b"none" => Ok(false),
-        _ => Err(Error::new(Kind::Invalid, "user.kos.tier: gpu or none")),
+        _ => Err(Error::new(Kind::Invalid, "user.kos.tier: expected gpu or none")),
     }
 }
 
 /// On which nodes copies of sealed files are wanted.
 pub(crate) fn near_at(value: &[u8]) -> Result<NearAt> {
-    let wrong = || Error::new(Kind::Invalid, "user.kos.near: all, readers, or nodes as node-2,node-3");
+    let wrong = || {
+        Error::new(
+            Kind::Invalid,
+            "user.kos.near: expected all, readers, or a list of nodes such as node-2,node-3",
+        )
+    };
     let node = |word: &str| {
         let number = word.trim().strip_prefix("node-").and_then(|number| number.parse().ok());
         number.filter(|&number| number > 0).map(NodeId).ok_or_else(wrong)
@@ -107,7 +115,7 @@ pub(crate) fn check(name: &[u8], value: &[u8]) -> Result<()> {
         SEAL | TYPE => Ok(()),
         _ if xattr::is_policy(name) => Err(Error::new(
             Kind::Invalid,
-            format!("{}: unknown", alloc::string::String::from_utf8_lossy(name)),
+            format!("{}: unknown attribute", alloc::string::String::from_utf8_lossy(name)),
         )),
         _ => Ok(()),
     }

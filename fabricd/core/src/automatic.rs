@@ -51,14 +51,16 @@ fn parse(text: &str) -> Result<Vec<Rule>> {
         let secs = PERIODS.iter().find(|(known, _)| *known == name).map(|(_, secs)| *secs);
         let keep = words.next().and_then(digits).and_then(|keep| usize::try_from(keep).ok());
         let (Some(secs), Some(keep @ 1..), None) = (secs, keep, words.next()) else {
-            return Err(refused("hourly, daily or weekly, and how many are kept, as daily 14"));
+            return Err(refused(
+                "expected hourly, daily or weekly and the number of snapshots to keep, such as daily 14",
+            ));
         };
         if rules.iter().any(|rule| rule.secs == secs) {
-            return Err(refused("said twice"));
+            return Err(refused("this interval is listed twice"));
         }
         rules.push(Rule { secs, keep });
         if rules.iter().fold(0_usize, |sum, rule| sum.saturating_add(rule.keep)) > KEPT_MAX {
-            return Err(refused(&format!("more than {KEPT_MAX} in all")));
+            return Err(refused(&format!("the rules keep more than {KEPT_MAX} snapshots in total")));
         }
     }
     Ok(rules)

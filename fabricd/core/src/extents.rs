@@ -33,8 +33,8 @@ pub(crate) fn check_seal(inode: &Inode) -> Result<()> {
 fn check_kind(inode: &Inode) -> Result<()> {
     match inode.attr.kind {
         FileKind::File => Ok(()),
-        FileKind::Dir => Err(Error::new(Kind::IsDir, "data of a directory")),
-        _ => Err(Error::new(Kind::Invalid, "data of a special file")),
+        FileKind::Dir => Err(Error::new(Kind::IsDir, "cannot read or write data of a directory")),
+        _ => Err(Error::new(Kind::Invalid, "cannot read or write data of a special file")),
     }
 }
 
@@ -46,7 +46,7 @@ const fn is_open<T>(txn: &Txn<'_, T>, batch: u64) -> bool {
 fn end_of(off: u64, len: u64) -> Result<u64> {
     match off.checked_add(len) {
         Some(end) if end <= FILE_BYTES_MAX => Ok(end),
-        _ => Err(Error::new(Kind::TooLarge, "range: beyond the largest file")),
+        _ => Err(Error::new(Kind::TooLarge, "the range exceeds the maximum file size")),
     }
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn commit<T: Tables>(
 ) -> Result<Attr> {
     let mut inode = file(txn, ino)?;
     if size_min > FILE_BYTES_MAX {
-        return Err(Error::new(Kind::TooLarge, "commit: size"));
+        return Err(Error::new(Kind::TooLarge, "commit: invalid file size"));
     }
     for &stripe in stripes {
         introduce(txn, stripe)?;
@@ -171,13 +171,13 @@ fn inline_before<T: Tables>(tables: &T, ino: Ino, off: u64) -> Result<Option<(u6
 fn introduce<T: Tables>(txn: &mut Txn<'_, T>, (id, policy, len): (StripeId, Policy, u64)) -> Result<()> {
     // Uncommitted stripes of a closed batch are garbage: their bytes may be gone.
     if !is_open(txn, id.batch()) {
-        return Err(Error::new(Kind::Stale, "commit: stripe of a closed batch"));
+        return Err(Error::new(Kind::Stale, "commit: the stripe belongs to a closed batch"));
     }
     if !(1..=STRIPE_BYTES_MAX as u64).contains(&len) {
-        return Err(Error::new(Kind::Invalid, "commit: length of a stripe"));
+        return Err(Error::new(Kind::Invalid, "commit: invalid stripe length"));
     }
     if txn.tables.get(&keys::stripe(id))?.is_some() || txn.tables.get(&keys::tombstone(id))?.is_some() {
-        return Err(Error::new(Kind::Invalid, "commit: stripe committed before"));
+        return Err(Error::new(Kind::Invalid, "commit: the stripe is already committed"));
     }
     let placed = txn.placed.iter().find(|(placed, _)| *placed == id);
     let placement = placed.map_or(Placement::FIRST, |(_, placement)| *placement);
@@ -199,7 +199,7 @@ pub(crate) fn compact<T: Tables>(
     let mut end = off;
     for expected in extents {
         if expected.off != end {
-            return Err(Error::new(Kind::Invalid, "compact: a gap"));
+            return Err(Error::new(Kind::Invalid, "compact: the extents are not contiguous"));
         }
         let found = txn.tables.get(&keys::extent(ino, expected.off))?;
         let found = found.map(|bytes| ExtentRecord::decode(&bytes)).transpose()?;
@@ -212,7 +212,7 @@ pub(crate) fn compact<T: Tables>(
         end = end_of(expected.off, expected.len)?;
     }
     if end - off != len {
-        return Err(Error::new(Kind::Invalid, "compact: not as long as the stripe"));
+        return Err(Error::new(Kind::Invalid, "compact: the extents and the stripe differ in length"));
     }
     let record = ExtentRecord { birth: txn.seq(), len, place: Place::Stripe(id, 0) };
     add_ref(txn, &record)?;
@@ -255,7 +255,7 @@ pub(crate) fn destage<T: Tables>(
         }
     }
     if moved.is_empty() {
-        return Err(Error::new(Kind::Busy, "destage: all has changed"));
+        return Err(Error::new(Kind::Busy, "destage: all extents have changed in the meantime"));
     }
     for Staged { ino, off, len, at, .. } in moved {
         let record = ExtentRecord { birth: txn.seq(), len, place: Place::Stripe(id, at) };
@@ -372,7 +372,7 @@ fn overlapping<T: Tables>(
 }
 
 fn stripe<T: Tables>(txn: &Txn<'_, T>, id: StripeId) -> Result<Stripe> {
-    read::stripe(&txn.tables, id)?.ok_or_else(|| Error::new(Kind::Stale, "stripe: gone"))
+    read::stripe(&txn.tables, id)?.ok_or_else(|| Error::new(Kind::Stale, "the stripe no longer exists"))
 }
 
 fn put_stripe<T: Tables>(txn: &mut Txn<'_, T>, id: StripeId, stripe: Stripe) {
@@ -383,7 +383,10 @@ fn put_stripe<T: Tables>(txn: &mut Txn<'_, T>, id: StripeId, stripe: Stripe) {
 fn add_ref<T: Tables>(txn: &mut Txn<'_, T>, extent: &ExtentRecord) -> Result<()> {
     let Place::Stripe(id, _) = extent.place else { return Ok(()) };
     let mut record = stripe(txn, id)?;
-    record.refs = record.refs.checked_add(1).ok_or_else(|| Error::new(Kind::Busy, "stripe: references"))?;
+    record.refs = record
+        .refs
+        .checked_add(1)
+        .ok_or_else(|| Error::new(Kind::Busy, "the stripe has too many references"))?;
     put_stripe(txn, id, record);
     Ok(())
 }

@@ -55,7 +55,9 @@ pub(crate) fn take<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<Snaps
     let free = |view: &u64| all.iter().all(|(taken, _)| taken != view);
     let after = txn.state.view;
     let view = (1..VIEWS).map(|i| (after + i - 1) % (VIEWS - 1) + 1).find(free);
-    let view = view.ok_or_else(|| Error::new(Kind::Busy, "snapshot: too many; remove one"))?;
+    let view = view.ok_or_else(|| {
+        Error::new(Kind::Busy, "the maximum number of snapshots is reached; remove one first")
+    })?;
     txn.state.view = view;
     txn.state.snapshot = Some(txn.seq());
     let record = SnapshotRecord { seq: txn.seq(), taken: txn.now, name: name.to_vec() };
@@ -78,7 +80,7 @@ pub(crate) fn prune<T: Tables>(txn: &mut Txn<'_, T>, from: &[u8], max: u32) -> R
     let held: Vec<Seq> = records(&txn.tables)?.into_iter().map(|(_, record)| record.seq).collect();
     let from = if from.is_empty() { keys::HISTORY } else { from };
     if !from.starts_with(keys::HISTORY) {
-        return Err(Error::new(Kind::Invalid, "prune: no key of the history"));
+        return Err(Error::new(Kind::Invalid, "prune: the start key is not a history key"));
     }
     let page = txn.tables.scan(from, &keys::end_of(keys::HISTORY), max as usize)?;
     let next = page.last().filter(|_| page.len() == max as usize).map(|(key, _)| {

@@ -23,9 +23,12 @@ pub const DEPTH_MAX: usize = 4096;
 pub(crate) fn preset<T: Tables>(tables: &T, name: &[u8]) -> Result<Preset> {
     let known =
         core::str::from_utf8(name).ok().map(|name| Ok(site::quotas(tables)?.memory(name))).transpose()?;
-    known
-        .flatten()
-        .ok_or_else(|| Error::new(Kind::Invalid, "user.kos.type: a type of [memory] in sched/quotas"))
+    known.flatten().ok_or_else(|| {
+        Error::new(
+            Kind::Invalid,
+            "user.kos.type: expected a type that has a [memory.TYPE] table in sched/quotas",
+        )
+    })
 }
 
 /// What an inode's own attributes set; with [`Said::or`], also what it inherits.

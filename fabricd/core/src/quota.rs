@@ -28,7 +28,8 @@ const WALK_MAX: usize = 100_000;
 /// # Errors
 /// `Invalid`.
 pub fn parse(value: &[u8]) -> Result<(u64, u64)> {
-    let bad = || Error::new(Kind::Invalid, "quota: bytes=N inodes=N, N with K, M, G or T");
+    let bad =
+        || Error::new(Kind::Invalid, "quota: expected bytes=N inodes=N, where N may end in K, M, G or T");
     let text = core::str::from_utf8(value).map_err(|_| bad())?;
     let (mut bytes, mut inodes) = (None, None);
     for word in text.split_ascii_whitespace() {
@@ -60,13 +61,18 @@ pub(crate) fn set<T: Tables>(
 ) -> Result<bool> {
     let limit = |value: Option<&[u8]>| value.map_or(Ok((u64::MAX, u64::MAX)), parse);
     if let Some(uid) = name.strip_prefix(USER_QUOTA) {
-        let bad = || Error::new(Kind::Invalid, "quota: trusted.kos.quota.uid.NUMBER, on the root directory");
+        let bad = || {
+            Error::new(
+                Kind::Invalid,
+                "quota: set a user's quota as trusted.kos.quota.uid.NUMBER on the root directory",
+            )
+        };
         let uid: u32 = core::str::from_utf8(uid).map_err(|_| bad())?.parse().map_err(|_| bad())?;
         if ino != ROOT {
             return Err(bad());
         }
         if uid == 0 {
-            return Err(Error::new(Kind::Invalid, "quota: root has none"));
+            return Err(Error::new(Kind::Invalid, "quota: the root user cannot have a quota"));
         }
         let mut record = usage(&txn.tables, Account::User(uid))?.unwrap_or_default();
         (record.bytes_max, record.inodes_max) = limit(value)?;
@@ -85,7 +91,7 @@ pub(crate) fn set<T: Tables>(
         let mut nested = Vec::new();
         trees(&txn.tables, around, &mut nested)?;
         if nested.len() + 1 >= NESTED_MAX {
-            return Err(Error::new(Kind::Invalid, "quota: too many directories with a quota around it"));
+            return Err(Error::new(Kind::Invalid, "quota: too many parent directories already have a quota"));
         }
         put(txn, Account::Tree(ino), &Usage { parent: around, ..Usage::default() });
         retag(txn, ino, around, ino)?;
@@ -135,13 +141,22 @@ fn retag<T: Tables>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) -> Resul
             let Some(last) = page.last() else { break };
             after = last.cookie;
             left = left.checked_sub(page.len()).ok_or_else(|| {
-                Error::new(Kind::Busy, format!("quota: more than {WALK_MAX} entries change their tree"))
+                Error::new(
+                    Kind::Busy,
+                    format!(
+                        "quota: the directory tree has more than {WALK_MAX} entries, \
+                         too many to move to another quota"
+                    ),
+                )
             })?;
             found.extend(page.iter().map(|entry| entry.attr.ino));
         }
     }
     if linked.values().any(|&elsewhere| elsewhere > 0) {
-        return Err(Error::new(Kind::CrossDevice, "quota: a file has links inside and outside"));
+        return Err(Error::new(
+            Kind::CrossDevice,
+            "quota: a file has hard links both inside and outside the directory",
+        ));
     }
     Ok(())
 }
@@ -176,14 +191,19 @@ pub(crate) fn enter<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, parent: Ino) -> R
         return Ok(());
     }
     if inode.attr.kind != FileKind::Dir && inode.attr.nlink > 1 {
-        return Err(Error::new(Kind::CrossDevice, "links of one file under two quotas"));
+        return Err(Error::new(
+            Kind::CrossDevice,
+            "hard links of one file cannot be under two different quotas",
+        ));
     }
     if is_tree {
         return reparent(txn, ino, to);
     }
     retag(txn, ino, from, to).map_err(|e| match e.kind() {
         // As between filesystems: mv(1) copies instead.
-        Kind::Busy => Error::new(Kind::CrossDevice, "rename: a large directory to another quota"),
+        Kind::Busy => {
+            Error::new(Kind::CrossDevice, "rename: the directory is too large to move to another quota")
+        }
         _ => e,
     })
 }
@@ -232,14 +252,14 @@ fn charge_one<T: Tables>(txn: &mut Txn<'_, T>, account: Account, charge: Charge)
         return Ok(());
     }
     let mut record = usage(&txn.tables, account)?.unwrap_or_default();
-    let wrong = |_| Error::new(Kind::Io, format!("usage of {account:?}: below nothing"));
+    let wrong = |_| Error::new(Kind::Io, format!("the recorded usage of {account:?} would become negative"));
     record.bytes = u64::try_from(i128::from(record.bytes) + charge.bytes).map_err(wrong)?;
     record.inodes = u64::try_from(i128::from(record.inodes) + charge.inodes).map_err(wrong)?;
     let is_root = account == Account::User(0);
     let over = charge.bytes > 0 && record.bytes > record.bytes_max
         || charge.inodes > 0 && record.inodes > record.inodes_max;
     if over && !is_root && !txn.unlimited {
-        return Err(Error::new(Kind::QuotaExceeded, format!("quota of {account:?}")));
+        return Err(Error::new(Kind::QuotaExceeded, format!("the quota of {account:?} is exceeded")));
     }
     if record.inodes == 0 && matches!(account, Account::Tree(_)) {
         // The directory was removed, and all that was in it.

@@ -21,7 +21,9 @@ const PATH_NAMES_MAX: usize = 4096;
 /// # Errors
 /// `Io` when the tables cannot be read or were never initialised.
 pub fn state<T: Tables>(tables: &T) -> Result<State> {
-    let bytes = tables.get(keys::STATE)?.ok_or_else(|| Error::new(Kind::Io, "state: none"))?;
+    let bytes = tables
+        .get(keys::STATE)?
+        .ok_or_else(|| Error::new(Kind::Io, "the metadata has no filesystem state record"))?;
     State::decode(&bytes)
 }
 
@@ -30,7 +32,7 @@ pub fn state<T: Tables>(tables: &T) -> Result<State> {
 pub fn inode<T: Tables>(tables: &T, ino: Ino) -> Result<Inode> {
     match tables.get(&keys::inode(ino))? {
         Some(bytes) => Inode::decode(ino, &bytes),
-        None => Err(Error::new(Kind::Stale, "inode: gone")),
+        None => Err(Error::new(Kind::Stale, "the inode no longer exists")),
     }
 }
 
@@ -196,7 +198,7 @@ pub fn readlink<T: Tables>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
 
 /// A record without its birth.
 fn unborn(value: &[u8]) -> Result<&[u8]> {
-    value.get(8..).ok_or_else(|| Error::new(Kind::Io, "record: no birth"))
+    value.get(8..).ok_or_else(|| Error::new(Kind::Io, "a metadata record has no creation version"))
 }
 
 /// The value of an extended attribute, if it is set on this inode.

@@ -15,7 +15,7 @@ pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 pub(crate) fn birth(value: &[u8]) -> Result<Seq> {
     match value.first_chunk() {
         Some(bytes) => Ok(Seq(u64::from_le_bytes(*bytes))),
-        None => Err(Error::new(Kind::Io, "record: no birth")),
+        None => Err(Error::new(Kind::Io, "a metadata record has no creation version")),
     }
 }
 
@@ -124,8 +124,8 @@ impl State {
         let mut r = Reader(bytes);
         let format = r.u64()?;
         if format != FORMAT && format != FORMAT_OF_CLUSTER {
-            let what =
-                "the state was written by another version of kosfs: use that, or wipe it (kos down --wipe)";
+            let what = "the data directory was written by another version of kosfs; use that version, \
+                 or delete all data with `kos down --wipe`";
             return Err(Error::new(Kind::Unsupported, what));
         }
         let (seq, batch, inodes) = (Seq(r.u64()?), r.u64()?, r.u64()?);

@@ -30,7 +30,10 @@ pub(crate) fn admit<T: Tables>(txn: &mut Txn<'_, T>, origin: &Origin) -> Result<
     }
     if origin.seq > 0 {
         if origin.seq <= session.answered {
-            return Err(Error::new(Kind::Fenced, "session: an answered command again"));
+            return Err(Error::new(
+                Kind::Fenced,
+                "session: a command that was already answered was sent again",
+            ));
         }
         if origin.seq.saturating_sub(origin.answered) > limits::ANSWERS_MAX {
             return Err(Error::new(Kind::Busy, "session: too many answers are outstanding"));
@@ -98,7 +101,7 @@ pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
         Op::ForgetSession { session: id } => {
             if let Some(session) = get(txn, id)? {
                 if !session.ended {
-                    return Err(Error::new(Kind::Busy, "session: not ended"));
+                    return Err(Error::new(Kind::Busy, "session: still active"));
                 }
                 drop_answers(txn, id, 0, u64::MAX, usize::MAX)?;
                 txn.tables.delete(keys::session(id));

@@ -48,7 +48,7 @@ impl<T: Tables> Txn<'_, T> {
             return Err(Error::new(Kind::NotDir, "parent"));
         }
         if dir.attr.nlink == 0 {
-            return Err(Error::new(Kind::NotFound, "parent: removed"));
+            return Err(Error::new(Kind::NotFound, "the parent directory was removed"));
         }
         Ok(dir)
     }
@@ -69,7 +69,7 @@ impl<T: Tables> Txn<'_, T> {
     pub(crate) fn check_grant(&self, ino: Ino) -> Result<()> {
         let Some(bytes) = self.tables.get(&keys::fence(ino))? else { return Ok(()) };
         if self.grant > 0 && self.grant < Reader(&bytes).u64()? {
-            return Err(Error::new(Kind::Fenced, "write: under a grant that was taken back"));
+            return Err(Error::new(Kind::Fenced, "write: the lease for this write was revoked"));
         }
         Ok(())
     }

@@ -17,8 +17,9 @@ pub(crate) fn seconds(value: &str) -> Result<u64, String> {
             with_unit(value, &[("s", 1), ("m", 60), ("h", 3600), ("d", 86_400), ("min", 60)]);
         digits(number).and_then(|number| number.checked_mul(unit))
     };
-    secs.filter(|secs| (1..=TIME_SECS_MAX).contains(secs))
-        .ok_or_else(|| format!("{value}: seconds, or as 10m, 2h, 1d, HH:MM:SS; at most a year"))
+    secs.filter(|secs| (1..=TIME_SECS_MAX).contains(secs)).ok_or_else(|| {
+        format!("{value}: expected seconds or a duration such as 10m, 2h, 1d or HH:MM:SS, at most a year")
+    })
 }
 
 /// Bytes, or with a unit of 1024.
@@ -37,7 +38,7 @@ pub(crate) fn bytes(value: &str) -> Result<u64, String> {
         ],
     );
     let bytes = digits(number).and_then(|count| count.checked_mul(unit)).filter(|&bytes| bytes > 0);
-    bytes.ok_or_else(|| format!("{value}: bytes, or as 512M, 2G"))
+    bytes.ok_or_else(|| format!("{value}: expected bytes or a size such as 512M or 2G"))
 }
 
 /// The number before a unit, and the unit's factor; 1 without a unit.

@@ -59,7 +59,7 @@ pub(crate) fn answer<H: Host>(
             session.release(ino, bytes);
             Answer::Done
         }
-        Request::Leases => return Err(Error::new(Kind::Invalid, "leases: on a connection of their own")),
+        Request::Leases => return Err(Error::new(Kind::Invalid, "lease requests need their own connection")),
         Request::Sync => session.sync().map(|()| Answer::Done)?,
         Request::Usage => Answer::Usage(session.usage()?),
         Request::Open(ino, access, times) => opened(session, ino, access, times)?,
@@ -123,7 +123,7 @@ pub(crate) fn answer<H: Host>(
 /// Refuses a guest: control files show the whole cluster, and command it.
 fn for_members<'a, H: Host>(session: &H::Session, host: &'a H) -> Result<&'a H> {
     if session.is_guest() {
-        return Err(Error::new(Kind::NotPermitted, "control files are not for guests"));
+        return Err(Error::new(Kind::NotPermitted, "guests cannot access control files"));
     }
     Ok(host)
 }

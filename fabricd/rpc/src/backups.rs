@@ -110,7 +110,7 @@ fn kept(all: &[Backup], new: Backup) -> BTreeSet<Backup> {
 /// `Exists` where it is there; `NoSpace` where it would fill the disk; `Io`. What there was of it is gone then.
 pub fn put(state: &Path, piece: BackupPiece, bytes: &[u8]) -> Result<()> {
     if piece.backup.path(state).exists() {
-        return Err(Error::new(Kind::Exists, "backup: it is there"));
+        return Err(Error::new(Kind::Exists, "backup: this backup already exists"));
     }
     let put = append(state, piece, bytes)
         .and_then(|()| if piece.is_last { end(state, piece.backup) } else { Ok(()) });

@@ -36,7 +36,10 @@ impl Buffers {
         while pool.lent >= BUFFERS_MAX {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Err(Error::new(Kind::Busy, "too many mounts move large pieces at once"));
+                return Err(Error::new(
+                    Kind::Busy,
+                    "too many mounts are transferring large blocks of data at once",
+                ));
             }
             pool = self.returned.wait_timeout(pool, left).unwrap_or_else(PoisonError::into_inner).0;
         }

@@ -266,7 +266,10 @@ impl Client {
                 // Repeating a commit of the same bytes is harmless, so its caller may try again after the reclaim.
                 let is_commit = matches!(request.op(), Some(Op::Commit { .. }));
                 let kind = if is_commit { Kind::Fenced } else { Kind::Io };
-                return Err(Error::new(kind, "the session ended meanwhile: it may have been done or not"));
+                return Err(Error::new(
+                    kind,
+                    "the session ended during the request, which may or may not have taken effect",
+                ));
             }
             // A connection may get the next session before the mount hears that its own has ended.
             let is_other = || lock(&self.leased).is_some_and(|leased| leased != claim.session);
@@ -276,7 +279,7 @@ impl Client {
                 if matches!(request, Request::SetLock(..)) {
                     return Ok(Answer::LockSet(LockAnswer::Waiting));
                 }
-                return Err(Error::new(Kind::Fenced, "the session was lost, and its leases with it"));
+                return Err(Error::new(Kind::Fenced, "the session and its leases were lost"));
             }
             let (claim, number) = (*claim, *number);
             match talk(stream, &message, data, out) {
@@ -293,7 +296,8 @@ impl Client {
                     let again = matches!(lost, Lost::Unsent(_)) || over && request.repeatable();
                     if !again {
                         return Err(away(format!(
-                            "the daemon went away ({e}): it may have been done or not"
+                            "the connection to the daemon was lost ({e}); the request \
+                             may or may not have taken effect"
                         )));
                     }
                     if Instant::now() > until {
@@ -327,7 +331,7 @@ fn talk(
     let outcome: Outcome = decode(&answer).map_err(|e| broken(e.to_string()))?;
     let expected = if outcome == Ok(Answer::Data) { out.bytes.len() } else { 0 };
     if header.data != expected {
-        return Err(broken(format!("{} bytes where {expected} were asked for", header.data)));
+        return Err(broken(format!("received {} bytes, expected {expected}", header.data)));
     }
     frame::fill(stream, &mut out.bytes[..expected], Instant::now() + FRAME_DEADLINE)
         .map_err(Lost::Unanswered)?;

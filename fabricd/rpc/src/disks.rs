@@ -118,7 +118,7 @@ impl Disks {
     fn parse(text: &[u8]) -> io::Result<Self> {
         let mut lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).peekable();
         let unknown = |line: &[u8]| {
-            let what = format!("{:?} is of another version of kosfs", String::from_utf8_lossy(line));
+            let what = format!("{:?} was written by another version of kosfs", String::from_utf8_lossy(line));
             io::Error::new(io::ErrorKind::InvalidData, what)
         };
         let changes = lines.peek().and_then(|line| str::from_utf8(line).ok()?.strip_prefix(CHANGES));

@@ -73,7 +73,12 @@ pub(crate) fn read_all<M: DeserializeOwned>(
     loop {
         match frame::receive(stream, &mut bytes) {
             Ok(Some(header)) if header.data == 0 => {}
-            Ok(Some(_)) => return Err(io::Error::new(io::ErrorKind::InvalidData, "bytes of no message")),
+            Ok(Some(_)) => {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "received bytes that belong to no message",
+                ));
+            }
             Ok(None) => return Ok(()),
             Err(e) if silence == Silence::Allowed && frame::is_late(&e) => continue,
             Err(e) => return Err(e),

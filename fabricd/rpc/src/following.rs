@@ -118,7 +118,7 @@ impl Notes {
 }
 
 fn failed(e: &io::Error) {
-    kos_types::log!("kos-rpc: a note of where the leader is: {e}");
+    kos_types::log!("kos-rpc: cannot access the saved address of the leader: {e}");
 }
 
 #[cfg(test)]

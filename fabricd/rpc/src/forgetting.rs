@@ -47,14 +47,14 @@ pub fn forget(host: &str, state: &Path, leaver: Leaver) -> Result<()> {
 pub(crate) fn ask_for_keys(state: &Path, first: SocketAddr) -> Result<String> {
     match ask(state, first, &Ask::Keys)? {
         Told::Keys(text) => Ok(text),
-        _ => Err(Error::new(Kind::Io, "join: an unexpected answer")),
+        _ => Err(Error::new(Kind::Io, "join: unexpected response from the cluster")),
     }
 }
 
 /// Answer another node that asks so.
 pub(crate) fn tell(tls: &TlsStream, state: &Path) -> Result<Told> {
     if tls.peer().is_none() || is_a(tls.peer().as_deref(), Who::Guest) {
-        return Err(Error::new(Kind::NotPermitted, "only members may ask for that"));
+        return Err(Error::new(Kind::NotPermitted, "only members of the cluster may make this request"));
     }
     Ok(Told::Keys(Roster::of(state)?.text()))
 }
@@ -68,18 +68,21 @@ pub(crate) fn forget_here(
 ) -> Result<Told> {
     let failed = |e: io::Error| Error::io("forget", &e);
     if !is_node(tls.peer().as_deref()) {
-        return Err(Error::new(Kind::NotPermitted, "only machines that keep data may have others forgotten"));
+        return Err(Error::new(
+            Kind::NotPermitted,
+            "only a machine that stores data can remove other machines from the cluster",
+        ));
     }
     let roster = Roster::of(state)?;
     if let Leaver::Node(node) = leaver
         && !roster.has(node)
         && cluster.members.iter().all(|member| member.id != node.0)
     {
-        return Err(Error::new(Kind::NotFound, "there is no such node: kos status lists them"));
+        return Err(Error::new(Kind::NotFound, "there is no such node; `kos status` lists the nodes"));
     }
     let is_here = |node: NodeId| cluster.members.iter().any(|one| one.id == node.0 && one.state.is_some());
     if matches!(leaver, Leaver::Node(node) if is_here(node)) {
-        return Err(Error::new(Kind::InUse, "it leads: type kos down there first"));
+        return Err(Error::new(Kind::InUse, "that node is the leader; run `kos down` on it first"));
     }
     roster.forget(leaver)?;
     if let Leaver::Node(node) = leaver {

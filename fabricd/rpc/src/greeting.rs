@@ -59,14 +59,14 @@ fn compare(magic: &[u8], format: &[u8]) -> Greeting {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
     let (magic, own) = (text(magic), text(&MAGIC));
     if magic != own {
-        return Greeting::Other(format!("it speaks {magic:?}, this program {own}"));
+        return Greeting::Other(format!("the peer uses protocol {magic:?}, but this program uses {own}"));
     }
     match text(format) {
         format if format == FORMAT => Greeting::Known(Speech::Mount),
         format if format == WORK => Greeting::Known(Speech::Work),
-        format => {
-            Greeting::Other(format!("it is of another build, which speaks {format:?}, and this one {FORMAT}"))
-        }
+        format => Greeting::Other(format!(
+            "the peer is another build with message format {format:?}, but this program uses {FORMAT}"
+        )),
     }
 }
 

@@ -148,7 +148,7 @@ pub trait Host: Send + Sync + 'static {
     /// # Errors
     /// Why it was not let in, or how the line ended.
     fn work(&self, _line: &Line) -> Result<()> {
-        Err(Error::new(Kind::Unsupported, "nobody works for this host"))
+        Err(Error::new(Kind::Unsupported, "this server does not accept job agents"))
     }
 
     /// Do what a write to a control file says.

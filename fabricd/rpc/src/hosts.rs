@@ -23,9 +23,9 @@ pub fn hosts(text: &str) -> Result<String, String> {
         }
     }
     match hosts.len() {
-        0 => Err("no host is named".to_owned()),
+        0 => Err("no host was given".to_owned()),
         1..=HOSTS_MAX => Ok(hosts.join(",")),
-        _ => Err(format!("{HOSTS_MAX} hosts are the most that may be named")),
+        _ => Err(format!("at most {HOSTS_MAX} hosts may be given")),
     }
 }
 
@@ -33,7 +33,7 @@ fn host(text: &str) -> Result<String, String> {
     let (name, port) =
         if let Some((name, port)) = text.strip_prefix('[').and_then(|text| text.split_once(']')) {
             if name.parse::<Ipv6Addr>().is_err() {
-                return Err(format!("{text}: only an IPv6 address is in brackets"));
+                return Err(format!("{text}: only an IPv6 address may be in brackets"));
             }
             (format!("[{name}]"), port)
         } else if text.parse::<Ipv6Addr>().is_ok() {
@@ -42,7 +42,7 @@ fn host(text: &str) -> Result<String, String> {
             let (name, port) = text.split_at(text.find(':').unwrap_or(text.len()));
             let is_name = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
             if name.is_empty() || !name.chars().all(is_name) {
-                return Err(format!("{text} is no host"));
+                return Err(format!("{text} is not a valid host name or address"));
             }
             (name.to_owned(), port)
         };
@@ -50,8 +50,7 @@ fn host(text: &str) -> Result<String, String> {
         "" | ":" => Some(PORT),
         port => port.strip_prefix(':').and_then(|port| port.parse().ok()).filter(|port| *port > 0),
     };
-    port.map(|port| format!("{name}:{port}"))
-        .ok_or_else(|| format!("{text}: behind the host there may be :PORT"))
+    port.map(|port| format!("{name}:{port}")).ok_or_else(|| format!("{text}: expected HOST or HOST:PORT"))
 }
 
 /// What this machine is called, in a form that can be the name of a file.
@@ -71,7 +70,11 @@ pub(crate) fn is_host(name: &str) -> bool {
 pub(crate) fn addresses(host: &str) -> io::Result<Vec<SocketAddr>> {
     let named = |why: &dyn fmt::Display, kind| io::Error::new(kind, format!("{host}: {why}"));
     let found: Vec<_> = host.to_socket_addrs().map_err(|e| named(&e, e.kind()))?.collect();
-    if found.is_empty() { Err(named(&"the name has no address", io::ErrorKind::NotFound)) } else { Ok(found) }
+    if found.is_empty() {
+        Err(named(&"the host name does not resolve to an address", io::ErrorKind::NotFound))
+    } else {
+        Ok(found)
+    }
 }
 
 #[cfg(test)]
@@ -94,13 +97,13 @@ mod tests {
             ("fe80::1", "[fe80::1]"),
             ("a,fe80::1", "[fe80::1]"),
             ("[a]", "brackets"),
-            ("[::1", "no host"),
+            ("[::1", "not a valid host"),
             ("[::1]9", ":PORT"),
             ("a:b", ":PORT"),
             ("a:0", ":PORT"),
             ("a,b:99999", "b:99999"),
-            ("a b", "no host"),
-            ("/a", "no host"),
+            ("a b", "not a valid host"),
+            ("/a", "not a valid host"),
         ] {
             assert!(hosts(wrong).is_err_and(|said| said.contains(why)), "{wrong}");
         }

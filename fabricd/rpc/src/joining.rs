@@ -119,12 +119,12 @@ fn admit(tls: &TlsStream, state: &Path, ask: Ask) -> Result<Told> {
     match ask {
         Ask::Certificate { secret, key, is_node } => {
             if key.len() != KEY_BYTES {
-                return Err(Error::new(Kind::Invalid, "join: no key that can be signed"));
+                return Err(Error::new(Kind::Invalid, "join: the request has no valid public key"));
             }
             if is_node && cluster.members.len() + 1 >= NODES_MAX {
                 return Err(Error::new(
                     Kind::Busy,
-                    format!("the cluster has {NODES_MAX} nodes, the most there may be"),
+                    format!("the cluster already has the maximum of {NODES_MAX} nodes"),
                 ));
             }
             let guest = redeem(state, secret, is_node)?;
@@ -149,7 +149,10 @@ fn admit(tls: &TlsStream, state: &Path, ask: Ask) -> Result<Told> {
         }
         Ask::Node { id, addr } => {
             if !is_named(tls.peer().as_deref(), &name_of(NodeId(id))?) {
-                return Err(Error::new(Kind::NotPermitted, format!("it has no certificate of node {id}")));
+                return Err(Error::new(
+                    Kind::NotPermitted,
+                    format!("the caller does not have the certificate of node {id}"),
+                ));
             }
             let before = cluster.members.iter().find(|member| member.id == id);
             if before.is_some_and(|before| before.addr == addr) {
@@ -165,13 +168,13 @@ fn admit(tls: &TlsStream, state: &Path, ask: Ask) -> Result<Told> {
         Ask::Keys => forgetting::tell(tls, state),
         Ask::Forget(leaver) => forgetting::forget_here(tls, state, cluster, leaver),
         Ask::Renew { key } if key.len() == KEY_BYTES => renewing::sign_again(tls, state, key),
-        Ask::Renew { .. } => Err(Error::new(Kind::Invalid, "join: no key that can be signed")),
+        Ask::Renew { .. } => Err(Error::new(Kind::Invalid, "join: the request has no valid public key")),
         Ask::Token { joins, guest } if is_node(tls.peer().as_deref()) => {
             let guest = guest.as_deref().map(Rights::parse).transpose()?;
             Token::issue(state, joins, guest).map(|token| Told::Token(token.to_string()))
         }
         Ask::Token { .. } => {
-            Err(Error::new(Kind::NotPermitted, "only machines that keep data may let others in"))
+            Err(Error::new(Kind::NotPermitted, "only a machine that stores data can create join tokens"))
         }
     }
 }
@@ -246,7 +249,7 @@ pub fn join(hosts: &str, token: &Token, state: &Path, is_node: bool) -> Result<(
     let tls = greet(hosts, &Arc::new(config))?;
     let own = tls.socket().local_addr().map_err(|e| Error::io(hosts, &e))?;
     let Told::Certificate { root, certificate, node } = talk(&tls, &ask)? else {
-        return Err(Error::new(Kind::Io, "join: an unexpected answer"));
+        return Err(Error::new(Kind::Io, "join: unexpected response from the cluster"));
     };
     keep(&state.join(DIR), &root, &key, &certificate).map_err(|e| Error::io("join", &e))?;
     Ok((node.map(NodeId), own))
@@ -261,7 +264,7 @@ pub fn join_again(old: &Path, new: &Path, known: &[SocketAddr]) -> Result<(Socke
     let identity = Identity::of(old)?;
     let secret = own_secret(old).map_err(|e| Error::io("join", &e))?;
     let token = Token { root: identity.root_fingerprint(), secret };
-    let mut failed = Error::new(Kind::TimedOut, "no machine says where the leader is now");
+    let mut failed = Error::new(Kind::TimedOut, "no machine reported the address of the current leader");
     let mut others = Cluster::of(old)?.members;
     others.retain(|member| member.state.is_none() && known.is_empty());
     let ask = |member: Member| {
@@ -293,7 +296,7 @@ pub fn announce(host: &str, state: &Path, node: NodeId, addr: SocketAddr) -> Res
 pub fn ask_for_token(host: &str, state: &Path, joins: u32, guest: Option<&Rights>) -> Result<Token> {
     match ask_leader(host, state, &Ask::Token { joins, guest: guest.map(Rights::text) })? {
         Told::Token(token) => token.parse().map_err(|why: String| Error::new(Kind::Invalid, why)),
-        _ => Err(Error::new(Kind::Io, "join: an unexpected answer")),
+        _ => Err(Error::new(Kind::Io, "join: unexpected response from the cluster")),
     }
 }
 
@@ -355,7 +358,7 @@ fn greet(hosts: &str, config: &Arc<ClientConfig>) -> Result<TlsStream> {
 
 /// Connect to the first address of `HOST:PORT` that answers.
 fn connect(host: &str) -> io::Result<TcpStream> {
-    let mut failed = io::Error::new(ErrorKind::NotFound, "the name has no address");
+    let mut failed = io::Error::new(ErrorKind::NotFound, "the host name does not resolve to an address");
     for addr in host.to_socket_addrs()? {
         match TcpStream::connect_timeout(&addr, CONNECT_LIMIT) {
             Ok(socket) => return Ok(socket),

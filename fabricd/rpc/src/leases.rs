@@ -117,7 +117,7 @@ impl LeaseLink {
     fn spawn(&self, name: &str, run: impl FnOnce(&Shared) + Send + 'static) -> Result<()> {
         let shared = Arc::clone(&self.shared);
         let thread = thread::Builder::new().name(name.into()).spawn(move || run(&shared));
-        lock(&self.threads).push(thread.map_err(|e| Error::io("leases: thread", &e))?);
+        lock(&self.threads).push(thread.map_err(|e| Error::io("cannot start the lease thread", &e))?);
         Ok(())
     }
 
@@ -149,7 +149,7 @@ impl Drop for LeaseLink {
         self.reconnect();
         for thread in lock(&self.threads).drain(..) {
             if thread.join().is_err() {
-                kos_types::log!("kos-rpc: a thread of leases panicked");
+                kos_types::log!("kos-rpc: a lease thread panicked");
             }
         }
     }
@@ -162,7 +162,7 @@ impl Shared {
             match self.client.connect_for_leases() {
                 Ok(connection) => {
                     if let Err(e) = self.converse(&connection, end) {
-                        kos_types::log!("kos-rpc: the connection of leases ended: {e}");
+                        kos_types::log!("kos-rpc: the lease connection closed: {e}");
                     }
                     self.client.lose(connection.number);
                     end.disconnected();

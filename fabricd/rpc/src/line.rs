@@ -141,7 +141,7 @@ impl Line {
         }
         match read_all(&self.stream, kind, hear) {
             Err(e) if frame::is_late(&e) => {
-                Err(Error::new(Kind::TimedOut, "connection: the other end is silent"))
+                Err(Error::new(Kind::TimedOut, "connection: the peer does not respond"))
             }
             // It ended before it had read all.
             Err(e) if e.kind() == io::ErrorKind::ConnectionReset => Ok(()),

@@ -200,7 +200,7 @@ impl Machine {
                 }
             }
             if left == 0 || Instant::now() >= until {
-                let unknown = || io::Error::new(ErrorKind::TimedOut, "no leader is found");
+                let unknown = || io::Error::new(ErrorKind::TimedOut, "cannot find the leader");
                 return Err(failed.unwrap_or_else(unknown));
             }
             if search.last.is_none_or(|last| last.elapsed() > PAUSE) {

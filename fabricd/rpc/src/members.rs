@@ -65,9 +65,9 @@ impl Cluster {
         members.sort_by_key(|member| member.id);
         match members.windows(2).find(|two| two[0].id == two[1].id) {
             _ if !cluster.has_all && members.first().is_some_and(|first| first.id < 2) => {
-                Err("the first node is not listed".into())
+                Err("node 1 must not be listed".into())
             }
-            Some(two) => Err(format!("node {} is there twice", two[0].id)),
+            Some(two) => Err(format!("node {} is listed twice", two[0].id)),
             None => Ok(cluster),
         }
     }

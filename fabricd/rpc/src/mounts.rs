@@ -70,7 +70,7 @@ impl Gate {
                 Err(TryLockError::WouldBlock) => {
                     return Err(Error::new(
                         Kind::Busy,
-                        "what came over a broken connection is still under way",
+                        "a request from a broken connection is still running",
                     ));
                 }
             }
@@ -118,13 +118,13 @@ impl<H: Host> Shared<H> {
         guest: Option<&Guest>,
     ) -> Result<(Arc<H::Session>, bool)> {
         if hello.dir.len() + hello.source.len() > ABOUT_BYTES_MAX {
-            return Err(Error::new(Kind::Invalid, "hello: names too long"));
+            return Err(Error::new(Kind::Invalid, "hello: the mount point and source names are too long"));
         }
         if hello.locks.len() > LOCKS_TOLD_MAX {
-            return Err(Error::new(Kind::Invalid, "hello: more locks than are told at once"));
+            return Err(Error::new(Kind::Invalid, "hello: too many locks in one message"));
         }
         if hello.lent.len() > LENT_FILES_MAX {
-            return Err(Error::new(Kind::Invalid, "hello: more copies than are lent"));
+            return Err(Error::new(Kind::Invalid, "hello: too many cached copies in one message"));
         }
         let mut sessions = lock(&self.mounts.sessions);
         sessions.retain(|_, session| session.strong_count() > 0);
@@ -185,7 +185,7 @@ pub(crate) fn converse<H: Host>(
     match greeting::receive(stream, Instant::now() + FRAME_DEADLINE) {
         Ok(Greeting::Known(Speech::Mount)) => {}
         Ok(Greeting::Known(Speech::Work)) if guest.is_some() => {
-            return refuse(stream, &Error::new(Kind::NotPermitted, "guests run no jobs"));
+            return refuse(stream, &Error::new(Kind::NotPermitted, "guests cannot run jobs"));
         }
         Ok(Greeting::Known(Speech::Work)) => {
             greeting::send(stream, Speech::Work)?;
@@ -287,7 +287,7 @@ fn serve_mount<H: Host>(
             if !acts {
                 return run();
             }
-            let gone = || Error::new(Kind::Io, "the client has given this connection up");
+            let gone = || Error::new(Kind::Io, "the client has abandoned this connection");
             entered.gate.pass(run).ok_or_else(gone)?
         });
         // Only an answer of its own kind has bytes behind it.
@@ -297,7 +297,7 @@ fn serve_mount<H: Host>(
         let may_know =
             if changes { may_answer(&shared.host, stream) } else { may_show(&shared.host, stream) };
         if !may_know {
-            return Err(io::Error::new(ErrorKind::TimedOut, "too few machines hear this leader"));
+            return Err(io::Error::new(ErrorKind::TimedOut, "the leader cannot reach a quorum"));
         }
         let outcome: Outcome = answer.map_err(|e| (e.kind(), e.to_string()));
         let message = encode(&outcome).map_err(io::Error::other)?;

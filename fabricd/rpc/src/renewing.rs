@@ -36,12 +36,12 @@ pub(crate) fn look(state: &Path, first: SocketAddr, shown: &[CertificateDer<'_>]
         if let Err(e) = renew(&state, first)
             && e.kind() != Kind::NotPermitted
         {
-            kos_types::log!("kos-rpc: a certificate by the cluster's new key: {e}");
+            kos_types::log!("kos-rpc: cannot renew the certificate with the cluster's new key: {e}");
         }
         RENEWS.store(false, Ordering::SeqCst);
     });
     if let Err(e) = renewing {
-        kos_types::log!("kos-rpc: a certificate by the cluster's new key: {e}");
+        kos_types::log!("kos-rpc: cannot renew the certificate with the cluster's new key: {e}");
         RENEWS.store(false, Ordering::SeqCst);
     }
 }
@@ -52,7 +52,7 @@ fn renew(state: &Path, first: SocketAddr) -> Result<()> {
     let key = KeyPair::from_pem(&fs::read_to_string(dir.join(KEY)).map_err(failed)?);
     let key = key.map_err(|e| failed(io::Error::other(e)))?.der_bytes().to_vec();
     let Told::Certificate { root, certificate, .. } = ask(state, first, &Ask::Renew { key })? else {
-        return Err(Error::new(Kind::Io, "join: an unexpected answer"));
+        return Err(Error::new(Kind::Io, "join: unexpected response from the cluster"));
     };
     // Other processes of this machine may do the same.
     let own = dir.join(format!("renewed-{}", std::process::id()));
@@ -67,16 +67,19 @@ pub(crate) fn sign_again(tls: &TlsStream, state: &Path, key: Vec<u8>) -> Result<
     let failed = |e: io::Error| Error::io("renew", &e);
     let chain = tls.peer().unwrap_or_default();
     let (Some(own), who) = (chain.first(), Who::of(&chain)) else {
-        return Err(Error::new(Kind::NotPermitted, "only members may ask for that"));
+        return Err(Error::new(Kind::NotPermitted, "only members of the cluster may make this request"));
     };
     if who == Who::Guest {
-        return Err(Error::new(Kind::Unsupported, "a guest is known by the certificate that it has"));
+        return Err(Error::new(
+            Kind::Unsupported,
+            "a guest's certificate cannot be renewed, because it identifies the guest",
+        ));
     }
     let authority = Authority::of(state).map_err(failed)?;
     let certificate = authority.sign(who, &Key(key)).map_err(failed)?;
     let signed = CertificateDer::from_pem_slice(certificate.as_bytes());
     if signed.ok().and_then(|signed| key_in(&signed)) != key_in(own) {
-        return Err(Error::new(Kind::NotPermitted, "that is another machine's key"));
+        return Err(Error::new(Kind::NotPermitted, "the public key belongs to another machine"));
     }
     Ok(Told::Certificate { root: authority.certificate().to_owned(), certificate, node: None })
 }

@@ -36,7 +36,8 @@ pub(crate) struct Guest {
 
 impl Rights {
     pub(crate) fn parse(text: &str) -> Result<Self> {
-        toml::from_str(text).map_err(|e| Error::new(Kind::Invalid, format!("a guest's rights: {e}")))
+        toml::from_str(text)
+            .map_err(|e| Error::new(Kind::Invalid, format!("cannot parse a guest's permissions: {e}")))
     }
 
     pub(crate) fn text(&self) -> String {
@@ -70,8 +71,12 @@ impl Guest {
             return Ok(None);
         };
         let name = fingerprint(own);
-        let gone =
-            |_| Error::new(Kind::NotPermitted, "this guest is let in no more: kos init makes a new token");
+        let gone = |_| {
+            Error::new(
+                Kind::NotPermitted,
+                "this guest's access was revoked; create a new token with `kos init`",
+            )
+        };
         let text = std::fs::read_to_string(file_of(state, name)).map_err(gone)?;
         Ok(Some(Self { name, rights: Rights::parse(&text)? }))
     }

@@ -153,7 +153,10 @@ impl Roster {
 
     /// Put a machine on the list that has a new certificate.
     pub(crate) fn admit(&self, chain: &[CertificateDer<'_>], at: Option<IpAddr>) -> Result<()> {
-        let key = chain.first().and_then(key_of).ok_or_else(|| Error::new(Kind::Invalid, "join: no key"))?;
+        let key = chain
+            .first()
+            .and_then(key_of)
+            .ok_or_else(|| Error::new(Kind::Invalid, "join: the certificate has no public key"))?;
         let known = Known { who: who(chain), at: at.map(|at| at.to_canonical()), forgotten: false };
         lock(&self.inner).list.machine.insert(key, known);
         self.keep()
@@ -274,12 +277,12 @@ impl Roster {
             thread::sleep(SOON);
             own.is_due.store(false, Ordering::SeqCst);
             if let Err(e) = own.keep() {
-                kos_types::log!("kos-rpc: who may come in: {e}");
+                kos_types::log!("kos-rpc: cannot update the list of allowed machines: {e}");
             }
         };
         if let Err(e) = thread::Builder::new().name("keys".into()).spawn(keep) {
             self.is_due.store(false, Ordering::SeqCst);
-            kos_types::log!("kos-rpc: who may come in: {e}");
+            kos_types::log!("kos-rpc: cannot update the list of allowed machines: {e}");
         }
     }
 
@@ -296,14 +299,14 @@ impl Roster {
         let own = Arc::clone(self);
         if let Err(e) = thread::Builder::new().name("keys".into()).spawn(move || own.ask()) {
             *asked = 0;
-            kos_types::log!("kos-rpc: who may come in: {e}");
+            kos_types::log!("kos-rpc: cannot update the list of allowed machines: {e}");
         }
     }
 
     fn ask(&self) {
         loop {
             let before = *lock(&self.asked);
-            let mut told = Err(Error::new(Kind::TimedOut, "nobody said where the leader is"));
+            let mut told = Err(Error::new(Kind::TimedOut, "the address of the leader is unknown"));
             for _ in 0..TRIES {
                 thread::sleep(PAUSE);
                 let Some(first) = followed(&self.state) else { continue };
@@ -322,7 +325,7 @@ impl Roster {
             if let Err(e) = noted
                 && e.kind() != Kind::Invalid
             {
-                kos_types::log!("kos-rpc: who may come in: {e}");
+                kos_types::log!("kos-rpc: cannot update the list of allowed machines: {e}");
             }
             let mut asked = lock(&self.asked);
             if *asked == before {

@@ -133,7 +133,7 @@ pub fn serve<H: Host>(
     connections_max: usize,
     host: H,
 ) -> Result<Server> {
-    let failed = |e: io::Error| Error::io(&format!("listen at {}", path.display()), &e);
+    let failed = |e: io::Error| Error::io(&format!("cannot listen at {}", path.display()), &e);
     let (listener, path) = socket::listen(path).map_err(failed)?;
     let mut listeners = vec![Listener::Local(listener)];
     let mut secret = [0; 32];
@@ -245,7 +245,7 @@ fn accept<H: Host>(shared: &Arc<Shared<H>>, listener: &Listener) {
                 Err(_) if shared.stopping.load(Ordering::SeqCst) => return,
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
                 Err(e) => {
-                    kos_types::log!("kos-rpc: accept: {e}; tried again");
+                    kos_types::log!("kos-rpc: cannot accept a connection: {e}; retrying");
                     thread::sleep(ACCEPT_PAUSE);
                 }
             }
@@ -296,7 +296,7 @@ fn admit<H: Host>(shared: &Arc<Shared<H>>, incoming: Incoming) -> Result<()> {
     if connections.len() >= max + CONNECTIONS_REFUSED_MAX {
         return Err(Error::new(
             Kind::Busy,
-            format!("{caller}: even of those to be refused there are too many"),
+            format!("{caller}: too many connections; closed without a response"),
         ));
     }
     let refused = incoming.refusal().or_else(|| {
@@ -378,7 +378,10 @@ fn talk<H: Host>(shared: &Shared<H>, stream: &Stream, caller: Caller) -> io::Res
             joining::serve(tls, &remote.state, &remote.has_new_node)
         }
         (Stream::Remote(tls), _) if tls.peer().is_none() => {
-            let why = Error::new(Kind::NotPermitted, "it has no certificate of this cluster: type kos join");
+            let why = Error::new(
+                Kind::NotPermitted,
+                "the caller has no certificate of this cluster; run `kos join` on its machine",
+            );
             refuse(stream, &why)
         }
         (Stream::Remote(tls), Some(remote)) if tls.protocol() == MOUNT_PROTOCOL => {
@@ -413,7 +416,10 @@ impl<H: Host> Shared<H> {
             _ = shutdown(&socket, Shutdown::Read);
             while !thread.is_finished() {
                 if Instant::now() > until {
-                    return Err(Error::new(Kind::TimedOut, "stop serving: a request does not end"));
+                    return Err(Error::new(
+                        Kind::TimedOut,
+                        "cannot stop the server: a request is still running",
+                    ));
                 }
                 thread::sleep(STOP_PAUSE);
             }

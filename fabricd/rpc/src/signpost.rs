@@ -17,7 +17,7 @@ pub(crate) fn ask(mut node: TcpStream) -> io::Result<SocketAddr> {
     node.set_read_timeout(Some(FRAME_DEADLINE))?;
     node.write_all(&QUESTION)?;
     node.take(ANSWER_BYTES).read_to_string(&mut answer)?;
-    answer.parse().map_err(|_| io::Error::new(io::ErrorKind::NotConnected, "nobody leads there"))
+    answer.parse().map_err(|_| io::Error::new(io::ErrorKind::NotConnected, "that machine knows of no leader"))
 }
 
 /// Answer, if that is what a new connection is for; says whether it was.

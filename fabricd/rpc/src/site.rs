@@ -189,7 +189,7 @@ pub fn unpack(bytes: &[u8], state: &Path) -> io::Result<()> {
         else {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "a file that is not in the state directory",
+                "a file name points outside the data directory",
             ));
         };
         write(&state.join(dir), name, text)?;

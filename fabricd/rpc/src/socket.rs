@@ -18,7 +18,7 @@ fn dir_of(path: &Path) -> &Path {
 /// Run `act` with a short name of `path`, through its open directory.
 fn short<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let Some(name) = path.file_name() else {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "no path of a socket"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a valid socket path"));
     };
     let dir = File::open(dir_of(path))?;
     act(&PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name))

@@ -76,7 +76,7 @@ impl ServerConfig {
         if written.is_some() && written != current.0 {
             match Identity::of(&self.state).and_then(|own| own.server_of(&self.protocols, self.for_all)) {
                 Ok(next) => *current = (written, next),
-                Err(e) => kos_types::log!("kos-rpc: another certificate: {e}"),
+                Err(e) => kos_types::log!("kos-rpc: cannot load the renewed certificate: {e}"),
             }
         }
         Arc::clone(&current.1)
@@ -250,7 +250,7 @@ pub(crate) fn certificates(dir: &Path, name: &str) -> Result<Vec<CertificateDer<
     let found = CertificateDer::pem_file_iter(dir.join(name))
         .and_then(Iterator::collect::<std::result::Result<Vec<_>, _>>);
     match found {
-        Ok(found) if found.is_empty() => Err(invalid(&at(dir, name), "no certificate is there")),
+        Ok(found) if found.is_empty() => Err(invalid(&at(dir, name), "no certificate was found")),
         found => found.map_err(|e| invalid(&at(dir, name), e)),
     }
 }
@@ -302,7 +302,7 @@ impl Caller {
         if stream.is_known(&self.roster, false) {
             return Ok(stream);
         }
-        Err(io::Error::new(io::ErrorKind::PermissionDenied, "this machine belongs to the cluster no more"))
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, "this machine was removed from the cluster"))
     }
 }
 

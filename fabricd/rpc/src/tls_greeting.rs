@@ -114,7 +114,7 @@ pub(crate) fn greet(mut socket: &TcpStream, mut own: impl Greeting, until: Insta
             hear(socket, &mut heard, until)?;
         }
         if Instant::now() > until {
-            return Err(io::Error::new(ErrorKind::TimedOut, "TLS: the greeting takes too long"));
+            return Err(io::Error::new(ErrorKind::TimedOut, "TLS: the handshake timed out"));
         }
     }
     let peer = own.peer_certificates().map(<[_]>::to_vec);

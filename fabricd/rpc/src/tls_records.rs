@@ -34,7 +34,7 @@ pub(crate) fn broken(e: Error) -> io::Error {
     );
     // Such a node does not lead now, and may at any time.
     if is_elsewhere {
-        return io::Error::new(ErrorKind::NotConnected, "that machine does not lead");
+        return io::Error::new(ErrorKind::NotConnected, "that machine is not the leader");
     }
     io::Error::new(ErrorKind::InvalidData, e)
 }

@@ -58,7 +58,7 @@ impl FromStr for Token {
             Some((u128::from_str_radix(root, 16).ok()?, u128::from_str_radix(secret, 16).ok()?))
         });
         let (root, secret) =
-            number.flatten().ok_or("a token has 64 hexadecimal digits, as kos init says it")?;
+            number.flatten().ok_or("expected a token of 64 hexadecimal digits, as printed by `kos init`")?;
         Ok(Self { root: root.to_be_bytes(), secret: secret.to_be_bytes() })
     }
 }
@@ -130,7 +130,10 @@ impl Token {
     pub fn remarks(state: &Path) -> io::Result<Vec<String>> {
         let say = |(left, joins, time): (u32, u32, Duration)| {
             let hours = time.as_secs().div_ceil(3600);
-            format!("{left} of {joins} machines may still join by a token of kos init, for {hours} h")
+            format!(
+                "a token from `kos init` is valid for {hours} h more: {left} \
+                 of {joins} machines may still join"
+            )
         };
         Ok(Self::waiting(state)?.into_iter().map(say).collect())
     }
@@ -173,20 +176,23 @@ pub(crate) fn redeem(state: &Path, secret: [u8; PART], is_node: bool) -> Result<
         return Ok(None);
     }
     let refused = |why: &str| Error::new(Kind::NotPermitted, why);
-    let again = "type kos init there for a new one";
+    let again = "run `kos init` on a member of the cluster to create a new one";
     let path = file_of(state, secret);
     let text = fs::read_to_string(&path).ok().filter(|_| time_left(&path).is_ok_and(|left| left.is_some()));
-    let text = text
-        .ok_or_else(|| refused(&format!("the token is older than a day or of another cluster: {again}")))?;
+    let text = text.ok_or_else(|| {
+        refused(&format!("the token is older than a day or belongs to another cluster; {again}"))
+    })?;
     let mut waiting = Waiting::parse(&text)?;
     if is_node && waiting.guest.is_some() {
         return Err(refused(
-            "the token lets a machine mount one directory, and keep no data: add --only-mount",
+            "this token only allows mounting one directory, not storing data; add --only-mount",
         ));
     }
     waiting.left = waiting.left.checked_sub(1).ok_or_else(|| match waiting.joins {
-        1 => refused(&format!("the token was used: {again}")),
-        joins => refused(&format!("the token was used by all {joins} machines that it is for: {again}")),
+        1 => refused(&format!("the token was already used; {again}")),
+        joins => {
+            refused(&format!("the token was already used by all {joins} machines that it allows; {again}"))
+        }
     })?;
     let issued = fs::metadata(&path).and_then(|about| about.modified());
     let kept = issued.and_then(|issued| {
@@ -239,7 +245,7 @@ mod tests {
     fn as_many_join_by_a_token_as_it_is_for() {
         let dir = authority();
         let join = |token: Token, is_node| redeem(dir.path(), token.secret, is_node);
-        for (joins, used) in [(1, "the token was used: "), (3, "used by all 3 machines")] {
+        for (joins, used) in [(1, "the token was already used; "), (3, "used by all 3 machines")] {
             let token = Token::issue(dir.path(), joins, None).expect("a token");
             for left in (0..joins).rev() {
                 assert_eq!(join(token, true), Ok(None));

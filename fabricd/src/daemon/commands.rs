@@ -8,29 +8,29 @@ use kos_types::{Error, Kind, NodeId, Result};
 use super::control_files::host;
 
 const HELP: &str = "\
-sync     make everything written so far stable; the write returns when it is
-collect  free the bytes of what was deleted or overwritten now
-compact  begin to join small extents and to apply changed policies now
-scrub    begin to read and check all shards now; sys/events tells when it is done
-backup   begin a backup of the metadata now; sys/events tells when it is done
+sync     make all earlier writes durable; returns when that is done
+collect  free the space of deleted and overwritten data now
+compact  start merging small extents and applying changed storage attributes
+scrub    start verifying all shards; sys/events reports the result
+backup   start a backup of the metadata; sys/events reports the result
 ";
 
 /// Of machines with GPUs, by N of /dev/nvidia<N>.
 const GPU_HELP: &str = "\
-drain-gpu N    let go of the files in this GPU's memory, as before a reset, and take none
-undrain-gpu N  take some again
+drain-gpu N    evict all files from GPU N's memory and load no more, for example before a reset
+undrain-gpu N  load files into GPU N again
 ";
 
 /// What reading that of an agent answers.
 pub(crate) const AGENT_HELP: &str = "\
-drain    give it no new jobs; what it runs goes on
-undrain  give it jobs again
+drain    start no new jobs on this worker; running jobs continue
+undrain  start jobs on this worker again
 ";
 
 /// Of nodes whose data may go to others.
 const DRAIN_HELP: &str = "\
-drain    give it no new jobs or data, and move what it has to the others; status says when it may go
-undrain  give it jobs and data again
+drain    place no new jobs or data here, and move the data away; status shows when the node can be removed
+undrain  place jobs and data on this node again
 ";
 
 /// What reading the file of a node answers, whose data may go to others where it `drains`.
@@ -46,7 +46,8 @@ fn of_gpu(line: &str, drain: impl FnOnce(u32, bool) -> Result<()>) -> Option<Res
         "undrain-gpu" => false,
         _ => return None,
     };
-    let wrong = |_| Error::new(Kind::Invalid, format!("{gpu:?}: N of /dev/nvidia<N>"));
+    let wrong =
+        |_| Error::new(Kind::Invalid, format!("{gpu:?}: expected a GPU number, the N in /dev/nvidia<N>"));
     Some(gpu.trim().parse().map_err(wrong).and_then(|minor| drain(minor, drains)))
 }
 
@@ -59,7 +60,7 @@ pub(crate) fn run(
     each_line(node, bytes, |line| match line {
         "drain" if !node.has_other_machines() => Err(Error::new(
             Kind::Unsupported,
-            "this machine has the metadata, and there is no other one that could: only others can be drained",
+            "this machine cannot be drained, because no other machine could take over its metadata",
         )),
         "drain" => drain_machine(node, workers, true),
         "undrain" => drain_machine(node, workers, false),
@@ -133,7 +134,7 @@ pub(crate) fn run_other(
 }
 
 fn unknown() -> Error {
-    Error::new(Kind::Invalid, "no such command; reading the file lists them")
+    Error::new(Kind::Invalid, "unknown command; read this file for the list of commands")
 }
 
 /// Do one after the other, up to the first that fails.

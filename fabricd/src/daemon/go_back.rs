@@ -38,7 +38,7 @@ pub(crate) fn run(args: &Args) -> ExitCode {
             return bereft.go_back(&say);
         }
         let (backup, path) = bereft.newest();
-        say(&format!("{}, of {}", path.display(), backup.time()));
+        say(&format!("{}, taken at {}", path.display(), backup.time()));
         Ok(())
     };
     let done = if args.survey {

@@ -56,7 +56,7 @@ fn keep() -> io::Result<()> {
         if ended.code().is_some() {
             return Ok(());
         }
-        kos_types::log!("fabricd: GPU memory: its holder ended, {ended}; another is started");
+        kos_types::log!("fabricd: the GPU memory process exited ({ended}); restarting it");
         thread::sleep(PAUSE);
     }
 }
@@ -73,7 +73,7 @@ fn hold(args: &Args, failed: impl Fn(io::Error) -> Error) -> Result<()> {
     let gpus = gpus::find();
     if gpus.is_empty() {
         listener.close().map_err(&failed)?;
-        return Err(Error::new(Kind::Unsupported, "GPU memory: there is no GPU that could have any"));
+        return Err(Error::new(Kind::Unsupported, "GPU memory: no usable GPU was found"));
     }
     listener.serve(gpus, args.tier_gpu).map_err(&failed)?;
     // The thread of the signals lives as long as this.

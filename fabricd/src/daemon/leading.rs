@@ -56,7 +56,7 @@ pub(super) struct Leading {
 }
 
 fn failed(e: &io::Error) -> Error {
-    Error::io("to lead: the cluster's files", e)
+    Error::io("cannot load the cluster's files to become the leader", e)
 }
 
 /// What a machine leads with.
@@ -125,7 +125,7 @@ impl Leading {
         };
         let node = Arc::new(Node::lead(&options, copy, Begins { silent, ..begins })?);
         node.events().inherit(&events);
-        node.events().add("lead", &format!("{} leads from now on", NodeId(own.id).name()));
+        node.events().add("lead", &format!("{} is now the leader", NodeId(own.id).name()));
         let workers = Arc::new(node.workers(&dir, Vec::new(), false)?);
         for id in node.others().into_iter().map(|other| other.id).filter(|id| workers.is_drained(&id.name()))
         {
@@ -152,7 +152,7 @@ impl Leading {
         let is_old = Arc::<AtomicBool>::default();
         let (joined, events) = (Arc::clone(&is_old), Arc::clone(node.events()));
         let has_new_node = Box::new(move || {
-            events.add("joined", "another node: it is given shards at once");
+            events.add("joined", "a new node joined and receives shards from now on");
             joined.store(true, Ordering::SeqCst);
         });
         let shelf = Arc::clone(&node) as Arc<dyn Shelf>;
@@ -223,7 +223,7 @@ impl Leading {
                 self.is_old.store(true, Ordering::SeqCst);
             }
             if let Err(e) = self.view.sessions.expire(Instant::now()).and_then(|()| self.tell(copy)) {
-                kos_types::log!("fabricd: while it leads: {e}; tried again");
+                kos_types::log!("fabricd: a periodic task of the leader failed: {e}; retrying");
             }
         }
         self.is_old.load(Ordering::SeqCst)
@@ -238,7 +238,7 @@ impl Leading {
         if self.began.elapsed() > MOUNT_LIMIT
             && let Err(e) = gone(fs::remove_file(&awaited))
         {
-            kos_types::log!("fabricd: {}: {e}; tried again", awaited.display());
+            kos_types::log!("fabricd: cannot remove {}: {e}; retrying", awaited.display());
         }
         if !awaited.exists() {
             self.view.sessions.resumes(false);
@@ -322,6 +322,7 @@ pub(super) fn forget(state: &Path) -> Result<()> {
 
 /// Refused where the state is no cluster's.
 pub(super) fn own(identity: Option<NodeId>, addr: SocketAddr, state: &Path) -> Result<Member> {
-    let node = identity.ok_or_else(|| Error::new(Kind::Invalid, "its certificate is no node's"))?;
+    let node = identity
+        .ok_or_else(|| Error::new(Kind::Invalid, "this machine's certificate is not a node certificate"))?;
     Ok(Member { id: node.0, addr, state: Some(state.to_owned()) })
 }

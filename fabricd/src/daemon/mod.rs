@@ -64,7 +64,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     allocator::bound_arenas();
     let mut supervised = Supervised::take(args.supervised)?;
     let Some(state) = args.state.first() else {
-        return Err(Error::new(Kind::Invalid, "no state directory"));
+        return Err(Error::new(Kind::Invalid, "no data directory was given"));
     };
     let dir = std::path::absolute(&args.mount).map_err(|e| Error::io("mount directory", &e))?;
     let files = raise_files()?;
@@ -136,7 +136,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     }
     let ending = Progress::begin("end");
     // Before the mount goes: jobs stand in it.
-    ending.waits_for("the jobs");
+    ending.waits_for("jobs to stop");
     // First who would start agents again.
     drop(keeper);
     drop(runner);
@@ -144,9 +144,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     drop(view);
     let events = Arc::clone(node.events());
     if let Err(e) = &unmounted {
-        events.add("lost", &format!("what was written and not fsynced may be lost: {e}"));
+        events.add("lost", &format!("writes that were not fsynced may be lost: {e}"));
     }
-    ending.waits_for("background work, the log's sync and memory's move to disk");
+    ending.waits_for(
+        "background work, the sync of the metadata log, and the memory tier to be written to disk",
+    );
     let closed = alone(node).and_then(Node::close);
     drop(ending);
     served?;
@@ -162,10 +164,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 fn on_join(view: &View, was_alone: bool, ends: Sender<End>) -> Box<dyn Fn() + Send + Sync> {
     let (events, state) = (Arc::clone(view.node.events()), view.state.clone());
     Box::new(move || {
-        events.add("joined", "another node: the next daemon gives it shards");
+        events.add("joined", "a new node joined and receives shards after the daemon restarts");
         // No earlier program has had this cluster.
         if was_alone && let Err(e) = finish::note(&state) {
-            events.add("cluster", &format!("{e}; type: kos upgrade --finish"));
+            events.add("cluster", &format!("{e}; run `kos upgrade --finish`"));
         }
         // Nobody listens when this one ends anyway.
         _ = ends.send(End::HandOver);
@@ -211,8 +213,10 @@ fn mount(args: &Args, view: &Arc<View>, supervised: &mut Supervised, ends: Sende
 /// The port for other machines, where the cluster's file says one.
 fn entrance(addr: SocketAddr, events: &Events) -> Option<Entrance> {
     let listener = TcpListener::bind(addr).inspect_err(|e| {
-        let what =
-            format!("listen at {addr}: {e}; no other machine can mount: mend it, then kos down and kos up");
+        let what = format!(
+            "cannot listen at {addr}: {e}; other machines cannot mount until you fix \
+             this and run `kos down` and `kos up`"
+        );
         events.add("socket", &what);
     });
     listener.ok().map(Entrance::Port)
@@ -230,7 +234,7 @@ fn listen(
     let connections = CONNECTIONS_MAX.min(CONNECTIONS_MIN + files.saturating_sub(FILES_MIN as usize) / 2);
     let server = kos_rpc::serve(socket, remote, connections, door);
     server
-        .inspect_err(|e| events.add("socket", &format!("{e}; there can be no second mount, and no jobs")))
+        .inspect_err(|e| events.add("socket", &format!("{e}; additional mounts and jobs are unavailable")))
         .ok()
 }
 
@@ -245,14 +249,14 @@ fn unmount(
     // What others have buffered comes in, then nothing more that would have to be flushed.
     ending.waits_for("requests of other mounts");
     if let Err(e) = view.sessions.retire() {
-        view.node.events().add("lost", &format!("other mounts may lose what they have not written: {e}"));
+        view.node.events().add("lost", &format!("other mounts may lose their buffered writes: {e}"));
     }
     let stopped = server.map_or(Ok(()), Server::stop);
     view.sessions.let_go();
     let served = served.and_then(|end| stopped.map(|()| end));
     view.sessions.set_local(None);
     // Also when serving failed: what programs wrote is kept.
-    ending.waits_for("the flush of what programs wrote, and the unmount");
+    ending.waits_for("buffered writes to be flushed, and the unmount");
     let unmounted = match &served {
         Ok(End::Unmounted) => mounted.finish(),
         Ok(End::Signal | End::HandOver) | Err(_) => mounted.unmount(),
@@ -263,8 +267,10 @@ fn unmount(
 /// The node with the metadata that is there.
 fn open(args: &Args, state: &Path, cluster: Cluster, resumes: bool) -> Result<Node> {
     let starting = Progress::begin("start");
-    starting
-        .waits_for(format!("the metadata in {}: if its disk hangs, see dmesg", state.join("meta").display()));
+    starting.waits_for(format!(
+        "the metadata in {} (if its disk hangs, see dmesg)",
+        state.join("meta").display()
+    ));
     let accepted = state.join(ACCEPT_LOSS);
     let options = Options {
         state: args.state.clone(),

@@ -62,8 +62,7 @@ pub(super) fn tell<T>(state: &Path, store: &ShardStore, member: &Member, run: im
             let now = status(state, store, member);
             if told.as_ref() != Some(&now) {
                 let written = publish(&state.join("status.json"), &now);
-                told =
-                    written.inspect_err(|e| kos_types::log!("fabricd: {e}; tried again")).ok().map(|()| now);
+                told = written.inspect_err(|e| kos_types::log!("fabricd: {e}; retrying")).ok().map(|()| now);
             }
         }
     };

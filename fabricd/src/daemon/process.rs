@@ -24,12 +24,15 @@ pub(super) fn raise_files() -> Result<usize> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     if let Some(max) = limit.maximum.filter(|&max| max < FILES_MIN) {
-        let what =
-            format!("start: {max} open files are too few: allow {FILES_MIN} (ulimit -Hn, LimitNOFILE=)");
+        let what = format!(
+            "cannot start: the limit of {max} open files is too low; raise it to {FILES_MIN} \
+             (ulimit -Hn, or LimitNOFILE= in systemd)"
+        );
         return Err(Error::new(Kind::Invalid, what));
     }
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    setrlimit(Resource::Nofile, raised).map_err(|e| Error::io("start: open files", &e.into()))?;
+    setrlimit(Resource::Nofile, raised)
+        .map_err(|e| Error::io("cannot raise the limit of open files", &e.into()))?;
     Ok(limit.maximum.map_or(usize::MAX, |max| max as usize))
 }
 

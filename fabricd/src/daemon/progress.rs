@@ -24,19 +24,24 @@ impl Progress {
     fn watch(what: &'static str, period: Duration, say: impl Fn(&str) + Send + 'static) -> Self {
         let (stages, next) = mpsc::channel();
         let run = move || {
-            let (mut stage, mut since) = ("its beginning".to_owned(), Instant::now());
+            let (mut stage, mut since) = ("its first step".to_owned(), Instant::now());
             loop {
                 match next.recv_timeout(period) {
                     Ok(now) => (stage, since) = (now, Instant::now()),
                     Err(RecvTimeoutError::Timeout) => {
-                        say(&format!("the {what} waits for {stage}, since {} s", since.elapsed().as_secs()));
+                        say(&format!(
+                            "the {what} waits for {stage} ({} s so far)",
+                            since.elapsed().as_secs()
+                        ));
                     }
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
             }
         };
         let thread = thread::Builder::new().name("waits".into()).spawn(run);
-        let thread = thread.inspect_err(|e| kos_types::log!("fabricd: nobody watches the {what}: {e}")).ok();
+        let thread = thread
+            .inspect_err(|e| kos_types::log!("fabricd: cannot start the progress thread for the {what}: {e}"))
+            .ok();
         Self { stages: Some(stages), thread }
     }
 
@@ -53,7 +58,7 @@ impl Drop for Progress {
     fn drop(&mut self) {
         drop(self.stages.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            kos_types::log!("fabricd: the watcher of waits panicked");
+            kos_types::log!("fabricd: the progress thread panicked");
         }
     }
 }

@@ -45,13 +45,14 @@ pub(crate) fn run(args: &Args) -> ExitCode {
         Ok(Counts { whole, damaged, lost, .. }) => {
             let list = args.to.join("rescue.txt");
             say(&format!(
-                "{whole} files are whole, {damaged} damaged, {lost} lost; which, says {}",
+                "{whole} files are intact, {damaged} damaged, {lost} lost; see {} for details",
                 list.display()
             ));
             if damaged + lost == 0 { ExitCode::SUCCESS } else { NOT_WHOLE.into() }
         }
         Err(e) => {
-            let advice = if e.kind() == Kind::NotFound { "" } else { "; the same command goes on from here" };
+            let advice =
+                if e.kind() == Kind::NotFound { "" } else { "; run the same command again to resume" };
             kos_types::log_line(format_args!("fabricd: rescue: {e}{advice}"));
             kos_types::log_written();
             ExitCode::FAILURE

@@ -53,7 +53,7 @@ pub(super) fn serve(
         match ended.recv_timeout(STATUS_PERIOD) {
             Ok(End::HandOver) if !supervised.may_hand_over() => {
                 kos_types::log!(
-                    "fabricd: SIGHUP: no supervisor keeps the mount for another daemon; this one goes on"
+                    "fabricd: ignoring SIGHUP: no supervisor can keep the mount alive during a restart"
                 );
             }
             // Another machine may have joined.
@@ -66,17 +66,18 @@ pub(super) fn serve(
                     return Ok(end);
                 }
                 if view.node.metadata().wants_restart() && supervised.may_hand_over() {
-                    events.add("restart", "the next daemon opens the metadata anew");
+                    events.add("restart", "restarting the daemon to reopen the metadata");
                     return Ok(End::HandOver);
                 }
                 if view.node.is_replaced() && !supervised.may_hand_over() {
-                    events.add("replaced", "another machine leads: this node ends");
+                    events.add("replaced", "another machine has become the leader, so this node stops");
                     return Ok(End::Signal);
                 }
                 if supervised.has_lost() {
                     events.add(
                         "supervisor",
-                        "it is gone: a crash will end the mount, until kos down and kos up",
+                        "the supervisor has exited, so the mount will not survive a crash of the \
+                         daemon; run `kos down` and `kos up` to restore it",
                     );
                     if let Err(e) = tell(None) {
                         kos_types::log!("fabricd: {RUN}: {e}");
@@ -87,7 +88,7 @@ pub(super) fn serve(
                     [&counters.bytes_written, &counters.bytes_read].map(|n| n.load(Ordering::Relaxed));
                 heap.look(moved[0].wrapping_add(moved[1]));
                 if let Err(e) = view.sessions.expire(Instant::now()) {
-                    kos_types::log!("fabricd: ending sessions: {e}; tried again");
+                    kos_types::log!("fabricd: cannot close expired sessions: {e}; retrying");
                 }
                 // One that gets old says to `kos status` that something hangs.
                 let (path, status) = (state.join("status.json"), view.status());
@@ -111,7 +112,7 @@ fn goes_on_alike(view: &View, args: &Args, supervised: &Supervised) -> Option<En
         && view.node.reads_tables_in(&view.state)
         && (args.no_jobs || supervised.may_hand_over());
     let is_time = view.finish.as_ref()?.look(&view.node, may_be).unwrap_or_else(|e| {
-        kos_types::log!("fabricd: whether all machines can keep a record: {e}; asked again");
+        kos_types::log!("fabricd: cannot check whether all machines are upgraded: {e}; retrying");
         false
     });
     // Nobody uses the mount of one beside another node, which goes on with the metadata.

@@ -65,7 +65,7 @@ impl Host for SocketHost {
             self.node.count_calls(&calls);
             return Ok(());
         }
-        let refused = || Error::new(Kind::NotPermitted, "this control file takes no writes");
+        let refused = || Error::new(Kind::NotPermitted, "this control file is read-only");
         let (file, edit) = Edit::of_path(path).map_or((path, None), |(file, edit)| (file, Some(edit)));
         match (self.file(file)?.write.as_ref().ok_or_else(refused)?, edit) {
             (WriteControl::Commands(run), None) => run(bytes, &|| self.node.sync()),

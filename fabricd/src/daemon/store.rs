@@ -49,8 +49,8 @@ pub(crate) struct Args {
 /// Why it did not start, or what its end could not save.
 pub(crate) fn run(args: Args) -> Result<()> {
     allocator::bound_arenas();
-    let first = args.state.first().ok_or_else(|| Error::new(Kind::Invalid, "no state directory"))?;
-    let first = std::path::absolute(first).map_err(|e| Error::io("state directory", &e))?;
+    let first = args.state.first().ok_or_else(|| Error::new(Kind::Invalid, "no data directory was given"))?;
+    let first = std::path::absolute(first).map_err(|e| Error::io("data directory", &e))?;
     if is_recorded(&first) {
         return run_with_record(args, &first);
     }
@@ -66,8 +66,8 @@ pub(crate) fn run(args: Args) -> Result<()> {
         cluster: Cluster::default(),
     })?;
     // Who can connect finds all that it has.
-    let listener =
-        TcpListener::bind(args.listen).map_err(|e| Error::io(&format!("listen at {}", args.listen), &e))?;
+    let listener = TcpListener::bind(args.listen)
+        .map_err(|e| Error::io(&format!("cannot listen at {}", args.listen), &e))?;
     store.serve(listener, &identity)?;
     let (addr, state) = (args.listen, first);
     let own = identity.node().map(|node| Member { id: node.0, addr, state: Some(state.clone()) });
@@ -82,7 +82,7 @@ pub(crate) fn run(args: Args) -> Result<()> {
             end => break end,
         }
         if let Some(Err(e)) = here.as_mut().map(|here| here.look(&store)) {
-            kos_types::log!("fabricd: {e}; tried again");
+            kos_types::log!("fabricd: {e}; retrying");
         }
     };
     if let Some(here) = here {
@@ -129,10 +129,10 @@ fn run_with_record(args: Args, first: &Path) -> Result<()> {
     ShardStore::split(&options)?;
     let mut store = once_free(|| ShardStore::open(&options))?;
     let (copy, roles) = store.join_copies(Identity::of(first)?, args.listen)?;
-    let joined =
-        Belonging::of(first)?.ok_or_else(|| Error::new(Kind::Invalid, "it has joined no cluster"))?;
+    let joined = Belonging::of(first)?
+        .ok_or_else(|| Error::new(Kind::Invalid, "this machine has not joined a cluster"))?;
     let addr = if joined.everywhere { at_all(args.listen) } else { args.listen };
-    let bind = || TcpListener::bind(addr).map_err(|e| Error::io(&format!("listen at {addr}"), &e));
+    let bind = || TcpListener::bind(addr).map_err(|e| Error::io(&format!("cannot listen at {addr}"), &e));
     store.serve(once_free(bind)?, &identity)?;
     begin_cluster(first, &copy, &own)?;
     let here = Here { state: first, mount: &joined.mount, own: &own, copy: &copy, store: &store };
@@ -171,9 +171,9 @@ fn needs_resync(copy: &kos_copies::Member, own: NodeId) -> bool {
 fn begin_anew() -> Result<()> {
     let mut words = std::env::args_os();
     let program = words.next().unwrap_or_default();
-    let own = std::env::current_exe().map_err(|e| Error::io("own path", &e))?;
+    let own = std::env::current_exe().map_err(|e| Error::io("cannot find the path of this program", &e))?;
     kos_types::log_written();
-    Err(Error::io("begin anew", &Command::new(own).arg0(program).args(words).exec()))
+    Err(Error::io("cannot restart the daemon", &Command::new(own).arg0(program).args(words).exec()))
 }
 
 /// The same port at all addresses of this machine.
@@ -207,7 +207,7 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
             end => break end.unwrap_or(End::Signal),
         }
         if store.is_left() {
-            kos_types::log!("fabricd: the cluster went on without this machine: it begins anew");
+            kos_types::log!("fabricd: the cluster continued without this machine; restarting to rejoin it");
             break End::Unmounted;
         }
         if started.elapsed() > RESYNC_DELAY && needs_resync(copy, NodeId(own.id)) {
@@ -217,7 +217,7 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
             break End::Unmounted;
         }
         if let Err(e) = predecessor.look(store, copy.record().and_then(|record| Some(record.leader?.1))) {
-            kos_types::log!("fabricd: to call the machine that led before: {e}; tried again");
+            kos_types::log!("fabricd: cannot contact the previous leader: {e}; retrying");
         }
         for role in roles.try_iter() {
             match role {
@@ -226,7 +226,7 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
                 }
                 Role::Follows => begins = None,
                 Role::Failed(why) => {
-                    return Err(Error::new(Kind::Io, format!("the copy of the metadata: {why}")));
+                    return Err(Error::new(Kind::Io, format!("the metadata replica failed: {why}")));
                 }
             }
         }
@@ -245,7 +245,7 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
             match Leading::begin(here, begins, &mut predecessor) {
                 Ok(begun) => leads = Some(begun),
                 Err(e) => {
-                    kos_types::log!("fabricd: to lead: {e}; tried again");
+                    kos_types::log!("fabricd: cannot take over as the leader: {e}; retrying");
                     thread::sleep(PERIOD);
                 }
             }

@@ -61,17 +61,17 @@ pub(crate) fn hand_over(mounted: &Mounted, View { node, sessions, .. }: &View) -
     let ending = Progress::begin("hand-over");
     // They would discard what the metadata does not take now, and does after the restart.
     if !node.metadata().wants_restart() {
-        ending.waits_for("the flush of what programs of other mounts wrote");
+        ending.waits_for("other mounts to flush their buffered writes");
         if let Err(e) = sessions.hold() {
-            node.events().add("lost", &format!("other mounts may lose what they have not written: {e}"));
+            node.events().add("lost", &format!("other mounts may lose their buffered writes: {e}"));
         }
     }
-    ending.waits_for("the flush of what programs wrote");
+    ending.waits_for("buffered writes to be flushed");
     if let Err(e) = mounted.flush_all() {
-        node.events().add("hand-over", &format!("not all could be flushed: {e}"));
+        node.events().add("hand-over", &format!("some buffered writes could not be flushed: {e}"));
     }
     node.events()
-        .add("hand-over", &format!("pid {} leaves the mount to the next daemon", std::process::id()));
+        .add("hand-over", &format!("pid {} hands the mount over to the next daemon", std::process::id()));
     kos_types::log_written();
     #[expect(unsafe_code, reason = "no safe wrapper of _exit")]
     // SAFETY: it takes a number. Nothing is unwound and no handler runs: threads still use what those would free.

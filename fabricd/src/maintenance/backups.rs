@@ -46,9 +46,13 @@ fn home(state: &Path) -> &Path {
 
 /// A backup shows that there were files: new tables would have all nodes free their shards.
 pub(crate) fn refuse_new_tables(state: &Path) -> Result<()> {
-    let all = backups::list(home(state)).map_err(|e| Error::io("open: backups of the metadata", &e))?;
+    let all = backups::list(home(state)).map_err(|e| Error::io("cannot list the metadata backups", &e))?;
     let Some(newest) = all.first() else { return Ok(()) };
-    let what = format!("open: {} has no metadata, and had some at {}", state.display(), newest.time());
+    let what = format!(
+        "open: {} has no metadata, although a backup shows that it had metadata at {}",
+        state.display(),
+        newest.time()
+    );
     Err(Error::new(Kind::Io, what))
 }
 
@@ -65,7 +69,7 @@ pub(crate) fn start(node: &Arc<NodeState>, state: &Path) -> Result<Worker> {
             let done = work.round(is_asked, stop);
             look = Instant::now() + if done.is_ok() { LOOK } else { RETRY };
             if let Some(e) = done.err().filter(|_| !stop.is_set()) {
-                work.node.events.add("backup", &format!("none was made of the metadata: {e}"));
+                work.node.events.add("backup", &format!("cannot back up the metadata: {e}"));
             }
         }
     })
@@ -86,7 +90,7 @@ impl Work {
         }
         let state = self.state.clone();
         let list = move |_: &_| {
-            backups::list(home(&state)).map_err(|e| Error::io("backup: those that are there", &e))
+            backups::list(home(&state)).map_err(|e| Error::io("cannot list the metadata backups", &e))
         };
         let all = apart(stop, list)?;
         let is_new = is_asked || backups::is_due(&all, self.next()?);
@@ -106,7 +110,9 @@ impl Work {
                 Err(e) if e.kind() == Kind::TimedOut => continue,
                 // Its disk is full, or its program an earlier one: it is offered the next.
                 Err(e) if e.kind() != Kind::Exists => {
-                    self.node.events.add("backup", &format!("that of the metadata is not kept: {e}"));
+                    self.node
+                        .events
+                        .add("backup", &format!("cannot store the metadata backup on another node: {e}"));
                 }
                 _ => count += 1,
             }
@@ -114,8 +120,10 @@ impl Work {
         }
         if is_new {
             let path = backup.path(home(&self.state));
-            let others = if count > 0 { format!("; {count} nodes were given it") } else { String::new() };
-            self.node.events.add("backup", &format!("the metadata is in {}{others}", path.display()));
+            let others = if count > 0 { format!("; copied to {count} nodes") } else { String::new() };
+            self.node
+                .events
+                .add("backup", &format!("the metadata is backed up in {}{others}", path.display()));
         }
         Ok(())
     }
@@ -128,7 +136,9 @@ impl Work {
     fn make(&self, stop: &Stop) -> Result<Backup> {
         // Else files that were just written are empty in it. One that lacks what a silent mount has is better than none.
         if let Some(Err(e)) = self.node.snapshots.flush.get().map(|flush| flush()) {
-            kos_types::log!("fabricd: a backup is made without what a mount has not written: {e}");
+            kos_types::log!(
+                "fabricd: the backup omits the buffered writes of a mount that could not flush: {e}"
+            );
         }
         let (db, state, backup) = (Arc::clone(&self.node.db), self.state.clone(), self.next()?);
         match apart(stop, move |wanted| write(&db, &state, backup, wanted)) {
@@ -184,11 +194,11 @@ fn files(state: &Path) -> Result<Vec<Pair>> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(vec![(site::SITE.into(), site::pack(state)?)]),
         Err(e) => Err(e),
     };
-    read().map_err(|e| Error::io("backup: the cluster's files", &e))
+    read().map_err(|e| Error::io("backup: cannot read the cluster's files", &e))
 }
 
 fn ends() -> Error {
-    Error::new(Kind::TimedOut, "backup: the node ends")
+    Error::new(Kind::TimedOut, "backup: the node is stopping")
 }
 
 /// Do what may hang with a disk in a thread that the node's end does not wait for. It is wanted as long as its argument lives.
@@ -200,12 +210,17 @@ fn apart<T: Send + 'static>(
     let weak = Arc::downgrade(&wanted);
     // Nobody listens to one that comes after the end.
     let run = move || drop(tell.send(act(&weak)));
-    thread::Builder::new().name("backup".into()).spawn(run).map_err(|e| Error::io("backup: thread", &e))?;
+    thread::Builder::new()
+        .name("backup".into())
+        .spawn(run)
+        .map_err(|e| Error::io("cannot start the backup thread", &e))?;
     while !stop.is_set() {
         match done.recv_timeout(PERIOD) {
             Ok(done) => return done,
             Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => return Err(Error::new(Kind::Io, "backup: it panicked")),
+            Err(RecvTimeoutError::Disconnected) => {
+                return Err(Error::new(Kind::Io, "the backup thread panicked"));
+            }
         }
     }
     drop(wanted);

@@ -24,7 +24,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                 Ok(true) => PERIOD,
                 Ok(false) => REST,
                 Err(e) => {
-                    kos_types::log!("fabricd: evening out the disks: {e}; tried again");
+                    kos_types::log!("fabricd: cannot rebalance the disks: {e}; retrying");
                     REST
                 }
             };

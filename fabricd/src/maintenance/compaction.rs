@@ -49,7 +49,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                     node.counters.compact_passes.fetch_add(1, Ordering::Relaxed);
                 }
                 Ok(false) => return,
-                Err(e) => kos_types::log!("fabricd: compaction: {e}; again in {PASS:?}"),
+                Err(e) => kos_types::log!("fabricd: compaction failed: {e}; retrying in {PASS:?}"),
             }
             ended = Instant::now();
         }
@@ -97,7 +97,7 @@ impl Pass<'_> {
     /// Answers false when the worker is to end.
     fn run(&self) -> Result<bool> {
         if !self.node.stripes.has_room()? {
-            return Err(Error::new(Kind::NoSpace, "less than a twentieth of the space is free"));
+            return Err(Error::new(Kind::NoSpace, "less than 5% of the space is free"));
         }
         let mut used = HashMap::new();
         let counted = self.each(|_, _, put, stripe| {
@@ -218,7 +218,10 @@ impl Pass<'_> {
         if policy.pin == Pin::Ram
             && !self.node.stripes.tiers().shares.has_room(policy.share, coded(policy, len))
         {
-            return Err(Error::new(Kind::NoSpace, "compact: pinned, and its share of memory is full"));
+            return Err(Error::new(
+                Kind::NoSpace,
+                "compact: the file is pinned, and its share of the memory tier is full",
+            ));
         }
         let off = extents.first().map_or(0, |first| first.off);
         let mut data = vec![0; len as usize];

@@ -54,7 +54,9 @@ pub(crate) fn destage(node: &NodeState, all: bool) {
     result = result.and(last);
     node.staged.left(&leaving);
     if let Err(e) = result {
-        kos_types::log!("fabricd: small writes stay with the metadata: {e}; again in {REST:?}");
+        kos_types::log!(
+            "fabricd: cannot move small writes from the metadata into stripes: {e}; retrying in {REST:?}"
+        );
     }
 }
 

@@ -90,7 +90,7 @@ pub(crate) fn start<O: Owner>(
             let done = following.round(stop);
             pause = if done.is_ok() { PERIOD } else { RETRY };
             if let Err(e) = done {
-                kos_types::log!("fabricd: state directories that come and go: {e}; tried again");
+                kos_types::log!("fabricd: cannot add or drain data directories: {e}; retrying");
             }
         }
     })
@@ -154,8 +154,12 @@ impl<O: Owner> Following<O> {
         for disk in list.all().iter().filter(|disk| !disk.is_gone()) {
             let (before, dir) = (self.disks.find(&disk.dir), disk.dir.display());
             match (before.is_some_and(Disk::is_used), disk.leaves) {
-                (true, true) => events.add("disk", &format!("what {dir} has goes to the others")),
-                (false, false) => events.add("disk", &format!("{dir} gets its share")),
+                (true, true) => {
+                    events.add("disk", &format!("{dir} is draining: its data is moving to the other disks"))
+                }
+                (false, false) => {
+                    events.add("disk", &format!("{dir} is now in use and receives its share of the data"))
+                }
                 _ => {}
             }
             if before.is_none_or(Disk::is_gone) {
@@ -176,7 +180,10 @@ impl<O: Owner> Following<O> {
         for disk in self.disks.others().filter(works) {
             let (list, dir) = (self.disks.clone(), disk.dir.clone());
             if let Err(e) = on_disk(move || list.tell(&dir)) {
-                kos_types::log!("fabricd: {}: the list of state directories: {e}", disk.dir.display());
+                kos_types::log!(
+                    "fabricd: {}: cannot write the list of data directories: {e}",
+                    disk.dir.display()
+                );
             }
         }
     }
@@ -219,9 +226,11 @@ impl<O: Owner> Following<O> {
         list.forget(&disk.dir);
         list.write().map_err(io)?;
         // One that is broken goes as it is.
-        let stays =
-            cleared.err().map(|e| format!("; not all could be removed there: {e}")).unwrap_or_default();
-        events.add("disk", &format!("{} is closed: it may go{stays}", disk.dir.display()));
+        let stays = cleared
+            .err()
+            .map(|e| format!("; some of its files could not be deleted: {e}"))
+            .unwrap_or_default();
+        events.add("disk", &format!("{} is drained and can be removed{stays}", disk.dir.display()));
         drop((copied, lock));
         self.disks = list;
         self.tell();
@@ -243,7 +252,9 @@ pub(crate) fn status(tiers: &Tiers, db: &Db) -> Vec<DiskStatus> {
         let failed = places.iter().find_map(|place| place.failed.clone());
         let is_left = places.iter().any(|place| tiers.is_left(place.place));
         let is_read = is_left && db.dir().starts_with(&dir);
-        let why = is_read.then(|| "the metadata is read there: kos down, then kos up".to_owned());
+        let why = is_read.then(|| {
+            "the node still reads its metadata from this disk; run `kos down`, then `kos up`".to_owned()
+        });
         DiskStatus {
             dir: dir.to_string_lossy().into_owned(),
             state: match &failed {
@@ -272,5 +283,5 @@ fn read(first: &Path, seen: Option<FileId>) -> io::Result<Option<(FileId, Option
 /// Do something on a disk that may hang.
 fn on_disk(act: impl FnOnce() -> io::Result<()> + Send + 'static) -> Result<()> {
     let asked = DiskQueues::new("list").writes.ask(act, drop)?;
-    asked.wait_for(WRITE_LIMIT)?.map_err(|e| Error::io("state directory", &e))
+    asked.wait_for(WRITE_LIMIT)?.map_err(|e| Error::io("data directory", &e))
 }

@@ -26,10 +26,10 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         while stop.sleep(PERIOD) {
             node.stripes.expire();
             if let Err(e) = reap(&node) {
-                kos_types::log!("fabricd: dropping a large file: {e}; the next start does it");
+                kos_types::log!("fabricd: cannot free a large deleted file: {e}; the next start frees it");
             }
             if let Err(e) = prune(&node) {
-                kos_types::log!("fabricd: dropping old versions: {e}; it goes on in {PERIOD:?}");
+                kos_types::log!("fabricd: cannot delete old metadata versions: {e}; retrying in {PERIOD:?}");
             }
             // A clock before 1970 collects nothing until it is set.
             let before = u64::try_from(now().secs).unwrap_or(0);
@@ -37,7 +37,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             swept = if before < swept { 0 } else { swept };
             match collect(&node, (swept, before)) {
                 Ok(()) => swept = before.saturating_sub(COMMIT_SECS_MAX),
-                Err(e) => kos_types::log!("fabricd: collecting garbage: {e}; it goes on in {PERIOD:?}"),
+                Err(e) => kos_types::log!("fabricd: garbage collection failed: {e}; retrying in {PERIOD:?}"),
             }
         }
     })

@@ -47,7 +47,7 @@ pub(crate) fn start(state: &Arc<NodeState>) -> Result<Vec<Worker>> {
                     && let Some(ino) = state.near.next_spread()
                 {
                     if let Err(e) = state.near.spread(&*state.db, nodes, ino, || !stop.is_set()) {
-                        kos_types::log!("fabricd: copies of what is below inode {}: {e}", ino.0);
+                        kos_types::log!("fabricd: cannot cache the files under inode {}: {e}", ino.0);
                     }
                 }
                 if nth == 0 && halved.elapsed() >= HOUR {
@@ -65,7 +65,10 @@ pub(crate) fn start(state: &Arc<NodeState>) -> Result<Vec<Worker>> {
                 if let Err(e) = &exchanged
                     && !failed
                 {
-                    kos_types::log!("fabricd: copies on node {}: {e}; asked again", node.client.node().0);
+                    kos_types::log!(
+                        "fabricd: cannot update the cached copies on node {}: {e}; retrying",
+                        node.client.node().0
+                    );
                 }
                 failed = exchanged.is_err();
             }

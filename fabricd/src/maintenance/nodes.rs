@@ -99,18 +99,18 @@ impl<'a> Watch<'a> {
             // It was drained, and has gone.
             News::Silent | News::Lost if self.node.may_go() => {}
             News::Back => {
-                self.say("is there");
+                self.say("is reachable");
                 (self.compares, self.judges, self.follows) = (true, true, false);
             }
             News::Silent => self.say("does not answer"),
             News::Lost => {
-                self.say("stays away: what it has is written anew");
+                self.say("is still unreachable: rebuilding its shards on other nodes where possible");
                 self.judges = true;
             }
         }
         let hangs = self.node.hangs();
         if !std::mem::replace(&mut self.hung, hangs) && hangs {
-            self.say("is given no shards: its disk does not answer");
+            self.say("receives no new shards: its disk does not answer");
         }
     }
 
@@ -148,7 +148,7 @@ impl<'a> Watch<'a> {
                 }
                 self.undecided = compared.undecided;
             }
-            Err(e) => kos_types::log!("fabricd: {}: what it has: {e}; asked again", self.name),
+            Err(e) => kos_types::log!("fabricd: {}: cannot check its shards: {e}; retrying", self.name),
         }
     }
 
@@ -160,7 +160,7 @@ impl<'a> Watch<'a> {
                     self.judges = false;
                     self.node.is_judged();
                 }
-                Err(e) => kos_types::log!("fabricd: how stripes are: {e}; looked at again"),
+                Err(e) => kos_types::log!("fabricd: cannot check the redundancy of stripes: {e}; retrying"),
             }
         }
         if !self.compares && !self.judges {
@@ -179,11 +179,14 @@ impl<'a> Watch<'a> {
         if self.were_drained.0 && !self.judges && self.node.answers() {
             match self.node.look_for_shards() {
                 Ok(true) if self.state.db.is_elected() => {
-                    self.say("is empty; `kos status` says when it may go")
+                    self.say("is empty; `kos status` shows when it can be removed")
                 }
-                Ok(true) => self.say("is empty: it may go"),
+                Ok(true) => self.say("is drained and can be removed"),
                 Ok(false) => {}
-                Err(e) => kos_types::log!("fabricd: {}: whether it is empty: {e}; asked again", self.name),
+                Err(e) => kos_types::log!(
+                    "fabricd: {}: cannot check whether it is drained: {e}; retrying",
+                    self.name
+                ),
             }
         }
     }

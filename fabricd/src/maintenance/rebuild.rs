@@ -85,7 +85,7 @@ fn round(node: &NodeState, stop: &Stop, said: &mut Redundancy) {
     if before.is_some_and(|before| is_news(*said, before, now)) {
         match failure {
             Some((id, e)) => {
-                let what = format!("{now}; stripe {:#x}: {e}; tried again every {RETRY:?}", id.0);
+                let what = format!("{now}; stripe {:#x}: {e}; retrying every {RETRY:?}", id.0);
                 node.events.add("unrepaired", &what);
             }
             None => node.events.add("rebuilt", &now.to_string()),

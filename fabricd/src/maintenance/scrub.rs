@@ -66,7 +66,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                 asked = asked_now;
             }
             if let Err(e) = run(&node, stop, &mut pass, asked) {
-                kos_types::log!("fabricd: scrub: {e}; it goes on in {PERIOD:?}");
+                kos_types::log!("fabricd: scrub failed: {e}; resuming in {PERIOD:?}");
             }
         }
     })
@@ -96,7 +96,7 @@ fn run(node: &NodeState, stop: &Stop, pass: &mut Pass, asked: bool) -> Result<()
             pass.next = None;
             node.counters.scrub_passes.fetch_add(1, Ordering::Relaxed);
             let found = node.counters.scrub_bad.load(Ordering::Relaxed) - found;
-            node.events.add("scrubbed", &format!("all shards are read; {found} of them were damaged"));
+            node.events.add("scrubbed", &format!("all shards were checked; {found} of them were damaged"));
         }
         node.db.write([(NOTE.to_vec(), Some(pass.encode()))])?;
     }

@@ -41,7 +41,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                     Ok(()) => _ = node.counters.copies_made.fetch_add(1, Ordering::Relaxed),
                     // It was unsealed, is gone, or finds no room.
                     Err(e) if matches!(e.kind(), Kind::Stale | Kind::NoSpace | Kind::Interrupted) => (),
-                    Err(e) => node.events.add("uncopied", &format!("copy of inode {}: {e}", ino.0)),
+                    Err(e) => node.events.add("uncopied", &format!("cached copy of inode {}: {e}", ino.0)),
                 }
                 if !stop.sleep(STEP) {
                     return;
@@ -55,7 +55,7 @@ fn copy(node: &NodeState, stop: &Stop, ino: Ino, pushes: bool) -> Result<()> {
     let attr = read::inode(&*node.db, ino)?.attr;
     let Some(path) = node.copies.unfinished() else { return Ok(()) };
     if !attr.sealed || attr.size < BYTES_MIN {
-        return Err(Error::new(Kind::Stale, "copy: not sealed, or small"));
+        return Err(Error::new(Kind::Stale, "cache: the file is not sealed, or is too small"));
     }
     let (bytes, dense) = bytes_of(&attr);
     make_room(node, bytes, pushes)?;
@@ -87,7 +87,7 @@ fn make_room(node: &NodeState, bytes: u64, pushes: bool) -> Result<()> {
         node.copies.shrink(short);
     }
     if missing()? > 0 {
-        return Err(Error::new(Kind::NoSpace, "copy: no room in memory"));
+        return Err(Error::new(Kind::NoSpace, "cache: not enough space in the memory tier"));
     }
     Ok(())
 }
@@ -116,10 +116,10 @@ fn go_on(node: &NodeState, stop: &Stop, (ino, size): (Ino, u64), until: Instant)
     let mut pause = STEP;
     loop {
         if !stop.sleep(pause) {
-            return Err(Error::new(Kind::Interrupted, "copy: the node ends"));
+            return Err(Error::new(Kind::Interrupted, "cache: the node is stopping"));
         }
         if !node.copies.is_making(ino) {
-            return Err(Error::new(Kind::Stale, "copy: the file is not sealed any more"));
+            return Err(Error::new(Kind::Stale, "cache: the file is no longer sealed"));
         }
         let is_drawn = || node.near.holders(ino).iter().any(|&(_, there)| there < size);
         if Instant::now() >= until || !is_drawn() {
@@ -141,19 +141,19 @@ fn fill(node: &NodeState, stop: &Stop, (ino, size, dense): (Ino, u64, bool), to:
             continue;
         }
         next = end;
-        let mut map =
-            mapped_file::map(to, start, (end - start) as usize).map_err(|e| Error::io("copy: map", &e))?;
+        let mut map = mapped_file::map(to, start, (end - start) as usize)
+            .map_err(|e| Error::io("cache: cannot map the cached copy", &e))?;
         if map.advise(if dense { Advice::HugePage } else { Advice::NoHugePage }).is_err()
             && dense
             && start == 0
         {
-            kos_types::log!("fabricd: this kernel has no huge pages: copies are read slower");
+            kos_types::log!("fabricd: this kernel has no huge pages, so reads of cached copies are slower");
         }
         let mut at = start;
         while at < end {
             let extents = read::extents(&*node.db, ino, at, end - at)?.extents;
             if extents.is_empty() {
-                return Err(Error::new(Kind::Stale, "copy: the file is shorter now"));
+                return Err(Error::new(Kind::Stale, "cache: the file was truncated"));
             }
             for extent in &extents {
                 go_on(node, stop, (ino, size), until)?;
@@ -187,7 +187,7 @@ fn fill_extent(
     // A store into a page that there is no memory for would be a signal, and this an error.
     let first = off / BLOCK_BYTES * BLOCK_BYTES;
     to.advise_range(Advice::PopulateWrite, first, range.end - first)
-        .map_err(|e| Error::new(Kind::NoSpace, format!("copy: {e}")))?;
+        .map_err(|e| Error::new(Kind::NoSpace, format!("cache: cannot allocate memory: {e}")))?;
     match &extent.source {
         Source::Hole => (),
         Source::Inline(bytes) => to[range].copy_from_slice(bytes),

@@ -42,13 +42,17 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                 match take(&node, taken.filter(|_| !asked)) {
                     Ok(true) => taken = Some(Instant::now()),
                     Ok(false) => {}
-                    Err(e) => kos_types::log!("fabricd: the snapshot that is due: {e}; again in {LOOK:?}"),
+                    Err(e) => kos_types::log!(
+                        "fabricd: cannot take the scheduled snapshot: {e}; retrying in {LOOK:?}"
+                    ),
                 }
             }
             if Instant::now() >= measure {
                 let begun = Instant::now();
                 if let Err(e) = keep_room(&node) {
-                    kos_types::log!("fabricd: what snapshots hold: {e}; again in {MEASURE:?}");
+                    kos_types::log!(
+                        "fabricd: cannot check the space that snapshots use: {e}; retrying in {MEASURE:?}"
+                    );
                 }
                 measure = Instant::now() + MEASURE.max(begun.elapsed() * MEASURE_PART);
             }
@@ -64,7 +68,9 @@ fn take(node: &NodeState, last: Option<Instant>) -> Result<bool> {
     }
     // One that lacks what a silent mount has is better than none.
     if let Some(Err(e)) = node.snapshots.flush.get().map(|flush| flush()) {
-        kos_types::log!("fabricd: a snapshot is taken without what a mount has not written: {e}");
+        kos_types::log!(
+            "fabricd: the snapshot omits the buffered writes of a mount that could not flush: {e}"
+        );
     }
     destage::destage(node, true);
     if node.snapshots.asked.load(Ordering::Relaxed) {
@@ -128,7 +134,7 @@ pub(crate) fn give_back(node: &NodeState, pin: Pin, bytes: u64) -> Result<bool> 
         return Ok(false);
     }
     for name in automatic::names(&*node.db)?.into_iter().take(count) {
-        let said = format!("{} is dropped: what it holds is needed", String::from_utf8_lossy(&name));
+        let said = format!("{} was deleted to free space", String::from_utf8_lossy(&name));
         match node.propose(Op::DropSnapshot { name }) {
             // Somebody else was quicker.
             Err(e) if e.kind() == Kind::NotFound => {}

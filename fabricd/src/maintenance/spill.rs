@@ -30,7 +30,10 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             pause = match round(&node, stop, &mut said) {
                 Ok(()) => PERIOD,
                 Err(e) => {
-                    node.events.add("unspilled", &format!("memory tier: {e}; tried again in {RETRY:?}"));
+                    node.events.add(
+                        "unspilled",
+                        &format!("cannot move data from the memory tier to disk: {e}; retrying in {RETRY:?}"),
+                    );
                     RETRY
                 }
             };
@@ -71,7 +74,7 @@ fn shrink(
         let start = Instant::now();
         let Some(bytes) = spill(&node.stripes, node, share, used - low)? else { break };
         if bytes > 0 && said.is_none_or(|when| when.elapsed() >= SAY) {
-            let what = "what was used least lately moves to disk";
+            let what = "moving the least recently used data to disk";
             node.events.add("spilling", &format!("{used} of {total} bytes of {name} are used: {what}"));
             *said = Some(start);
         }

@@ -69,7 +69,7 @@ fn pack(part: &mut Vec<u8>, piece: &mut Vec<u8>) {
 }
 
 fn damaged() -> io::Error {
-    io::Error::other("it is damaged")
+    io::Error::other("the backup is damaged")
 }
 
 /// The pairs of the next part.
@@ -108,11 +108,13 @@ pub(crate) fn unpack(backup: &Path, dir: &Path) -> Result<(DB, Vec<Pair>)> {
     let mut begin = [0; BEGIN.len()];
     from.read_exact(&mut begin).map_err(failed)?;
     if begin != BEGIN {
-        return Err(failed(io::Error::other("it is damaged, or of a later version of kosfs")));
+        return Err(failed(io::Error::other(
+            "the backup is damaged, or was written by a later version of kosfs",
+        )));
     }
     let files = next_part(&mut from).map_err(failed)?;
     gone(fs::remove_dir_all(dir)).map_err(|e| Error::io(&dir.display().to_string(), &e))?;
-    let tables = DB::open(&options(), dir).map_err(db::io("metadata: of a backup"))?;
+    let tables = DB::open(&options(), dir).map_err(db::io("metadata: cannot restore the backup"))?;
     let mut unlogged = WriteOptions::default();
     unlogged.disable_wal(true);
     loop {
@@ -122,7 +124,7 @@ pub(crate) fn unpack(backup: &Path, dir: &Path) -> Result<(DB, Vec<Pair>)> {
         }
         let mut batch = WriteBatch::default();
         pairs.iter().for_each(|(key, value)| batch.put(key, value));
-        tables.write_opt(batch, &unlogged).map_err(db::io("metadata: of a backup"))?;
+        tables.write_opt(batch, &unlogged).map_err(db::io("metadata: cannot restore the backup"))?;
     }
     // Zeros in the place of a part must not pass for the end.
     if from.read(&mut [0]).map_err(failed)? > 0 {

@@ -19,8 +19,8 @@ pub(crate) struct Copy {
 /// Add what to type for going on without what is lost.
 pub(crate) fn damaged(what: &str) -> Error {
     let what = format!(
-        "{what}. Nothing was changed. If there is a copy of the directory, put it back; to go on without what is \
-         lost, type: kos up --accept-loss"
+        "{what}. Nothing was changed. If you have a copy of the directory, restore it. To \
+         continue without the lost data, run `kos up --accept-loss`"
     );
     Error::new(Kind::Io, what)
 }
@@ -35,8 +35,7 @@ pub(crate) fn newest(copies: &[Option<Copy>], accepts_loss: bool) -> Result<Opti
     if whole.is_empty() {
         let unfinished = all().next().map(|(_, copy)| copy.dir.display().to_string());
         return unfinished.map_or(Ok(None), |dir| {
-            let what =
-                format!("metadata: {dir} was still being made, and the copy it was made from is missing");
+            let what = format!("metadata: the mirror in {dir} is incomplete, and its source is missing");
             Err(Error::new(Kind::Io, format!("{what}: is a directory not mounted?")))
         });
     }
@@ -48,8 +47,9 @@ pub(crate) fn newest(copies: &[Option<Copy>], accepts_loss: bool) -> Result<Opti
         return Err(Error::new(
             Kind::Io,
             format!(
-                "metadata: {dirs} each went on without the other, and hold different changes. Nothing was changed. \
-                 Decide which one to keep, and move the other away, as in: mv {last} {last}.other"
+                "metadata: the mirrors {dirs} were used separately and hold different changes. \
+                 Nothing was changed. Decide which one to keep and move the other away, for \
+                 example: mv {last} {last}.other"
             ),
         ));
     }
@@ -102,7 +102,7 @@ mod tests {
     fn what_was_synced_is_not_given_up_unasked() {
         let two = [copy(&[1, 2], Some(5)), copy(&[1, 3], Some(5))];
         let refused = newest(&two, true).expect_err("each went on alone");
-        assert!(refused.step().contains("/Ok(5) and /Ok(5) each went on"), "{refused}");
+        assert!(refused.step().contains("/Ok(5) and /Ok(5) were used separately"), "{refused}");
         let behind = [copy(&[1, 2], None), copy(&[1], Some(5))];
         let refused = newest(&behind, false).expect_err("the other one is older");
         assert!(refused.step().contains("kos up --accept-loss"), "{refused}");

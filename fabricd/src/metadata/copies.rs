@@ -35,8 +35,11 @@ pub(crate) struct Copies {
 /// `Io` also where the one that is there went on alone: its disk may have come back only now.
 pub(crate) fn make_room(dir: &Path, epochs: &Epochs) -> Result<()> {
     if Epochs::read(dir).is_ok_and(|there| there.is_some_and(|there| !epochs.covers(&there))) {
-        let what =
-            format!("metadata: {} holds changes that are not here, and is left as it is", dir.display());
+        let what = format!(
+            "metadata: the mirror in {} holds changes that the active \
+             metadata lacks, so it was not overwritten",
+            dir.display()
+        );
         return Err(Error::new(Kind::Io, what));
     }
     clear(dir, &Epochs::default())
@@ -44,7 +47,7 @@ pub(crate) fn make_room(dir: &Path, epochs: &Epochs) -> Result<()> {
 
 /// Begin a copy, whatever is there. What is known of these epochs stays known.
 pub(crate) fn clear(dir: &Path, epochs: &Epochs) -> Result<()> {
-    let io = |e| Error::io("metadata: make a copy", &e);
+    let io = |e| Error::io("metadata: cannot create a mirror", &e);
     match std::fs::remove_dir_all(dir) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(io(e)),
         // Where the directory above is missing, so is a disk. It is there: then the new name is made to stay.
@@ -166,14 +169,14 @@ impl Copies {
     pub(crate) fn part(&self, node: NodeId) -> Result<Vec<(PathBuf, Error)>> {
         let all: Vec<_> = self.all().iter().map(|(replica, _)| Arc::clone(replica)).collect();
         let its = all.into_iter().filter(|replica| replica.node == Some(node));
-        self.leave(its.map(|replica| (replica, Error::new(Kind::Io, "it ends"))).collect())
+        self.leave(its.map(|replica| (replica, Error::new(Kind::Io, "its node is stopping"))).collect())
     }
 
     /// Go on without the copy in a directory of this machine. Nothing is open there when this returns.
     pub(crate) fn part_from(&self, dir: &Path) -> Result<()> {
         let all: Vec<_> = self.all().iter().map(|(replica, _)| Arc::clone(replica)).collect();
         for replica in all.into_iter().filter(|replica| replica.node.is_none() && replica.dir == dir) {
-            self.leave(vec![(Arc::clone(&replica), Error::new(Kind::Io, "its directory is to go"))])?;
+            self.leave(vec![(Arc::clone(&replica), Error::new(Kind::Io, "its data directory is draining"))])?;
             replica.await_end(SYNC_LIMIT)?;
         }
         Ok(())
@@ -318,11 +321,14 @@ impl Copies {
             if next.is_empty() { vec![own] } else { next }
         };
         if let Some(Err(e)) = has_far.then(|| self.begin_epoch_of(&|_| false, voters)) {
-            kos_types::log!("fabricd: the end of the metadata's copies: {e}");
+            kos_types::log!("fabricd: cannot close the metadata replicas cleanly: {e}");
         }
         for (replica, _) in self.all().iter() {
             if let Err(e) = replica.close(SYNC_LIMIT) {
-                kos_types::log!("fabricd: the copy of the metadata in {}: {e}", replica.dir.display());
+                kos_types::log!(
+                    "fabricd: cannot close the metadata mirror in {}: {e}",
+                    replica.dir.display()
+                );
             }
         }
     }
@@ -338,7 +344,7 @@ mod tests {
         let epochs = |all: &[u64]| Epochs { all: all.to_vec(), ..Epochs::default() };
         epochs(&[1, 3]).write(dir.path()).expect("write");
         let refused = make_room(dir.path(), &epochs(&[1, 2])).expect_err("it has changes of its own");
-        assert!(refused.step().contains("is left as it is"), "{refused}");
+        assert!(refused.step().contains("was not overwritten"), "{refused}");
         assert_eq!(Epochs::read(dir.path()), Ok(Some(epochs(&[1, 3]))));
         make_room(dir.path(), &epochs(&[1, 3, 4])).expect("it stayed behind");
         assert!(Epochs::read(dir.path()).is_ok_and(|made| made.is_some_and(|made| made.unfinished)));

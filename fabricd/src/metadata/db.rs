@@ -182,7 +182,7 @@ impl Own {
 
 /// What is told of a change that was given up, and of those behind it.
 pub(crate) fn unanswered(e: Error) -> Error {
-    let what = "metadata: its disk does not answer; what was asked may still be done";
+    let what = "metadata: the disk does not answer; the request may still take effect";
     if e.kind() == Kind::TimedOut { Error::new(Kind::Io, what) } else { e }
 }
 
@@ -261,7 +261,7 @@ impl Db {
     /// `TimedOut` while the disk does not answer; `Io` once another machine has gone on.
     pub(crate) fn check(&self) -> Result<()> {
         if self.is_over() {
-            return Err(Error::new(Kind::Io, "metadata: another machine has gone on as the first node"));
+            return Err(Error::new(Kind::Io, "metadata: another machine has become the leader"));
         }
         self.queues.check()
     }
@@ -380,7 +380,7 @@ impl Db {
         let (synced, own) = self.queues.syncs.ask(sync, drop)?.wait_for(SYNC_LIMIT)?;
         synced?;
         if own.lost.load(Ordering::SeqCst) {
-            return Err(Error::new(Kind::Io, "metadata: sync: an earlier one has failed"));
+            return Err(Error::new(Kind::Io, "metadata: cannot sync, because an earlier sync failed"));
         }
         // One that too few machines hear has no copies left, and waits for them all the same.
         if !copies.is_empty() || self.is_cut_off() {
@@ -397,7 +397,7 @@ impl Db {
     pub(crate) fn await_far(&self) -> Result<()> {
         if let Some(lead) = &self.own.lead {
             let left_open =
-                |e: Error| Error::new(Kind::Io, format!("{}; what was asked may still be done", e.step()));
+                |e: Error| Error::new(Kind::Io, format!("{}; the request may still take effect", e.step()));
             return lead.settle(false, OTHERS_LIMIT).map_err(left_open);
         }
         if !self.has_far() {
@@ -446,7 +446,7 @@ impl Db {
             if Instant::now() > until {
                 return Err(Error::new(
                     Kind::Io,
-                    "metadata: too few of the machines that have a copy answer",
+                    "metadata: too few of the machines with metadata replicas answer",
                 ));
             }
             thread::sleep(LOOK);
@@ -498,7 +498,10 @@ impl Db {
         let now = Instant::now();
         while self.is_over() || !self.own.copies.led_at(now) {
             if self.is_over() || now.elapsed() > patience(HEARD) {
-                return Err(Error::new(Kind::TimedOut, "metadata: another machine may lead"));
+                return Err(Error::new(
+                    Kind::TimedOut,
+                    "metadata: another machine may have become the leader",
+                ));
             }
             thread::sleep(LOOK);
         }
@@ -638,7 +641,10 @@ impl Db {
         }
         // On a full disk the log stays, and is replayed.
         if let Err(e) = self.own.db.flush() {
-            kos_types::log!("fabricd: {}", io("metadata: last flush; the next start replays the log")(e));
+            kos_types::log!(
+                "fabricd: {}",
+                io("metadata: the final flush failed, so the next start replays the log")(e)
+            );
         }
         self.own.db.reached(self.own.db.latest_sequence_number());
         self.own.copies.close(successors);

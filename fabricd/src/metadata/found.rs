@@ -42,7 +42,7 @@ pub(crate) fn look(dir: PathBuf) -> Option<Found> {
 fn open(dir: &Path) -> Result<DB> {
     let at = dir.display();
     if dir.join(DAMAGED).exists() {
-        return Err(Error::new(Kind::Io, format!("metadata: some of {at} could not be read")));
+        return Err(Error::new(Kind::Io, format!("metadata: part of {at} could not be read")));
     }
     let tables = DB::open_for_read_only(&options(), dir, false)
         .map_err(|e| Error::new(Kind::Io, format!("metadata: {at} is damaged: {e}")))?;

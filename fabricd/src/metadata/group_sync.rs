@@ -39,7 +39,7 @@ impl GroupSync {
         let wanted = state.begun + 1;
         loop {
             if state.failed {
-                return Err(Error::new(Kind::Io, "sync: failed before, restart the node"));
+                return Err(Error::new(Kind::Io, "an earlier sync failed; restart the node"));
             }
             if state.ended >= wanted {
                 return Ok(());

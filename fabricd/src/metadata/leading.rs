@@ -72,7 +72,7 @@ impl Ways {
     }
 
     fn client(&self, node: NodeId) -> Result<Arc<ShardClient>> {
-        let unknown = || Error::new(Kind::TimedOut, format!("{}: nobody knows where it is", node.name()));
+        let unknown = || Error::new(Kind::TimedOut, format!("the address of {} is unknown", node.name()));
         let addr = self.address(node).ok_or_else(unknown)?;
         let mut clients = lock(&self.clients);
         if let Some(client) = clients.get(&node).filter(|client| client.addr() == addr) {
@@ -131,8 +131,8 @@ impl Ways {
         let others: BTreeSet<_> = others.flat_map(|(_, machine)| machine.about.addresses.clone()).collect();
         self.visit(&others.into_iter().chain(followed(&self.state)).collect());
         if self.is_left.swap(false, Ordering::SeqCst) {
-            kos_types::log!("fabricd: the cluster went on without this machine, which joins it again");
-            forget_record(dir).map_err(|e| Error::io("the cluster's record", &e))?;
+            kos_types::log!("fabricd: the cluster continued without this machine; rejoining it");
+            forget_record(dir).map_err(|e| Error::io("cannot reset the saved cluster state", &e))?;
         }
         Ok(())
     }
@@ -215,7 +215,7 @@ fn ask_all(members: &[Known], identity: &Identity, here: &Here) -> Vec<(u16, Opt
 /// # Errors
 /// `Io`.
 pub fn listen(state: &Path) -> Result<()> {
-    forget_record(&state.join(site::COPY)).map_err(|e| Error::io("the cluster's record", &e))
+    forget_record(&state.join(site::COPY)).map_err(|e| Error::io("cannot reset the saved cluster state", &e))
 }
 
 /// Drops the machine's record if a recovery has prepared its successor.
@@ -274,7 +274,9 @@ pub(crate) fn start(
     identity: Identity,
     addr: SocketAddr,
 ) -> Result<(Arc<Member>, Arc<Ways>, Receiver<Role>)> {
-    let own = identity.node().ok_or_else(|| Error::new(Kind::Invalid, "its certificate is no node's"))?;
+    let own = identity
+        .node()
+        .ok_or_else(|| Error::new(Kind::Invalid, "this machine's certificate is not a node certificate"))?;
     let dir = state.join(site::COPY);
     let ways = Arc::new(Ways {
         identity,
@@ -305,7 +307,7 @@ pub(crate) fn start(
     _ = ways.member.set(Arc::downgrade(&member));
     let meets = Arc::downgrade(&ways);
     let meeting = thread::Builder::new().name("meet".into()).spawn(move || meet_all(&meets));
-    meeting.map_err(|e| Error::io("metadata: thread", &e))?;
+    meeting.map_err(|e| Error::io("cannot start a metadata thread", &e))?;
     Ok((member, ways, roles))
 }
 

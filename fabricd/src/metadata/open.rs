@@ -48,7 +48,8 @@ pub(crate) fn open(
         if let Some(found) = far.first() {
             let (own, node) = (own.display(), found.client.node().0);
             let what = format!(
-                "metadata: {own} has none, and node {node} has a copy: on its machine type kos recover"
+                "metadata: {own} has no metadata, but node {node} has a replica; \
+                 run `kos recover` on that machine"
             );
             return Err(Error::new(Kind::Io, what));
         }
@@ -63,17 +64,17 @@ pub(crate) fn open(
         fetched => fetched,
     };
     if position.map_or(Ok(false), fetch)? {
-        say("changes of the metadata that a power cut has taken here came from another machine");
+        say("metadata changes that this machine lost in a power failure were restored from another machine");
         return open(state, (others, recovery), accepts_loss, say);
     }
     for (dir, copy) in dirs.iter().zip(&copies).filter(|(dir, _)| *dir != own) {
         match copy {
             Some(Copy { position: Err(e), .. }) => {
                 let what = e.step().trim_start_matches("metadata: ");
-                say(&format!("{what}; {} is gone on with", own.display()));
+                say(&format!("{what}; continuing with {}", own.display()));
             }
             None if epochs.copies > 1 => {
-                say(&format!("{} has no metadata; {} is gone on with", dir.display(), own.display()));
+                say(&format!("{} has no metadata; continuing with {}", dir.display(), own.display()));
             }
             _ => {}
         }
@@ -99,7 +100,7 @@ pub(crate) fn open(
                     replicas.push((Arc::new(Replica::open(&copy.dir, true)?), copy.epochs.offset));
                 }
                 Ok(None) => {}
-                Err(e) => say(&format!("the copy of the metadata in {}: {e}", copy.dir.display())),
+                Err(e) => say(&format!("the metadata mirror in {}: {e}", copy.dir.display())),
             }
         }
         let resumed = far::resume(far, (own, newest), &mut epochs, recovery)?;

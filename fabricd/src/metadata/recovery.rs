@@ -51,7 +51,9 @@ fn with_replica<T>(
     identity: &Identity,
     act: impl FnOnce(&Offline<'_>, &Record) -> Result<T>,
 ) -> Result<Option<T>> {
-    let own = identity.node().ok_or_else(|| Error::new(Kind::Invalid, "its certificate is no node's"))?;
+    let own = identity
+        .node()
+        .ok_or_else(|| Error::new(Kind::Invalid, "this machine's certificate is not a node certificate"))?;
     let dir = state.join(site::COPY);
     let Some(record) = kept_record(&dir)? else { return Ok(None) };
     let network = Recorded { record: record.clone(), identity: Identity::of(state)? };
@@ -101,7 +103,7 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
         }
     })?;
     if prepared.is_none() && is_wanted {
-        return Err(Error::new(Kind::Invalid, "recover: there is no cluster's record"));
+        return Err(Error::new(Kind::Invalid, "recover: this machine has no saved cluster state"));
     }
     Ok(())
 }

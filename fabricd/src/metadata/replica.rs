@@ -97,7 +97,7 @@ impl CopiedTables {
 
     /// The same as these options say.
     pub(crate) fn open_as(options: &Options, dir: &Path) -> Result<Self> {
-        let tables = DB::open(options, dir).map_err(db::io("metadata: open the copy"))?;
+        let tables = DB::open(options, dir).map_err(db::io("metadata: cannot open the mirror"))?;
         let note = SyncedNote::begin(dir, tables.latest_sequence_number())?;
         Ok(Self { tables, note })
     }
@@ -117,20 +117,20 @@ impl Keeper for CopiedTables {
     fn write(&mut self, batches: &[Vec<u8>]) -> Result<u64> {
         for batch in batches {
             let written = self.tables.write_opt(WriteBatch::from_data(batch), &WriteOptions::default());
-            written.map_err(db::io("metadata: write the copy"))?;
+            written.map_err(db::io("metadata: cannot write the mirror"))?;
         }
         Ok(self.last())
     }
 
     fn sync(&mut self) -> Result<()> {
         let last = self.last();
-        self.tables.flush_wal(true).map_err(db::io("metadata: sync the copy"))?;
+        self.tables.flush_wal(true).map_err(db::io("metadata: cannot sync the mirror"))?;
         self.note.reached(last);
         Ok(())
     }
 
     fn end(&mut self) -> Result<()> {
-        self.tables.flush().map_err(db::io("metadata: end the copy"))
+        self.tables.flush().map_err(db::io("metadata: cannot close the mirror"))
     }
 }
 
@@ -164,7 +164,7 @@ impl Replica {
             own.done.notify_all();
         };
         let begun = thread::Builder::new().name("metadata-copy".into()).spawn(run);
-        begun.map_err(|e| Error::io("metadata: thread of the copy", &e))?;
+        begun.map_err(|e| Error::io("metadata: cannot start the mirror's thread", &e))?;
         let node = witness.as_ref().map(|witness| witness.node);
         Ok(Self { dir, node, witness, note, counts: AtomicBool::new(counts), shared })
     }
@@ -250,7 +250,9 @@ impl Replica {
         let state = lock(&self.shared.state);
         let ended = self.shared.done.wait_timeout_while(state, patience(limit), |state| !state.ended);
         let has_ended = ended.unwrap_or_else(PoisonError::into_inner).0.ended;
-        let late = || Error::new(Kind::TimedOut, "metadata: a copy does not end: its disk does not answer");
+        let late = || {
+            Error::new(Kind::TimedOut, "metadata: cannot close a mirror, because its disk does not answer")
+        };
         if has_ended { Ok(()) } else { Err(late()) }
     }
 

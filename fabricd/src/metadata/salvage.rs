@@ -21,7 +21,7 @@ pub(crate) fn mend(dir: &Path, say: impl Fn(&str)) -> Result<()> {
     let tables = match DB::open(&options(), dir) {
         Ok(tables) => tables,
         Err(e) => {
-            say(&format!("the metadata in {} is made anew from its table files: {e}", dir.display()));
+            say(&format!("rebuilding the metadata in {} from its table files: {e}", dir.display()));
             DB::repair(&options(), dir).map_err(io("metadata: repair"))?;
             DB::open(&options(), dir).map_err(io("metadata: open"))?
         }
@@ -43,7 +43,8 @@ pub(crate) fn mend(dir: &Path, say: impl Fn(&str)) -> Result<()> {
     swap().map_err(|e| Error::io("metadata: salvage", &e))?;
     let (old, dir) = (old.display(), dir.display());
     say(&format!(
-        "{made} parts of the metadata in {dir} could not be read and are lost; it is kept as {old}"
+        "{made} parts of the metadata in {dir} could not be read and are lost; \
+         the damaged original is kept as {old}"
     ));
     Ok(())
 }

@@ -74,11 +74,12 @@ impl Watch {
         let (mut since, mut tried) = (None, None::<Instant>);
         while stop.sleep(PERIOD) {
             for (dir, why) in self.db.take_left() {
-                let text = format!("the copy in {} stays behind: {}", dir.display(), why.step());
+                let text =
+                    format!("the metadata mirror in {} is no longer updated: {}", dir.display(), why.step());
                 self.events.add("metadata", &text);
             }
             if let Err(e) = self.db.bound_loss() {
-                kos_types::log!("fabricd: a sync of the metadata: {e}");
+                kos_types::log!("fabricd: cannot sync the metadata: {e}");
             }
             if self.db.is_over() {
                 // The next process finds out whether somebody leads in its place.
@@ -100,23 +101,23 @@ impl Watch {
                 let made = if serves { self.make_copies(|| stop.sleep(Duration::ZERO)) } else { Ok(()) };
                 tried = made.is_err().then(Instant::now);
                 *lock(&self.watched.trouble) =
-                    made.err().map(|e| format!("a copy of the metadata is missing: {}", e.step()));
+                    made.err().map(|e| format!("a metadata mirror is missing: {}", e.step()));
             }
         }
     }
 
     fn wrong(&self) -> Option<String> {
         if let Some(e) = self.db.refusal() {
-            return Some(format!("the metadata takes no changes: {}", e.step()));
+            return Some(format!("the metadata accepts no changes: {}", e.step()));
         }
         self.db.is_damaged().then(|| {
             let next = if self.db.copies().is_empty() {
-                "to go on without, type: kos down, then kos up --accept-loss"
+                "to continue without that part, run `kos down`, then `kos up --accept-loss`"
             } else {
-                "the next daemon goes on with another copy"
+                "the daemon uses another mirror after a restart"
             };
             let dir = self.db.dir().display();
-            format!("some of the metadata in {dir} cannot be read, and what it is about answers EIO; {next}")
+            format!("part of the metadata in {dir} cannot be read, so the affected files return EIO; {next}")
         })
     }
 

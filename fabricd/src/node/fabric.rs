@@ -123,7 +123,7 @@ impl fabric::Files for Node {
             return self.copies_of(ino);
         }
         if name == USAGE {
-            let none = || Error::new(Kind::NoAttr, "no directory with a quota is above");
+            let none = || Error::new(Kind::NoAttr, "neither this directory nor a parent has a quota");
             let state = &self.state;
             let growth = |account| {
                 state.reservations.growth(&*state.db, state.stripes.tiers(), &state.policies, account)

@@ -56,7 +56,9 @@ impl Node {
 /// Without a copy it is read as any file.
 fn say(done: Result<()>) {
     match done {
-        Err(e) if !matches!(e.kind(), Kind::Stale) => kos_types::log!("fabricd: copies of sealed files: {e}"),
+        Err(e) if !matches!(e.kind(), Kind::Stale) => {
+            kos_types::log!("fabricd: cached copies of sealed files: {e}")
+        }
         _ => {}
     }
 }

@@ -71,7 +71,7 @@ fn recovery(state: &Path) -> Result<Option<Recovery>> {
         Err(e) => Err(Error::io(LIFE, &e)),
         Ok(text) => {
             let recovery = Recovery::of_text(&text);
-            recovery.map(Some).ok_or_else(|| Error::new(Kind::Invalid, format!("{LIFE}: no number")))
+            recovery.map(Some).ok_or_else(|| Error::new(Kind::Invalid, format!("{LIFE}: expected a number")))
         }
     }
 }
@@ -98,9 +98,9 @@ impl Node {
     /// `Busy` when another process has it; `Io`.
     pub fn open(options: &Options) -> Result<Self> {
         let Some(first) = options.state.first() else {
-            return Err(Error::new(Kind::Invalid, "open: no state directory"));
+            return Err(Error::new(Kind::Invalid, "open: no data directory was given"));
         };
-        std::fs::create_dir_all(first).map_err(|e| Error::io("open: state directory", &e))?;
+        std::fs::create_dir_all(first).map_err(|e| Error::io("cannot create the data directory", &e))?;
         let events = Arc::new(Events::open(&first.join("log/events"))?);
         let (recovery, mut options) = (recovery(first)?, options.clone());
         loop {
@@ -129,7 +129,7 @@ impl Node {
     /// `Io`; `Busy` while that is made anew.
     pub fn lead(options: &Options, member: &Member, begins: Begins) -> Result<Self> {
         let Some(first) = options.state.first() else {
-            return Err(Error::new(Kind::Invalid, "lead: no state directory"));
+            return Err(Error::new(Kind::Invalid, "cannot become the leader: no data directory was given"));
         };
         let events = Arc::new(Events::open(&first.join("log/events"))?);
         let db = Arc::new(Db::lead(member.lead(begins.term))?);
@@ -187,13 +187,13 @@ impl Node {
         leads: Option<Begins>,
     ) -> Result<Self> {
         let (db, copied) = (Arc::clone(&watch.db), Arc::clone(&watch.state));
-        let disks = Disks::of(&options.state).map_err(|e| Error::io("open: the list of disks", &e))?;
+        let disks = Disks::of(&options.state).map_err(|e| Error::io("cannot read the list of disks", &e))?;
         let index = match Self::index(&db)? {
             Some(index) => index,
             None => Self::initialise(&disks, first, events, &watch)?,
         };
         if options.cluster.members.is_empty() && read::state(&*db)?.is_cluster {
-            let what = "open: other nodes have a part of the data, and nodes.toml does not say which";
+            let what = "open: part of the data is on other nodes, but nodes.toml does not list them";
             return Err(Error::new(Kind::Invalid, what));
         }
         let index = Self::go_on(&db, (options, first), events, index, leads)?;
@@ -312,7 +312,7 @@ impl Node {
             // It tells of the disks of another machine.
             shards::forget_all(db, &index)?;
             std::fs::remove_file(first.join(LIFE)).map_err(|e| Error::io(LIFE, &e))?;
-            events.add("recovered", "it goes on from a copy of the metadata");
+            events.add("recovered", "this node continues from a metadata replica");
             Vec::new()
         } else {
             index
@@ -371,7 +371,7 @@ impl Node {
         // Without the index every shard would count as garbage.
         let mut places = disks.all().iter().flat_map(|disk| disk.places());
         if let Some((_, place)) = places.find(|(_, place)| place.join("lock").exists()) {
-            let what = format!("{} holds shards, {} no metadata", place.display(), first.display());
+            let what = format!("{} holds shards, but {} has no metadata", place.display(), first.display());
             return Err(Error::new(
                 Kind::Io,
                 format!("open: {what}: is a directory missing or not mounted?"),
@@ -380,15 +380,15 @@ impl Node {
         backups::refuse_new_tables(first)?;
         // Others have shards of the files that there were, and would be told to free them.
         if watch.db.is_elected() {
-            let what =
-                "lead: the copy of the metadata here is empty, and no other one answers; see kos recover";
+            let what = "cannot become the leader: this machine's metadata replica is empty, and no other \
+                 replica answers; see `kos recover --help`";
             return Err(Error::new(Kind::Io, what));
         }
         watch.db.write(kos_core::initialise_for(now(), owner()))?;
         watch.db.sync_alone()?;
         // Later ones, and those that find no room yet, are made while the node serves.
         if let Err(e) = watch.make_copies(|| true) {
-            events.add("metadata", &format!("it has no copy yet: {}", e.step()));
+            events.add("metadata", &format!("the metadata has no mirror yet: {}", e.step()));
         }
         Ok(Vec::new())
     }

@@ -160,7 +160,10 @@ impl<'a> Copier<'a> {
         match mknodat(CWD, path, kind, Mode::from_raw_mode(attr.mode & 0o777), attr.rdev.into()) {
             // A device, which only root makes.
             Err(Errno::PERM) => {
-                (self.say)(&format!("{}: only root makes devices", path.display()));
+                (self.say)(&format!(
+                    "{}: skipped, because only root can create device files",
+                    path.display()
+                ));
                 Ok(())
             }
             made => made.map_err(io::Error::from).and_then(|()| self.attributes(tables, attr, path)),
@@ -194,7 +197,10 @@ impl<'a> Copier<'a> {
         self.attributes(tables, attr, &part).and_then(|()| fs::rename(&part, there)).map_err(at(there))?;
         if lost > 0 {
             self.counts.damaged += 1;
-            self.note("damaged", &format!("{name}: {lost} of {} bytes are lost, and zeros here", attr.size))?;
+            self.note(
+                "damaged",
+                &format!("{name}: {lost} of {} bytes are lost and were replaced with zeros", attr.size),
+            )?;
             return Ok(Some(damaged));
         }
         self.counts.whole += 1;
@@ -260,7 +266,7 @@ impl<'a> Copier<'a> {
                 let value = read::xattr(tables, attr.ino, &name).map_err(io::Error::other)?;
                 if let Err(e) = lsetxattr(path, &name[..], &value, XattrFlags::empty()) {
                     (self.say)(&format!(
-                        "{}: attribute {}: {e}",
+                        "{}: cannot set attribute {}: {e}",
                         path.display(),
                         String::from_utf8_lossy(&name)
                     ));

@@ -47,11 +47,11 @@ impl Found {
     fn look(&mut self, dir: &Path, depth: usize, say: &dyn Fn(&str)) {
         let entries = match fs::read_dir(dir) {
             Ok(entries) => entries,
-            Err(e) => return say(&format!("{}: {e}: it is done without", dir.display())),
+            Err(e) => return say(&format!("{}: {e}; skipping it", dir.display())),
         };
         for entry in entries {
             let Ok(entry) = entry else {
-                say(&format!("{}: not all of it can be read", dir.display()));
+                say(&format!("{}: part of the directory cannot be read", dir.display()));
                 break;
             };
             let (path, name) = (entry.path(), entry.file_name());
@@ -96,8 +96,8 @@ fn copy(states: &[PathBuf], to: &Path, wanted: Wanted<'_>, say: &dyn Fn(&str)) -
     }
     let left = if wanted.from_backup { None } else { tables::newest(&found.tables, to, say)? };
     let tables = tables::or_backup(left, found.backups, to, say)?.ok_or_else(|| {
-        let what = if wanted.from_backup { "no backup of the metadata" } else { "no metadata" };
-        let what = format!("{what} is there: name the state directories of other disks or machines, too");
+        let what = if wanted.from_backup { "no metadata backup" } else { "no metadata" };
+        let what = format!("{what} was found; also give the data directories of other disks or machines");
         Error::new(Kind::NotFound, what)
     })?;
     let shards = Shards::find(found.segments, say);
@@ -111,7 +111,10 @@ fn copy(states: &[PathBuf], to: &Path, wanted: Wanted<'_>, say: &dyn Fn(&str)) -
             let all = snapshots(&tables)?;
             let taken = all.iter().find(|taken| taken.name == name.as_bytes()).ok_or_else(|| {
                 let names: Vec<_> = all.iter().map(|taken| String::from_utf8_lossy(&taken.name)).collect();
-                Error::new(Kind::NotFound, format!("no snapshot {name:?}; there are: {}", names.join(", ")))
+                Error::new(
+                    Kind::NotFound,
+                    format!("there is no snapshot {name:?}; available snapshots: {}", names.join(", ")),
+                )
             })?;
             copier.tree(&AsOf::seen_by(&tables, ROOT.in_view(taken.view))?, ROOT, "mem")?;
         }

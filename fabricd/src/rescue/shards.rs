@@ -47,11 +47,11 @@ impl Shards {
         let mut spots = Vec::new();
         for (number, path) in (0..).zip(&files) {
             if let Err(e) = find_in(path, number, &mut spots) {
-                say(&format!("{}: {e}: what follows there is done without", path.display()));
+                say(&format!("{}: {e}; skipping the rest of this file", path.display()));
             }
         }
         spots.sort_unstable();
-        say(&format!("{} shards in {} files", spots.len(), files.len()));
+        say(&format!("found {} shards in {} files", spots.len(), files.len()));
         Self { files, spots, stripes: Cache::new(CACHED) }
     }
 

@@ -97,7 +97,7 @@ pub(super) fn newest(dirs: &[PathBuf], scratch: &Path, say: &dyn Fn(&str)) -> Re
         if last < synced {
             say(&format!("{}: its last {} changes are lost", dir.display(), synced - last));
         }
-        say(&format!("the names of files are those in {}", dir.display()));
+        say(&format!("using the metadata in {}", dir.display()));
         return Ok(Some(tables));
     }
     for dir in damaged {
@@ -123,14 +123,10 @@ pub(super) fn or_backup(
     for (backup, path) in backups.iter().rev() {
         match backup::unpack(path, &scratch.join(UNPACKED)) {
             Ok((tables, _)) => {
-                say(&format!(
-                    "files are as they were at {}, by the backup {}",
-                    backup.time(),
-                    path.display()
-                ));
+                say(&format!("restoring files as of {} from the backup {}", backup.time(), path.display()));
                 return Ok(Some(Frozen(tables)));
             }
-            Err(e) => say(&format!("{e}: it is done without")),
+            Err(e) => say(&format!("{e}; skipping it")),
         }
     }
     Ok(left)
@@ -143,7 +139,7 @@ pub(super) fn forget_mended(scratch: &Path) {
         if dir.exists()
             && let Err(e) = fs::remove_dir_all(&dir)
         {
-            kos_types::log!("fabricd: rescue: {}: {e}; it is of no more use", dir.display());
+            kos_types::log!("fabricd: rescue: cannot remove {}: {e}; you can delete it", dir.display());
         }
     }
 }

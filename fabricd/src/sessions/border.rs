@@ -29,7 +29,7 @@ pub(super) struct Border {
 }
 
 fn refused() -> Error {
-    Error::new(Kind::NotPermitted, "this machine was not let in there")
+    Error::new(Kind::NotPermitted, "the path is outside the directory that this guest may access")
 }
 
 impl Border {
@@ -156,7 +156,7 @@ impl Border {
             Op::Commit { extents, .. }
                 if extents.iter().any(|extent| self.written.get(extent.stripe).is_none()) =>
             {
-                return Err(Error::new(Kind::Stale, "commit: a stripe that it has not written"));
+                return Err(Error::new(Kind::Stale, "commit: the stripe was not written by this guest"));
             }
             // Whoever unlinked it may.
             Op::Reap { .. } => return Ok(op),
@@ -228,7 +228,7 @@ impl Session {
         if self.border.as_ref().is_none_or(is_known) {
             return Ok(());
         }
-        Err(Error::new(Kind::NotFound, "read: of which file is that stripe?"))
+        Err(Error::new(Kind::NotFound, "read: the stripe belongs to no file that this guest is known to use"))
     }
 
     /// Whether it may give a stripe up.
@@ -265,7 +265,7 @@ impl Session {
 
     /// Jobs are not for guests, nor is what other nodes keep.
     pub(super) fn refuse_guest(&self) -> Result<()> {
-        let guest = || Error::new(Kind::Unsupported, "that is not for a guest");
+        let guest = || Error::new(Kind::Unsupported, "guests cannot make this request");
         if self.border.is_some() { Err(guest()) } else { Ok(()) }
     }
 }

@@ -86,7 +86,10 @@ impl Session {
                 break;
             }
             if changes.len() == TRIES {
-                return Err(Error::new(Kind::Busy, "propose: its names change all the time"));
+                return Err(Error::new(
+                    Kind::Busy,
+                    "the directory entries keep changing during this operation",
+                ));
             }
             inodes = now;
         }

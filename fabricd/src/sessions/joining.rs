@@ -31,7 +31,8 @@ impl Sessions {
     ) -> Result<Arc<Session>> {
         let _one_at_a_time = lock(&self.joining);
         if self.others.load(Ordering::SeqCst) >= MOUNTS_MAX {
-            let what = format!("{MOUNTS_MAX} mounts are there, as many as one node serves: unmount one");
+            let what =
+                format!("the node already serves the maximum of {MOUNTS_MAX} mounts; unmount one first");
             return Err(Error::new(Kind::Busy, what));
         }
         if who.dir.is_empty() && rights.is_none() {

@@ -35,7 +35,7 @@ impl LeaseLog {
         else {
             return String::new();
         };
-        let whose = format!(", {} of {},", who.dir, addr.ip());
+        let whose = format!(", {} on {},", who.dir, addr.ip());
         table.losses.add(who.node, Instant::now());
         table.silent.add(who);
         whose
@@ -71,7 +71,7 @@ impl Log for LeaseLog {
             }
             // It ended meanwhile.
             Err(e) if e.kind() == Kind::NotFound => Ok(Epoch(u64::MAX)),
-            Err(e) => Err(Error::new(Kind::Io, format!("fence a session: {e}"))),
+            Err(e) => Err(Error::new(Kind::Io, format!("cannot fence a session: {e}"))),
         }
     }
 

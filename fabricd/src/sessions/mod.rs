@@ -431,7 +431,7 @@ impl Sessions {
             if table.awaited_until.is_some_and(|until| Instant::now() < until) {
                 table.left.push(ino);
             } else if let Err(e) = self.node.propose(Op::Reap { ino }) {
-                kos_types::log!("fabricd: dropping inode {}: {e}; the next start does it", ino.0);
+                kos_types::log!("fabricd: cannot free inode {}: {e}; the next start frees it", ino.0);
             }
         }
     }
@@ -480,7 +480,7 @@ impl Session {
         }
         if self.is_leaving() {
             if let Err(e) = self.sessions.expire(Instant::now()) {
-                kos_types::log!("fabricd: ending session {}: {e}; tried again", self.origin.session.0);
+                kos_types::log!("fabricd: cannot close session {}: {e}; retrying", self.origin.session.0);
             }
             self.sessions.leaving.fetch_sub(1, Ordering::SeqCst);
         }

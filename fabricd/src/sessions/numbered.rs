@@ -77,7 +77,7 @@ impl Numbered for Session {
             return self.sessions.leases.refuse(self.origin.session, epoch, *request);
         }
         if !self.may_say(&message) {
-            return kos_types::log!("fabricd: a guest wants leases beyond its border: {message:?}");
+            return kos_types::log!("fabricd: a guest requested leases outside its directory: {message:?}");
         }
         self.sessions.leases.receive(self.origin.session, epoch, message);
     }
@@ -126,7 +126,7 @@ impl Session {
         }
         let touches = op.touches();
         if self.is_remote() && touches.is_internal {
-            return Err(Error::new(Kind::NotPermitted, "propose: a change that only the node makes"));
+            return Err(Error::new(Kind::NotPermitted, "only the node itself may make this change"));
         }
         if matches!(op, Op::TakeSnapshot { .. }) {
             // It holds what programs have written, also what they did not flush.

@@ -42,7 +42,7 @@ impl Sessions {
         let _barred = self.node.bar(ino)?;
         let table = lock(&self.table);
         if table.loans.any(ino) || table.awaits() {
-            return Err(Error::new(Kind::InUse, "unseal: a mount reads it in place, or may do so"));
+            return Err(Error::new(Kind::InUse, "unseal: a mount may still be reading the cached copy"));
         }
         // Mounts keep what they have read of a sealed file that they have open.
         if self.others.load(Ordering::SeqCst) > 0 && table.opens.contains_key(&ino) {

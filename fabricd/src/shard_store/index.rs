@@ -70,7 +70,10 @@ fn rebuild(options: &Options, first: &Path, say: &dyn Fn(&str)) -> Result<usize>
         let lock = File::open(&path).map_err(|e| {
             Error::new(
                 Kind::Io,
-                format!("{}: {e}; mount its disk, or create this file to start empty", path.display()),
+                format!(
+                    "{}: {e}; mount its disk, or create this file to start with an empty directory",
+                    path.display()
+                ),
             )
         })?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive)
@@ -124,13 +127,13 @@ fn check_mark(db: &Db, options: &Options) -> Result<()> {
     let refused = |what: &str| Err(Error::new(Kind::Invalid, format!("open: {what}")));
     match db.get(MARK)? {
         Some(mark) if mark == FORMAT => Ok(()),
-        Some(_) => refused("the shards were written by another version of kosfs: use that"),
+        Some(_) => refused("the shards were written by another version of kosfs; use that version"),
         None if db.get(kos_core::keys::STATE)?.is_some() => {
-            refused("this state has files: start it by kos up")
+            refused("this data directory holds a filesystem; start it with `kos up`")
         }
         // Without the index every shard would count as garbage.
         None if options.places().iter().any(|place| place.join("lock").exists()) => {
-            Err(Error::new(Kind::Io, "open: there are shards and no index of them"))
+            Err(Error::new(Kind::Io, "open: the data directory has shards but no shard index"))
         }
         None => {
             db.write([(MARK.to_vec(), Some(FORMAT.to_vec()))])?;
@@ -142,6 +145,6 @@ fn check_mark(db: &Db, options: &Options) -> Result<()> {
 /// Returns the disks that the first state directory records, or else the configured disks.
 pub(super) fn listed(options: &Options) -> Result<Disks> {
     let Some(first) = options.state.first() else { return Ok(Disks::default()) };
-    let listed = Disks::read(first).map_err(|e| Error::io("open: the list of disks", &e))?;
+    let listed = Disks::read(first).map_err(|e| Error::io("cannot read the list of disks", &e))?;
     Ok(listed.map_or_else(|| Disks::begun(&options.state), |list| list.at(first)))
 }

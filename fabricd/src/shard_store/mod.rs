@@ -102,9 +102,9 @@ impl ShardStore {
     /// `Busy` when another process has it; `Invalid` for the state of another kind of node; `Io`.
     pub fn open(options: &Options) -> Result<Self> {
         let Some(first) = options.state.first() else {
-            return Err(Error::new(Kind::Invalid, "open: no state directory"));
+            return Err(Error::new(Kind::Invalid, "open: no data directory was given"));
         };
-        std::fs::create_dir_all(first).map_err(|e| Error::io("open: state directory", &e))?;
+        std::fs::create_dir_all(first).map_err(|e| Error::io("cannot create the data directory", &e))?;
         let events = Arc::new(Events::open(&first.join("log/events"))?);
         let (db, index) = index::open(options, first, &events)?;
         let db = Arc::new(db);
@@ -151,7 +151,7 @@ impl ShardStore {
         if !lost.is_empty() {
             events.add(
                 "lost",
-                &format!("{} shards were torn by a power cut, or their files are gone", lost.len()),
+                &format!("{} shards were damaged by a power failure, or their files are missing", lost.len()),
             );
             inner.free(&lost)?;
         }
@@ -162,7 +162,7 @@ impl ShardStore {
             set_aside::start(Arc::clone(&inner))?,
             disks,
         ];
-        events.add("start", &format!("{} shards are there", index.len() - lost.len()));
+        events.add("start", &format!("this node stores {} shards", index.len() - lost.len()));
         Ok(Self { inner, workers, server: None, lobby: Arc::default() })
     }
 
@@ -303,7 +303,7 @@ impl Inner {
     /// What it takes part in keeping the metadata with.
     fn copy(&self) -> Result<(Arc<Copy>, Arc<Ways>)> {
         let copy = self.member.read().unwrap_or_else(PoisonError::into_inner).clone();
-        copy.ok_or_else(|| Error::new(Kind::Unsupported, "there is no copy of the metadata"))
+        copy.ok_or_else(|| Error::new(Kind::Unsupported, "this node has no metadata replica"))
     }
 
     fn ways(&self) -> Option<Arc<Ways>> {
@@ -346,7 +346,7 @@ impl Shelf for Inner {
             bytes.first_chunk::<HEADER_BYTES>().ok_or_else(|| Error::new(Kind::Invalid, "put: too short"))?;
         let header = shard::decode_header(header)?;
         if (header.stripe, header.index) != name {
-            return Err(Error::new(Kind::Invalid, "put: of another shard"));
+            return Err(Error::new(Kind::Invalid, "put: the header belongs to another shard"));
         }
         let _owing = self.owed.begin();
         if let Some(near) = self.near.as_ref().filter(|_| Target::from(kept) != Target::Disk) {
@@ -497,7 +497,7 @@ impl ShardHost for Inner {
         if self.ways().is_some() {
             return Err(Error::new(
                 Kind::Unsupported,
-                "the cluster keeps a record: this machine's copy is of that",
+                "this machine's metadata replica already uses the newer cluster protocol",
             ));
         }
         self.standby.serve(life, request, data)
@@ -521,18 +521,20 @@ impl ShardHost for Inner {
     }
 
     fn follow(&self, first: SocketAddr) -> Result<()> {
-        follow(&self.state, first).map_err(|e| Error::io("note of where the leader is", &e))
+        follow(&self.state, first).map_err(|e| Error::io("cannot save the address of the leader", &e))
     }
 
     fn near(&self, files: Option<Vec<NearFile>>) -> Result<NearStatus> {
         let near = self.near.as_ref();
-        let near = near.ok_or_else(|| Error::new(Kind::Unsupported, "near: there is no memory tier"))?;
+        let near =
+            near.ok_or_else(|| Error::new(Kind::Unsupported, "cache: this node has no memory tier"))?;
         near.tell(files, self.shards.tiers.ram_usage()?)
     }
 
     fn piece(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32> {
         let near = self.near.as_ref();
-        near.ok_or_else(|| Error::new(Kind::NotFound, "piece: there is no memory tier"))?.piece(seal, at, out)
+        near.ok_or_else(|| Error::new(Kind::NotFound, "cache: this node has no memory tier"))?
+            .piece(seal, at, out)
     }
 
     fn backup(&self, piece: BackupPiece, bytes: &[u8]) -> Result<()> {

@@ -19,7 +19,9 @@ pub(super) fn start(store: Arc<Inner>) -> Result<Worker> {
     Worker::start("spiller", move |stop| {
         while stop.sleep(PERIOD) {
             if let Err(e) = round(&store) {
-                kos_types::log!("fabricd: memory tier: {e}; tried again in {PERIOD:?}");
+                kos_types::log!(
+                    "fabricd: cannot move data from the memory tier to disk: {e}; retrying in {PERIOD:?}"
+                );
             }
         }
     })

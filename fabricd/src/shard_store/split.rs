@@ -25,7 +25,7 @@ fn sync(dir: &Path) -> io::Result<()> {
 
 /// Go on with it wherever an earlier process was cut short. `mark` says that tables are those of such a node.
 pub(super) fn run(options: &Options, mark: Change) -> Result<()> {
-    let failed = |e: io::Error| Error::io("make a copy of the metadata", &e);
+    let failed = |e: io::Error| Error::io("cannot create the metadata replica", &e);
     let Some(state) = options.state.first() else { return Ok(()) };
     let copy = state.join(site::COPY);
     if !copy.join(site::BEGINS).exists() {
@@ -43,7 +43,7 @@ pub(super) fn run(options: &Options, mark: Change) -> Result<()> {
     // Copies on its other disks are left behind, and would be taken for the metadata one day.
     for other in super::index::listed(options)?.others() {
         if let Err(e) = gone(fs::remove_dir_all(other.dir.join(TABLES))) {
-            kos_types::log!("fabricd: {}: an old copy of the metadata stays: {e}", other.dir.display());
+            kos_types::log!("fabricd: {}: cannot delete an old metadata mirror: {e}", other.dir.display());
         }
     }
     let draft = state.join("index");

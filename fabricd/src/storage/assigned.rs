@@ -32,12 +32,12 @@ struct Stripe {
 pub(crate) struct Assigned(Mutex<HashMap<StripeId, Stripe>>);
 
 fn gone() -> Error {
-    Error::new(Kind::Stale, "this stripe was dropped, or its number was given out by an earlier daemon")
+    Error::new(Kind::Stale, "this stripe was deleted, or was allocated before the daemon restarted")
 }
 
 impl Stripes {
     fn refuse_alone(&self) -> Result<()> {
-        let alone = || Error::new(Kind::Unsupported, "no other node keeps shards");
+        let alone = || Error::new(Kind::Unsupported, "no other node stores shards");
         if self.tiers().nodes.is_alone() { Err(alone()) } else { Ok(()) }
     }
 
@@ -49,7 +49,10 @@ impl Stripes {
         let order: Vec<_> = order.into_iter().cycle().take(policy.geometry.n()).collect();
         // A mount would wait long for it, and then come here all the same.
         if order.iter().flatten().any(|node| nodes.find(*node).is_ok_and(OtherNode::is_behind)) {
-            return Err(Error::new(Kind::Busy, "a node is behind: stripes go through the leader"));
+            return Err(Error::new(
+                Kind::Busy,
+                "a node is responding slowly, so stripes are written through the leader",
+            ));
         }
         let spot =
             |(index, node): (u8, &Option<NodeId>)| node.map(|node| ShardLocation::on(node, (id, index)));
@@ -67,13 +70,16 @@ impl Stripes {
     pub(crate) fn take_in(&self, (id, index): ShardName, bytes: &[u8]) -> Result<()> {
         let header = shard::decode_header(bytes)?;
         if (header.stripe, header.index) != (id, index) {
-            return Err(Error::new(Kind::Invalid, "put: of another shard"));
+            return Err(Error::new(Kind::Invalid, "put: the header belongs to another shard"));
         }
         let (policy, beside) = {
             let assigned = lock(&self.uncommitted.assigned.0);
             let own = assigned.get(&id).ok_or_else(gone)?;
             if own.spots.get(usize::from(index)).is_none_or(Option::is_some) {
-                return Err(Error::new(Kind::Invalid, "put: it is to be elsewhere, or is there"));
+                return Err(Error::new(
+                    Kind::Invalid,
+                    "put: the shard belongs on another node, or already exists",
+                ));
             }
             (own.policy, own.spots.iter().flatten().copied().collect::<Vec<_>>())
         };

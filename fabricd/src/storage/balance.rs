@@ -41,7 +41,7 @@ impl Stripes {
             if spot.tier == TierId::Disk && from.contains(&spot.place) && self.repairing().insert(id) {
                 mine.push(id);
                 if let Err(e) = self.prepare_move((id, index), (to, live), &mut moves, &mut evened.bytes) {
-                    kos_types::log!("fabricd: stripe {:#x} stays on the fullest disk: {e}", id.0);
+                    kos_types::log!("fabricd: cannot move stripe {:#x} off the fullest disk: {e}", id.0);
                 }
             }
         }

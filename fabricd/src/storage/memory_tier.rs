@@ -35,7 +35,8 @@ impl RamDir {
         }
         if !mounted && !rustix::process::geteuid().is_root() {
             kos_types::log!(
-                "fabricd: there is no memory tier, which only root can mount: all is kept on disk"
+                "fabricd: there is no memory tier, because only root can mount \
+                 one; all data is stored on disk"
             );
             return Ok(None);
         }

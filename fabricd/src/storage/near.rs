@@ -300,7 +300,7 @@ impl Near {
         let version = {
             let mut state = self.state();
             if !state.barred.insert(ino) {
-                return Err(Error::new(Kind::InUse, "unseal: somebody else does it"));
+                return Err(Error::new(Kind::InUse, "unseal: the file is already being unsealed"));
             }
             if state.table.forget(ino) {
                 state.version += 1;
@@ -323,9 +323,9 @@ impl Near {
             drop(state);
             if Instant::now() >= until {
                 let what = if is_told {
-                    "unseal: a program on another machine reads it in place"
+                    "unseal: a program on another machine is reading the cached copy"
                 } else {
-                    "unseal: a node does not say whether it has a copy"
+                    "unseal: a node has not confirmed that it deleted its cached copy"
                 };
                 return Err(Error::new(Kind::InUse, what));
             }

@@ -554,7 +554,7 @@ impl Nodes {
     /// Fill `out` from byte `at` of a shard on.
     pub(crate) fn read(&self, spot: &ShardLocation, at: u64, out: &mut [u8]) -> Result<()> {
         let Some((node, name)) = spot.elsewhere() else {
-            return Err(Error::new(Kind::Invalid, "read: a shard of this node"));
+            return Err(Error::new(Kind::Invalid, "read: the shard is local, not on another node"));
         };
         let node = self.answering(node)?;
         let begun = Instant::now();
@@ -576,7 +576,7 @@ impl Nodes {
             let Ok(node) = self.answering(node) else { continue };
             let limit = if node.is_stalled() { LOOK } else { SHORT_LIMIT };
             if let Err(e) = node.client.free(&shards, limit) {
-                kos_types::log!("fabricd: {e}; it frees {} shards when it is back", shards.len());
+                kos_types::log!("fabricd: {e}; the node will free {} shards when it is back", shards.len());
                 node.has_more.store(true, Ordering::Relaxed);
             }
         }

@@ -264,10 +264,13 @@ impl Stripes {
                 self.alive(id)?;
                 if damaged(&bad) != bits(&bad) {
                     // Not lost: it is read again once its places answer.
-                    return Err(Error::new(Kind::TimedOut, format!("read: too few places answer: {e}")));
+                    return Err(Error::new(
+                        Kind::TimedOut,
+                        format!("read: too few disks or nodes answer: {e}"),
+                    ));
                 }
                 self.counters.stripes_lost.fetch_add(1, Ordering::Relaxed);
-                let what = format!("stripe {:#x} is lost, reads of it fail: {e}; shards {bad:?}", id.0);
+                let what = format!("stripe {:#x} is lost and cannot be read: {e}; bad shards: {bad:?}", id.0);
                 self.events.add("lost", &what);
                 self.rejudge(id, |known| known | damaged(&bad))?;
                 return Err(Error::new(Kind::Io, "read: more shards lost than parity covers"));

@@ -187,18 +187,27 @@ impl State {
             && !self.fits(tiers, tier, needed, Duration::ZERO)?
         {
             if tier == Target::Pinned {
-                return Err(Error::new(Kind::NoSpace, "write: pinned, and the memory tier is full"));
+                return Err(Error::new(
+                    Kind::NoSpace,
+                    "write: the file is pinned, and the memory tier is full",
+                ));
             }
             return Err(Error::new(Kind::NoSpace, "write: the pool is full"));
         }
         if tier == Target::Pinned && !tiers.shares.has_room(room.policy.share, needed) {
-            return Err(Error::new(Kind::NoSpace, "write: pinned, and its share of memory is full"));
+            return Err(Error::new(
+                Kind::NoSpace,
+                "write: the file is pinned, and its share of the memory tier is full",
+            ));
         }
         for account in &room.accounts {
             let usage = quota::usage(tables, *account)?.unwrap_or_default();
             let set_aside = self.accounts.get(account).copied().unwrap_or(0);
             if grows > 0 && usage.bytes.saturating_add(set_aside).saturating_add(grows) > usage.bytes_max {
-                return Err(Error::new(Kind::QuotaExceeded, format!("write: quota of {account:?}")));
+                return Err(Error::new(
+                    Kind::QuotaExceeded,
+                    format!("write: the quota of {account:?} is exceeded"),
+                ));
             }
         }
         Ok(())

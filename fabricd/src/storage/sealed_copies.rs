@@ -59,7 +59,7 @@ impl SealedCopies {
     pub(crate) fn open(dir: Option<PathBuf>, keeps: impl Fn(Ino, u64) -> Option<u64>) -> Result<Self> {
         let mut state = State::default();
         if let Some(dir) = &dir {
-            let step = |e| Error::io("copies of sealed files", &e);
+            let step = |e| Error::io("cached copies of sealed files", &e);
             fs::create_dir_all(dir).map_err(step)?;
             for entry in fs::read_dir(dir).map_err(step)? {
                 let entry = entry.map_err(step)?;
@@ -100,7 +100,8 @@ impl SealedCopies {
             state.opened(ino);
             return None;
         };
-        let file = File::open(path).inspect_err(|e| kos_types::log!("fabricd: copy of inode {}: {e}", ino.0));
+        let file =
+            File::open(path).inspect_err(|e| kos_types::log!("fabricd: cached copy of inode {}: {e}", ino.0));
         copy.used = tick;
         file.ok()
     }
@@ -120,7 +121,7 @@ impl SealedCopies {
         {
             let mut state = self.state();
             if !self.drop_idle(&mut state, ino) {
-                return Err(Error::new(Kind::InUse, "unseal: it is read in place"));
+                return Err(Error::new(Kind::InUse, "unseal: a program is reading the cached copy"));
             }
             state.barred.insert(ino);
         }
@@ -154,7 +155,10 @@ impl SealedCopies {
                 return false;
             }
             if let Err(e) = fs::remove_file(&path) {
-                kos_types::log!("fabricd: copy of inode {}: {e}; the next start drops it", ino.0);
+                kos_types::log!(
+                    "fabricd: cannot delete the cached copy of inode {}: {e}; the next start deletes it",
+                    ino.0
+                );
             }
             state.whole.remove(&ino);
         }
@@ -224,7 +228,7 @@ impl SealedCopies {
         let mut state = self.state();
         let (Some(from), Some(to)) = (self.unfinished(), self.path(ino)) else { return Ok(()) };
         if state.making.take() != Some(ino) {
-            return Err(Error::new(Kind::Stale, "copy: the file is not sealed any more"));
+            return Err(Error::new(Kind::Stale, "cache: the file is no longer sealed"));
         }
         fs::rename(from, to).map_err(|e| Error::io("copy", &e))?;
         state.tick += 1;
@@ -243,7 +247,7 @@ impl SealedCopies {
         let mut state = self.state();
         state.whole.clear();
         match &self.dir {
-            Some(dir) => fs::remove_dir_all(dir).map_err(|e| Error::io("copies of sealed files", &e)),
+            Some(dir) => fs::remove_dir_all(dir).map_err(|e| Error::io("cached copies of sealed files", &e)),
             None => Ok(()),
         }
     }

@@ -210,7 +210,7 @@ impl Shards {
         self.tiers.read(&spot, 0, &mut block)?;
         let header = shard::decode_header(&block)?;
         if (header.stripe, header.index) != (id, index) {
-            return Err(Error::new(Kind::Io, "shard header: of another shard"));
+            return Err(Error::new(Kind::Io, "shard header: belongs to another shard"));
         }
         let payload_len = header.payload_len as usize;
         let mut bytes = vec![0; shard::table_len(payload_len)];
@@ -251,7 +251,7 @@ impl Shards {
                 return read;
             }
         }
-        Err(Error::new(Kind::TimedOut, "read: the shard moves again and again"))
+        Err(Error::new(Kind::TimedOut, "read: the shard keeps moving between disks"))
     }
 
     /// Fill `out` from byte `at` of the payload, every block of it checked.
@@ -311,7 +311,7 @@ impl Shards {
         if shard::verify_blocks(out, at / BLOCK_BYTES, &shard.table) {
             Ok(())
         } else {
-            Err(Error::new(Kind::Io, "shard: checksum"))
+            Err(Error::new(Kind::Io, "shard: checksum mismatch"))
         }
     }
 
@@ -323,7 +323,7 @@ impl Shards {
             if shard::verify_whole(&shard.header, &payload) {
                 Ok((payload, shard.header.layout.clone()))
             } else {
-                Err(Error::new(Kind::Io, "shard: hash"))
+                Err(Error::new(Kind::Io, "shard: hash mismatch"))
             }
         })
     }
@@ -351,7 +351,7 @@ impl Shards {
             if shard::verify_whole(&shard.header, &payload) {
                 Ok(shard.spot.location.len)
             } else {
-                Err(Error::new(Kind::Io, "shard: hash"))
+                Err(Error::new(Kind::Io, "shard: hash mismatch"))
             }
         })
     }

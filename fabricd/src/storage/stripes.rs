@@ -93,7 +93,7 @@ impl Stripes {
     pub(crate) fn free(&self, spots: &[ShardLocation]) {
         for spot in spots.iter().filter(|spot| spot.elsewhere().is_none()) {
             if let Err(e) = self.tiers().free(spot) {
-                kos_types::log!("fabricd: {e}; the bytes come back at the next start");
+                kos_types::log!("fabricd: cannot free a shard: {e}; the next start reclaims its space");
             }
         }
         self.tiers().nodes.free(spots);
@@ -114,7 +114,7 @@ impl Stripes {
     }
 
     pub(crate) fn alive(&self, id: StripeId) -> Result<record::Stripe> {
-        read::stripe(&*self.db, id)?.ok_or_else(|| Error::new(Kind::NotFound, "stripe: gone"))
+        read::stripe(&*self.db, id)?.ok_or_else(|| Error::new(Kind::NotFound, "the stripe no longer exists"))
     }
 
     /// Fill `out` from byte `at` of the stripe on.

@@ -141,8 +141,8 @@ impl Tiers {
         match (spot.tier, &self.ram) {
             (TierId::Disk, _) => Ok(&self.disk),
             (TierId::Memory, Some((_, store))) => Ok(store),
-            (TierId::Memory, None) => Err(Error::new(Kind::Io, "memory tier: gone")),
-            (TierId::Nodes, _) => Err(Error::new(Kind::Io, "shard: of another node")),
+            (TierId::Memory, None) => Err(Error::new(Kind::Io, "the memory tier is unavailable")),
+            (TierId::Nodes, _) => Err(Error::new(Kind::Io, "the shard is on another node")),
         }
     }
 
@@ -182,11 +182,11 @@ impl Tiers {
             }
         }
         if target == Target::Pinned {
-            return Err(Error::new(Kind::NoSpace, "write: pinned, and the memory tier is full"));
+            return Err(Error::new(Kind::NoSpace, "write: the file is pinned, and the memory tier is full"));
         }
         let disks = self.disks()?;
         if Usage::of(&disks).bytes_free < RESERVE_BYTES + len as u64 {
-            return Err(Error::new(Kind::NoSpace, "write: the state directories are full"));
+            return Err(Error::new(Kind::NoSpace, "write: the data directories are full"));
         }
         let mut places = order(TierId::Disk);
         // The metadata is on the disk of the first place, and must go on when that one is full.
@@ -195,11 +195,14 @@ impl Tiers {
         {
             places.retain(|place| !own.places.contains(place));
             if places.is_empty() {
-                return Err(Error::new(Kind::NoSpace, "write: the state directories are full"));
+                return Err(Error::new(Kind::NoSpace, "write: the data directories are full"));
             }
         }
         if places.is_empty() {
-            return Err(Error::new(Kind::Io, "write: no state directory takes it; see the log"));
+            return Err(Error::new(
+                Kind::Io,
+                "write: no data directory accepts writes; see the daemon's log",
+            ));
         }
         let (place, location) = append(&self.disk, &places, parts)?;
         Ok(ShardLocation { tier: TierId::Disk, place, location })
@@ -422,7 +425,7 @@ impl Tiers {
 }
 
 fn append(store: &Store, places: &[usize], parts: &[&[u8]]) -> Result<(usize, Location)> {
-    let mut last = Error::new(Kind::NoSpace, "append: no place takes it");
+    let mut last = Error::new(Kind::NoSpace, "append: no data directory accepts writes");
     let mut silent = 0;
     for &place in places {
         match store.append(place, parts) {

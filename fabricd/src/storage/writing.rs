@@ -210,7 +210,7 @@ impl Stripes {
         if tiers.nodes.is_alone() {
             return here();
         }
-        let mut last = Error::new(Kind::NoSpace, "write: no node takes it");
+        let mut last = Error::new(Kind::NoSpace, "write: no node accepts the shard");
         let last_resort = tiers.nodes.only_others().then_some(None);
         for node in tiers.nodes.order(name, beside).into_iter().chain(last_resort) {
             let written = match node {
@@ -259,8 +259,9 @@ impl Stripes {
         let mut pending = self.uncommitted.pending();
         for &(id, policy, len) in stripes {
             let found = pending.remove(&id).filter(|p| p.policy == policy && p.len == len);
-            let found =
-                found.ok_or_else(|| Error::new(Kind::Stale, "commit: stripe not written or dropped"))?;
+            let found = found.ok_or_else(|| {
+                Error::new(Kind::Stale, "commit: the stripe was never written, or has been deleted")
+            })?;
             if policy.pin == Pin::None && found.spots.iter().any(|spot| spot.tier == TierId::Memory) {
                 durable.in_ram.push(id);
             }
@@ -336,7 +337,7 @@ impl Stripes {
         for &id in &durable.defective {
             if let Err(e) = self.rejudge(id, |damaged| damaged) {
                 kos_types::log!(
-                    "fabricd: stripe {:#x} is not whole or not evenly spread, and not counted: {e}",
+                    "fabricd: cannot record that stripe {:#x} is under-replicated or under-spread: {e}",
                     id.0
                 );
             }

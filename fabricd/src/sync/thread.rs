@@ -34,7 +34,7 @@ impl Worker {
         let thread = thread::Builder::new()
             .name(name.into())
             .spawn(move || run(&Stop(stopped)))
-            .map_err(|e| Error::io("background thread", &e))?;
+            .map_err(|e| Error::io("cannot start a background thread", &e))?;
         Ok(Self { name, stop: Some(stop), thread: Some(thread) })
     }
 }
@@ -43,7 +43,7 @@ impl Drop for Worker {
     fn drop(&mut self) {
         drop(self.stop.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            kos_types::log!("fabricd: the {} panicked", self.name);
+            kos_types::log!("fabricd: the {} thread panicked", self.name);
         }
     }
 }

@@ -21,7 +21,7 @@ pub(super) fn goes_on(began: Instant, is_of_use: impl Fn() -> Result<()>) -> Res
     if began.elapsed() < LIMIT {
         return Ok(());
     }
-    Err(Error::new(Kind::TimedOut, "metadata: changes before this one take too long"))
+    Err(Error::new(Kind::TimedOut, "metadata: timed out waiting for earlier changes"))
 }
 
 /// The lock.

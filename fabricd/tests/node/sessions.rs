@@ -270,7 +270,7 @@ fn a_thousand_mounts_are_served_and_one_more_is_told_so() {
     let connect = || Client::connect(options.clone(), Duration::ZERO);
     let mut mounts: Vec<_> = (0..MOUNTS_MAX).map(|_| connect().expect("a session")).collect();
     let refused = connect().expect_err("one too many").to_string();
-    assert!(refused.contains("1000 mounts are there"), "{refused}");
+    assert!(refused.contains("maximum of 1000 mounts"), "{refused}");
     assert!(mounts.iter().all(|mount| mount.attr(ROOT).is_ok()));
     mounts.pop();
     let until = Instant::now() + Duration::from_secs(60);
@@ -296,7 +296,7 @@ fn a_guest_has_no_part_in_the_stripes_of_others() {
     ];
     for outcome in asked {
         let refused = outcome.expect_err("for no guest").to_string();
-        assert!(refused.contains("not for a guest"), "{refused}");
+        assert!(refused.contains("guests cannot make this request"), "{refused}");
     }
 }
 

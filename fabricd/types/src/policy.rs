@@ -48,7 +48,7 @@ impl Geometry {
         if (1..=16).contains(&k) && m <= 4 {
             Ok(Self { k, m })
         } else {
-            Err(Error::new(Kind::Invalid, "geometry: 1 <= k <= 16 and 0 <= m <= 4"))
+            Err(Error::new(Kind::Invalid, "invalid erasure code: k must be 1 to 16, and m 0 to 4"))
         }
     }
 

@@ -32,7 +32,7 @@ pub fn utf8_text(bytes: &[u8]) -> Result<String, (usize, &'static str)> {
     String::from_utf8(plain_text(bytes)?.into_owned()).map_err(|e| {
         let before = &e.as_bytes()[..e.utf8_error().valid_up_to()];
         let line = 1 + before.iter().filter(|&&byte| byte == b'\n').count();
-        (line, "this is no UTF-8; save the file as UTF-8")
+        (line, "the file is not valid UTF-8; save it as UTF-8")
     })
 }
 
@@ -40,7 +40,7 @@ fn of_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>, (usize, &
     let (pairs, rest) = bytes.as_chunks();
     let mut text = String::new();
     let broken =
-        |text: &str| (1 + text.matches('\n').count(), "this UTF-16 is broken; save the file as UTF-8");
+        |text: &str| (1 + text.matches('\n').count(), "the file is not valid UTF-16; save it as UTF-8");
     for c in char::decode_utf16(pairs.iter().copied().map(unit)) {
         text.push(c.map_err(|_| broken(&text))?);
     }

@@ -183,7 +183,7 @@ impl Buffers {
     /// A free buffer with room for `bytes`.
     fn claim(&self, ino: u64, bytes: usize) -> Result<(usize, Slot)> {
         let class = class_of(bytes);
-        let full = || Error::new(Kind::NoSpace, "all buffers are taken");
+        let full = || Error::new(Kind::NoSpace, "all buffers are in use");
         // Writers at one time may go over it by a buffer each.
         if ino != REQUESTS.0 && self.taken.load(Ordering::Relaxed) + size_of(class) > TAKEN_BYTES_MAX {
             return Err(full());
@@ -260,7 +260,7 @@ impl Buffers {
         if let Err(e) =
             fallocate(self.arena.memory(), mode, off as u64, len.next_multiple_of(PAGE_BYTES) as u64)
         {
-            kos_types::log!("kos-fuse: memory of free buffers stays: {e}");
+            kos_types::log!("kos-fuse: cannot release the memory of unused buffers: {e}");
         }
     }
 

@@ -75,7 +75,8 @@ impl Table {
         });
         if slot.is_none() && !self.full.swap(true, Ordering::Relaxed) {
             kos_types::log!(
-                "kos-fuse: too many requests at once: if this process is killed, some may be done twice"
+                "kos-fuse: too many concurrent requests to track: if this process is \
+                 killed, some may be executed twice"
             );
         }
         slot

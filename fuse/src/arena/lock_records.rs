@@ -71,7 +71,9 @@ impl LockRecords {
         let slots: Vec<Slot> =
             now.iter().filter_map(|lock| self.slots.take(words(ino, handle, lock))).collect();
         if slots.len() < now.len() {
-            kos_types::log!("kos-fuse: too many locks: if this process is killed, some are lost");
+            kos_types::log!(
+                "kos-fuse: too many locks to track: if this process is killed, some will be lost"
+            );
         }
         let before = if slots.is_empty() { held.remove(&holder) } else { held.insert(holder, slots) };
         before.into_iter().flatten().for_each(|slot| self.slots.put_back(slot));

@@ -113,8 +113,12 @@ impl Arena {
     /// # Errors
     /// `InvalidData` when it is of another layout.
     pub(crate) fn adopt(memory: OwnedFd) -> io::Result<Arc<Self>> {
-        let other =
-            || io::Error::new(io::ErrorKind::InvalidData, "the earlier process was of another version");
+        let other = || {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the previous process ran an incompatible version of kosfs",
+            )
+        };
         if fstat(&memory)?.st_size.cast_unsigned() != BYTES as u64 {
             return Err(other());
         }

@@ -53,7 +53,7 @@ impl TimedLock {
         if *held {
             return Err(Error::new(
                 Kind::TimedOut,
-                "file: its flush takes too long; the bytes stay in memory",
+                "the flush of the file timed out; its data stays buffered",
             ));
         }
         *held = true;

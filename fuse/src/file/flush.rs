@@ -14,7 +14,7 @@ use super::pack::{HOLE_BYTES, Packed, pack};
 const INLINE_WITHOUT_SYNC_MAX: usize = 16 << 10;
 /// Stripes coded at once by one flush.
 const STRIPES_AT_ONCE: usize = 4;
-const SLOW: &str = "flush: the fabric is too slow; the bytes stay in memory";
+const SLOW: &str = "flush: timed out waiting for the nodes; the data stays buffered";
 
 /// One file of a flush.
 struct Job<'a> {
@@ -128,7 +128,10 @@ fn finish<F: Fabric>(
 /// It is tried again each second: only the first failure in a row is reported.
 fn report<F: Fabric>(fabric: &F, file: &OpenFile, e: &Error) {
     if e.kind() != Kind::Fenced && file.begins_failing() {
-        let what = format!("inode {}: {e}; its bytes stay in memory and are tried again", file.ino().0);
+        let what = format!(
+            "cannot flush inode {}: {e}; its data stays buffered and the flush will be retried",
+            file.ino().0
+        );
         fabric.report("unflushed", &what);
     }
 }
@@ -215,7 +218,7 @@ fn write_stripes<F: Fabric>(
             written.push((at, id));
         }
     };
-    let mut ids = vec![Err(Error::new(Kind::Io, "flush: panicked")); packed.len()];
+    let mut ids = vec![Err(Error::new(Kind::Io, "the flush thread panicked")); packed.len()];
     std::thread::scope(|scope| {
         let others: Vec<_> = (1..STRIPES_AT_ONCE.min(packed.len())).map(|_| scope.spawn(work)).collect();
         let own = work();

@@ -50,7 +50,7 @@ impl Flusher {
         let thread = thread::Builder::new()
             .name("flusher".into())
             .spawn(run)
-            .map_err(|e| Error::io("flusher: thread", &e))?;
+            .map_err(|e| Error::io("cannot start the flush thread", &e))?;
         Ok(Self { orders, thread: Some(thread) })
     }
 }

@@ -557,7 +557,7 @@ impl<F: Fabric> Files<F> {
             let replies = self.fabric.propose_all(group.iter().map(|&ino| Op::Reap { ino }).collect());
             for (ino, reply) in group.iter().zip(replies) {
                 if let Err(e) = reply {
-                    kos_types::log!("kos-fuse: dropping inode {}: {e}; the next start does it", ino.0);
+                    kos_types::log!("kos-fuse: cannot free inode {}: {e}; the next start frees it", ino.0);
                 }
             }
         }

@@ -72,7 +72,7 @@ impl OpenFile {
         let waited = self.closed.wait_timeout_while(state, super::PATIENCE, |state| state.cutting);
         let (state, waited) = waited.unwrap_or_else(PoisonError::into_inner);
         if waited.timed_out() {
-            return Err(Error::new(Kind::TimedOut, "file: a change of its size takes too long"));
+            return Err(Error::new(Kind::TimedOut, "timed out changing the size of the file"));
         }
         Ok(state)
     }
@@ -261,7 +261,7 @@ impl OpenFile {
                     Source::Hole => part.fill(0),
                     Source::Inline(bytes) => part.copy_from_slice(bytes),
                     &Source::Stripe(id, at) => {
-                        deadline.check("read: the fabric is too slow")?;
+                        deadline.check("read: timed out waiting for the nodes")?;
                         let ask = |part: &mut [u8]| fabric.read_stripe(id, at, part);
                         let read = match cache {
                             Some(cache) => cache.read((id, at), part, ask),

@@ -23,7 +23,10 @@ impl<F: Fabric> Files<F> {
             // The earlier process had reserved the space. Even if it is taken since, programs were told that these
             // bytes are written.
             if let Err(e) = self.fabric.reserve(ino, bytes as u64, bytes as u64) {
-                kos_types::log!("kos-fuse: inode {}: {bytes} bytes were buffered: {e}", ino.0);
+                kos_types::log!(
+                    "kos-fuse: inode {}: cannot reserve space for {bytes} buffered bytes: {e}",
+                    ino.0
+                );
                 self.file(ino).go_beyond(e, false);
             }
             self.dirty.fetch_add(bytes, Ordering::Relaxed);

@@ -72,7 +72,8 @@ impl<F: Fabric> Fs<F> {
         let stored = self.change_bytes(ino, kill, || self.files.store(ino, off, data));
         // The kernel drops the pages whatever the answer is.
         stored.inspect_err(|e| {
-            self.files.record_loss(ino, &format!("{} bytes stored into a mapping: {e}", data.len()))
+            self.files
+                .record_loss(ino, &format!("cannot write back {} bytes of a memory mapping: {e}", data.len()))
         })
     }
 
@@ -116,7 +117,7 @@ impl<F: Fabric> Fs<F> {
                 // Stripes are never overwritten in place, so nothing can be set aside for a
                 // range; but what cannot fit is told now.
                 if len > self.fabric.bytes_free()? {
-                    return Err(Error::new(Kind::NoSpace, "fallocate: more than the pool has free"));
+                    return Err(Error::new(Kind::NoSpace, "fallocate: not enough free space in the pool"));
                 }
                 self.files.reserve(ino, Some(off), len)?;
                 self.fabric.release(ino, len);
@@ -135,13 +136,13 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn seek(&self, ino: Ino, off: u64, data: bool) -> Result<Option<u64>> {
         // cp(1) asks, as they take no blocks, and then reads them as they are.
         if !Place::of(ino).is_stored() {
-            return Err(Error::new(Kind::Unsupported, "lseek: a file that is made when it is read"));
+            return Err(Error::new(Kind::Unsupported, "lseek: not supported on generated files"));
         }
         self.files.flush(ino)?;
         let size = self.attr(ino)?.size;
         let (mut at, deadline) = (off, self.files.deadline());
         while at < size {
-            deadline.check("lseek: the fabric is too slow")?;
+            deadline.check("lseek: timed out waiting for the nodes")?;
             let map = self.fabric.extents(ino, at, size - at)?;
             if map.extents.is_empty() {
                 break;
@@ -159,7 +160,7 @@ impl<F: Fabric> Fs<F> {
     /// Answers the bytes copied: fewer at the end of the source. `by` is the user who asks.
     pub(crate) fn copy(&self, from: (Ino, u64), to: (Ino, u64), len: u64, by: u32) -> Result<u64> {
         if !Place::of(from.0).is_stored() || !Place::of(to.0).is_stored() {
-            return Err(Error::new(Kind::Unsupported, "copy_file_range: a file without stripes"));
+            return Err(Error::new(Kind::Unsupported, "copy_file_range: not supported on generated files"));
         }
         let size = self.attr(from.0)?.size;
         let len = len.min(size.saturating_sub(from.1));

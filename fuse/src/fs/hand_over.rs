@@ -40,7 +40,7 @@ impl<F: Fabric> Fs<F> {
 
     fn try_hand_over(&self, go: &dyn Fn(String) -> Error) -> Error {
         if !self.leases.sweeps.with(|times, now| times.have_lapsed(now)) {
-            return busy("the kernel still answers names by itself");
+            return busy("the kernel still has cached directory entries");
         }
         // Most of it while programs go on. What fails stays buffered, and is told to its file.
         drop(self.files.flush_all(None));
@@ -48,7 +48,7 @@ impl<F: Fabric> Fs<F> {
             drop(self.files.flush_all(None));
             self.what_stays().map_or_else(|| go(self.leftovers()), busy)
         });
-        tried.unwrap_or_else(|| busy("requests wait for the leader, or for other mounts"))
+        tried.unwrap_or_else(|| busy("requests are waiting for the leader or for other mounts"))
     }
 
     /// What the next process could not go on with.
@@ -57,7 +57,7 @@ impl<F: Fabric> Fs<F> {
         let is_untold = handles
             .any(|(_, mut opened)| self.files.unseen_error(opened.ino, &mut opened.errors_seen).is_err());
         if is_untold || self.locks.are_broken() {
-            return Some("a program has a file open of which bytes or a lock were lost");
+            return Some("a program still has a file open that lost buffered writes or a lock");
         }
         if !self.files.suspended().is_empty() {
             return Some("writes from before an outage are not committed yet");
@@ -86,7 +86,12 @@ impl<F: Fabric> Fs<F> {
             ("confined", job) => self.confined.inherit(job),
             _ => None,
         };
-        let unknown = |line| Error::new(Kind::Invalid, format!("mount: the process before left {line:?}"));
+        let unknown = |line| {
+            Error::new(
+                Kind::Invalid,
+                format!("mount: cannot parse the state left by the previous process: {line:?}"),
+            )
+        };
         leftovers.lines().try_for_each(|line| take(line).ok_or_else(|| unknown(line)))
     }
 }

@@ -14,8 +14,8 @@ use crate::jobs::{COOKIE_BASE, JobFile, is_output, not_permitted, status};
 use crate::waiting::{Deliver, Requester, exit_status};
 
 /// The words that `ctl` takes.
-const CTL: &str =
-    "kill, suspend, resume or requeue; kill N and requeue N are for one task, by its number in tasks";
+const CTL: &str = "expected kill, suspend, resume or requeue; kill N and requeue N act on \
+     task N, as numbered in the file tasks";
 
 impl<F: Fabric> Fs<F> {
     pub(super) fn job_op(&self, op: JobOp) -> Result<Job> {
@@ -37,7 +37,7 @@ impl<F: Fabric> Fs<F> {
 
     fn job_kept(&self, id: JobId) -> Result<Job> {
         self.fabric.job(id).map_err(|e| match e.kind() {
-            Kind::NotFound => Error::new(Kind::Stale, "job: removed"),
+            Kind::NotFound => Error::new(Kind::Stale, "the job was removed"),
             _ => e,
         })
     }
@@ -79,7 +79,7 @@ impl<F: Fabric> Fs<F> {
     /// What an open file of a job reads: its contents now.
     pub(crate) fn job_file_open(&self, id: JobId, file: JobFile, flags: i32) -> Result<Arc<[u8]>> {
         if flags & libc::O_ACCMODE != libc::O_RDONLY && file != JobFile::Ctl {
-            return Err(not_permitted("of a job's own files only ctl takes words"));
+            return Err(not_permitted("ctl is the only writable control file of a job"));
         }
         Ok(self.job_file_text(&self.fabric.job(id)?, file)?.into())
     }
@@ -87,14 +87,14 @@ impl<F: Fabric> Fs<F> {
     /// A shell's redirection truncates `ctl` first.
     pub(crate) fn job_file_set(&self, id: JobId, file: JobFile, set: &SetAttr) -> Result<Attr> {
         if file != JobFile::Ctl || !is_truncation(set) {
-            return Err(not_permitted("of a job's own files only ctl takes words"));
+            return Err(not_permitted("ctl is the only writable control file of a job"));
         }
         self.job_file_attr(id, file)
     }
 
     pub(crate) fn job_file_write(&self, id: JobId, file: JobFile, data: &[u8]) -> Result<()> {
         if file != JobFile::Ctl {
-            return Err(not_permitted("of a job's own files only ctl takes words"));
+            return Err(not_permitted("ctl is the only writable control file of a job"));
         }
         match data.trim_ascii() {
             b"kill" => self.job_cancel(id),

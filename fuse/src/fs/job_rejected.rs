@@ -21,7 +21,7 @@ impl<F: Fabric> Fs<F> {
             self.files.write(made, Some(0), format!("{why}\n").as_bytes()).map(drop)
         });
         if let Err(e) = written {
-            kos_types::log!("kos-fuse: rejected/{}.error: {e}", String::from_utf8_lossy(name));
+            kos_types::log!("kos-fuse: cannot write rejected/{}.error: {e}", String::from_utf8_lossy(name));
         }
     }
 
@@ -29,7 +29,7 @@ impl<F: Fabric> Fs<F> {
     pub(super) fn unrefuse(&self, name: &[u8]) {
         for entry in [error_name(name), name.to_vec()] {
             if let Err(e) = self.clear(&entry) {
-                kos_types::log!("kos-fuse: rejected/{}: {e}", String::from_utf8_lossy(&entry));
+                kos_types::log!("kos-fuse: cannot remove rejected/{}: {e}", String::from_utf8_lossy(&entry));
             }
         }
     }
@@ -110,7 +110,7 @@ impl<F: Fabric> Fs<F> {
                     self.refuse(
                         &entry.name,
                         &owner,
-                        "the node ended before the file was closed: drop it again",
+                        "the node stopped before the job file was closed; submit it again",
                     );
                     self.keep_refused(&entry.name, entry.attr.ino)?;
                 }

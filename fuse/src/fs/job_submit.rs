@@ -13,14 +13,14 @@ use crate::jobs::{
 };
 
 fn has_left() -> Error {
-    Error::new(Kind::Stale, "jobs: the file has left")
+    Error::new(Kind::Stale, "this job file was already submitted or rejected")
 }
 
 impl<F: Fabric> Fs<F> {
     /// Whether a new inode may be made there. Answers the mode bits that it may have.
     pub(crate) fn job_create(&self, (parent, name): Name<'_>, kind: FileKind, mode: u32) -> Result<u32> {
         if self.job_file((parent, name))?.is_some() {
-            return Err(Error::new(Kind::Exists, "create: a job's own file"));
+            return Err(Error::new(Kind::Exists, "create: the name is reserved for a job's control file"));
         }
         let mode = check_place(parent, kind, mode)?;
         if is_ours(parent) {
@@ -226,7 +226,7 @@ impl<F: Fabric> Fs<F> {
 
     fn withdraw(&self, id: JobId) {
         if let Err(e) = self.job_op(JobOp::Withdraw(id)) {
-            kos_types::log!("kos-fuse: withdrawing job {}: {e}", id.0);
+            kos_types::log!("kos-fuse: cannot withdraw job {}: {e}", id.0);
         }
     }
 
@@ -313,7 +313,7 @@ impl<F: Fabric> Fs<F> {
         who: Caller,
     ) -> Result<bool> {
         if self.job_file(from)?.is_some() || self.job_file(to)?.is_some() {
-            return Err(not_permitted("rename: a job's own file"));
+            return Err(not_permitted("rename: a job's control file cannot be renamed or replaced"));
         }
         if !is_ours(from.0) && !is_ours(to.0) {
             return Ok(false);
@@ -321,7 +321,7 @@ impl<F: Fabric> Fs<F> {
         let source = self.attr(self.fabric.lookup(from.0, from.1)?.ino)?;
         let leaves_nothing = matches!(mode, RenameMode::Replace | RenameMode::NoReplace);
         if !leaves_nothing || source.kind != FileKind::File || is_ours(to.0) && to.0 != JOBS {
-            return Err(not_permitted("rename: the jobs' tree takes plain files, in jobs/ itself"));
+            return Err(not_permitted("rename: only regular files can be submitted, directly into jobs/"));
         }
         if to.0 != JOBS || is_ignored(to.1) {
             self.job_unlinked(from.0, source.ino);
@@ -366,14 +366,14 @@ impl<F: Fabric> Fs<F> {
     /// link(2) that touches the jobs' tree. The inode as it is now when nothing is left to do.
     pub(crate) fn job_linked(&self, ino: Ino, to: Name<'_>, who: Caller) -> Result<Option<Attr>> {
         if self.job_file(to)?.is_some() {
-            return Err(Error::new(Kind::Exists, "link: a job's own file"));
+            return Err(Error::new(Kind::Exists, "link: a job's control file cannot be linked or replaced"));
         }
         if !is_ours(to.0) {
             return Ok(None);
         }
         let attr = self.attr(ino)?;
         if to.0 != JOBS || attr.kind != FileKind::File {
-            return Err(not_permitted("link: the jobs' tree takes plain files, in jobs/ itself"));
+            return Err(not_permitted("link: only regular files can be submitted, directly into jobs/"));
         }
         check_name(to.1)?;
         if is_ignored(to.1) {

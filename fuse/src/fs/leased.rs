@@ -69,7 +69,7 @@ impl<F: Fabric> Fs<F> {
             return run(self, Ok(()));
         }
         let Some(leases) = self.leases.client.get().and_then(Weak::upgrade) else {
-            return run(self, Err(Error::new(Kind::Io, "leases: the mount ends")));
+            return run(self, Err(Error::new(Kind::Io, "leases: the mount is stopping")));
         };
         self.widen_for_suspended(&mut wants);
         let (fs, mut leased) = (Arc::clone(self), wants.clone());

@@ -20,7 +20,7 @@ impl<F: Fabric> Fs<F> {
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
         let contents = match Place::of(ino) {
             Place::Snapshot if writes => {
-                return Err(Error::new(Kind::ReadOnly, "open: a snapshot is not changed"));
+                return Err(Error::new(Kind::ReadOnly, "open: snapshots are read-only"));
             }
             Place::Stored | Place::Snapshot => {
                 self.job_opening(ino)?;

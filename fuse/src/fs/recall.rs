@@ -27,7 +27,10 @@ pub(crate) struct MountCache<F> {
 
 fn told(ino: Ino, dropped: io::Result<()>) {
     if let Err(e) = dropped {
-        kos_types::log!("kos-fuse: inode {} may be read as it was: {e}", ino.0);
+        kos_types::log!(
+            "kos-fuse: cannot invalidate the page cache of inode {}, so reads may return stale data: {e}",
+            ino.0
+        );
     }
 }
 
@@ -120,7 +123,11 @@ impl<F: Fabric + 'static> Cache for MountCache<F> {
             let is_written = mode == Mode::Shared && self.fs.leases.to_fill(ino) == Mode::Exclusive;
             if is_written || self.fs.has_lasting_pages(ino) {
                 if let Err(e) = self.kernel.drop_attributes(ino) {
-                    kos_types::log!("kos-fuse: inode {} may be seen as it was: {e}", ino.0);
+                    kos_types::log!(
+                        "kos-fuse: cannot invalidate the cached attributes of \
+                         inode {}, so they may be stale: {e}",
+                        ino.0
+                    );
                 }
                 continue;
             }
@@ -235,7 +242,7 @@ impl CacheThreads {
 
     fn spawn(&mut self, name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
         let thread = thread::Builder::new().name(name.into()).spawn(run);
-        self.threads.push(thread.map_err(|e| Error::io("leases: thread", &e))?);
+        self.threads.push(thread.map_err(|e| Error::io("cannot start the lease thread", &e))?);
         Ok(())
     }
 }
@@ -246,7 +253,7 @@ impl Drop for CacheThreads {
         self.pages.stop();
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
-                kos_types::log!("kos-fuse: a thread of the leases panicked");
+                kos_types::log!("kos-fuse: a lease thread panicked");
             }
         }
     }

@@ -18,7 +18,7 @@ impl<F: Fabric> Fs<F> {
         let files = self.handles.files();
         for &(number, opened) in &files {
             if let Err(e) = self.reopen(opened, &mut copies) {
-                kos_types::log!("kos-fuse: inode {} is open and gone: {e}", opened.ino.0);
+                kos_types::log!("kos-fuse: cannot reopen inode {} after the restart: {e}", opened.ino.0);
                 self.handles.remove(number);
             }
         }
@@ -31,7 +31,8 @@ impl<F: Fabric> Fs<F> {
         }
         self.fabric.unnamed()?.into_iter().for_each(|ino| self.lost_its_names(ino));
         kos_types::log!(
-            "kos-fuse: taken over from the process before: {bytes} bytes to be flushed, {} open files, {} inodes",
+            "kos-fuse: taken over from the previous process: {bytes} bytes \
+             to flush, {} open files, {} inodes",
             files.len(),
             self.kernel_inodes.all().len()
         );
@@ -73,12 +74,19 @@ impl<F: Fabric> Fs<F> {
         }
         for ino in self.kernel_inodes.all() {
             if let Err(e) = kernel.drop_pages(ino) {
-                kos_types::log!("kos-fuse: inode {} may be read as it was: {e}", ino.0);
+                kos_types::log!(
+                    "kos-fuse: cannot invalidate the page cache of inode {}, so \
+                     reads may return stale data: {e}",
+                    ino.0
+                );
             }
         }
         // What fails stays buffered, and is reported to the file.
         if let Err(e) = self.files.flush_all(None) {
-            kos_types::log!("kos-fuse: what was written before may not be seen by other mounts yet: {e}");
+            kos_types::log!(
+                "kos-fuse: cannot flush writes from before the restart, so other \
+                 mounts may not see them yet: {e}"
+            );
         }
     }
 

@@ -86,7 +86,11 @@ impl<F: Fabric> Fs<F> {
             if seen.insert(ino, now).is_some_and(|before| before != now)
                 && let Err(e) = kernel.drop_pages(ino)
             {
-                kos_types::log!("kos-fuse: inode {} may be read as it was: {e}", ino.0);
+                kos_types::log!(
+                    "kos-fuse: cannot invalidate the page cache of inode {}, so \
+                     reads may return stale data: {e}",
+                    ino.0
+                );
             }
         }
     }

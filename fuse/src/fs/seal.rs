@@ -37,7 +37,10 @@ impl<F: Fabric> Fs<F> {
         if let Err(e) = &backing {
             self.fabric.return_copy(attr.ino);
             if self.in_place.swap(false, Ordering::Relaxed) {
-                kos_types::log!("kos-fuse: sealed files are read through the page cache, not in place: {e}");
+                kos_types::log!(
+                    "kos-fuse: passthrough is unavailable, so sealed files are \
+                     read through the page cache: {e}"
+                );
             }
         }
         backing.ok()
@@ -109,7 +112,12 @@ impl<F: Fabric> Fs<F> {
             FileKind::Dir if self.fabric.sharing(ino)?.seal_on_close => b"on-close",
             FileKind::File if attr.sealed => b"1",
             FileKind::Dir | FileKind::File => b"0",
-            _ => return Err(Error::new(Kind::NoAttr, "xattr: not of this kind of file")),
+            _ => {
+                return Err(Error::new(
+                    Kind::NoAttr,
+                    "xattr: the attribute does not apply to this kind of file",
+                ));
+            }
         };
         Ok(value.to_vec())
     }
@@ -206,7 +214,7 @@ impl<F: Fabric> Fs<F> {
     }
 
     fn unsealed(&self, ino: Ino, e: &Error) {
-        self.fabric.report("unsealed", &format!("inode {} is not sealed at its close: {e}", ino.0));
+        self.fabric.report("unsealed", &format!("cannot seal inode {} on close: {e}", ino.0));
     }
 
     /// Wait for the release of a descriptor whose close has returned.

@@ -12,7 +12,7 @@ fn may_pin(name: &[u8], user: u32) -> Result<()> {
     if matches!(name, PIN | TYPE) && !is_privileged(user) {
         return Err(Error::new(
             Kind::NotPermitted,
-            "setxattr: only root pins to memory, or gives a type that may",
+            "setxattr: only root can pin files to memory, or set a type that pins them",
         ));
     }
     Ok(())

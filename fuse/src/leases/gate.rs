@@ -61,7 +61,10 @@ impl Gate {
         for slot in &self.slots {
             while slot.0.load(Ordering::SeqCst) > 0 {
                 if Instant::now() > until {
-                    return Err(Error::new(Kind::TimedOut, "leases: a request does not end"));
+                    return Err(Error::new(
+                        Kind::TimedOut,
+                        "leases: timed out waiting for a running request",
+                    ));
                 }
                 thread::sleep(PAUSE);
             }

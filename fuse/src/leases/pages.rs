@@ -218,7 +218,11 @@ impl Pages {
         let drop_ranges = |ino: Ino, ranges: &[Range]| {
             let dropped = ranges.iter().try_for_each(|&(off, len)| kernel.drop_range(ino, off, len));
             if let Err(e) = dropped {
-                kos_types::log!("kos-fuse: inode {} may be read as it was: {e}", ino.0);
+                kos_types::log!(
+                    "kos-fuse: cannot invalidate the page cache of inode {}, so \
+                     reads may return stale data: {e}",
+                    ino.0
+                );
             }
         };
         let mut last = Instant::now();
@@ -236,7 +240,11 @@ impl Pages {
                     Tell::Drop => drop_ranges(ino, &[WHOLE]),
                     Tell::Enlarge(size) => {
                         if let Err(e) = kernel.enlarge(ino, size) {
-                            kos_types::log!("kos-fuse: inode {} may end early in mappings: {e}", ino.0);
+                            kos_types::log!(
+                                "kos-fuse: cannot update the size of inode {}, so memory \
+                                 mappings may see a shorter file: {e}",
+                                ino.0
+                            );
                         }
                     }
                 }

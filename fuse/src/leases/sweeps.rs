@@ -70,7 +70,11 @@ impl Sweeps {
         let state = &mut *self.state();
         for ino in act(&mut state.times, Instant::now()) {
             if let Some(Err(e)) = state.kernel.as_ref().map(|kernel| kernel.drop_attributes(ino)) {
-                kos_types::log!("kos-fuse: inode {} may be seen as it was: {e}", ino.0);
+                kos_types::log!(
+                    "kos-fuse: cannot invalidate the cached attributes of \
+                     inode {}, so they may be stale: {e}",
+                    ino.0
+                );
             }
         }
     }
@@ -171,7 +175,11 @@ impl Sweeps {
                 match kernel.drop_name((dir, &loose.name), !loose.is_under_way) {
                     Ok(()) => sweeps.with(|times, _| times.swept(dir, loose)),
                     Err(e) => {
-                        kos_types::log!("kos-fuse: names in inode {} have to lapse: {e}", dir.0);
+                        kos_types::log!(
+                            "kos-fuse: cannot invalidate the cached entries of directory inode \
+                             {}: {e}; waiting for them to expire",
+                            dir.0
+                        );
                         thread::sleep(TIME);
                         break;
                     }

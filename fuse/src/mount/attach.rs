@@ -72,7 +72,9 @@ fn attach_ourselves(
     if geteuid().is_root() && options.session != SessionKind::Fuser && loop_device::is_of_use() {
         match attach_as(options, read_bytes_max, loop_device::mount) {
             Err((step, e)) => {
-                kos_types::log!("kos-fuse: {step} on a loop device: {e}: sync(2) does not reach it")
+                kos_types::log!(
+                    "kos-fuse: {step} on a loop device failed: {e}; sync(2) will not flush this mount"
+                )
             }
             attached => return attached,
         }
@@ -174,7 +176,9 @@ fn receive(socket: &OwnedFd) -> io::Result<OwnedFd> {
         RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
         _ => None,
     });
-    sent.ok_or_else(|| io::Error::other(format!("{PROGRAM} mounted and sent no connection")))
+    sent.ok_or_else(|| {
+        io::Error::other(format!("{PROGRAM} mounted the filesystem but did not return the FUSE connection"))
+    })
 }
 
 /// How a mount goes.
@@ -238,7 +242,10 @@ pub(crate) fn abort(connection: u32) -> io::Result<()> {
 
 fn mounted_list() -> io::Result<OwnedFd> {
     if Path::new(CONNECTIONS).read_dir()?.next().is_none() {
-        let what = format!("programs still use it, and no list of connections is mounted at {CONNECTIONS}");
+        let what = format!(
+            "programs still use the mount, and it cannot be aborted because \
+             fusectl is not mounted at {CONNECTIONS}"
+        );
         return Err(io::Error::other(what));
     }
     Ok(rustix::fs::open(CONNECTIONS, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
@@ -259,7 +266,8 @@ pub fn program() -> io::Result<PathBuf> {
     let dirs = env::split_paths(&path).filter(|dir| dir.is_absolute()).chain(DIRS.map(PathBuf::from));
     let found = dirs.map(|dir| dir.join(PROGRAM)).find(|program| program.is_file());
     found.ok_or_else(|| {
-        let what = format!("{PROGRAM} is missing, by which users mount; type: sudo apt install fuse3");
+        let what =
+            format!("{PROGRAM} is missing, and mounting without root needs it; run `sudo apt install fuse3`");
         io::Error::new(io::ErrorKind::NotFound, what)
     })
 }
@@ -277,8 +285,10 @@ fn run(command: &mut Command, limit: Duration) -> io::Result<()> {
         }
         if start.elapsed() > limit {
             // It is root's by now, and ours to kill all the same: its real user is ours.
-            let killed =
-                child.kill().map_or_else(|e| format!("it lives on: {e}"), |()| "it was ended".to_owned());
+            let killed = child.kill().map_or_else(
+                |e| format!("cannot kill the process: {e}"),
+                |()| "the process was killed".to_owned(),
+            );
             return Err(failed(format!("no answer within {limit:?}; {killed}")));
         }
         thread::sleep(POLL);
@@ -352,12 +362,14 @@ mod tests {
         assert_eq!(said, "/bin/sh: no write access");
         assert_eq!(shell("exit 3", LIMIT), "/bin/sh: exit status: 3");
         let silent = attach_by("/bin/true".as_ref(), &options("s", MountFlags::empty()), 4096);
-        assert!(silent.expect_err("nothing was sent").to_string().contains("sent no connection"));
+        assert!(
+            silent.expect_err("nothing was sent").to_string().contains("did not return the FUSE connection")
+        );
     }
 
     #[test]
     fn a_fusermount3_that_hangs_is_ended() {
         let said = shell("exec sleep 600", Duration::from_millis(50));
-        assert!(said.contains("no answer") && said.contains("it was ended"), "{said}");
+        assert!(said.contains("no answer") && said.contains("the process was killed"), "{said}");
     }
 }

@@ -77,7 +77,7 @@ pub(crate) fn mount(options: &MountOptions, data: &str) -> io::Result<()> {
     let number = device.metadata()?.rdev();
     thread::scope(|scope| {
         let created = scope.spawn(|| create(&context, Path::new(&options.source), number));
-        created.join().unwrap_or_else(|_| Err(io::Error::other("a panic")))
+        created.join().unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
     })?;
     let attributes =
         ATTRIBUTES.iter().filter(|(flag, _)| has(*flag)).map(|(_, attribute)| *attribute).collect();

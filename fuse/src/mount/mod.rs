@@ -65,7 +65,7 @@ pub fn mount<F: Fabric + 'static>(
 /// Attach a new mount and agree with the kernel on its terms.
 fn begin<F: Fabric + 'static, S: Session<F>>(fs: &Arc<Fs<F>>, options: &MountOptions) -> Result<S> {
     if let Err(e) = raise_pages(WRITE_BYTES_MAX) {
-        kos_types::log!("kos-fuse: {e}: what is only written goes through the page cache");
+        kos_types::log!("kos-fuse: {e}; write-only files will use the page cache");
     }
     S::before_mount();
     let device = attach(options, READ_BYTES_MAX)?;
@@ -79,14 +79,17 @@ fn begin<F: Fabric + 'static, S: Session<F>>(fs: &Arc<Fs<F>>, options: &MountOpt
 /// This process's mount namespace, for whoever holds a connection to have open beside it. A killed process leaves its namespace
 /// before its descriptors are closed: the last one there would take the mount down and wait for its own answer.
 pub(crate) fn namespace() -> Result<File> {
-    File::open("/proc/self/ns/mnt").map_err(|e| Error::io("mount: its namespace", &e))
+    File::open("/proc/self/ns/mnt").map_err(|e| Error::io("cannot open the mount namespace", &e))
 }
 
 /// Leave the mount to the next process, where one could go on with it.
 fn keep<F: Fabric, S: Session<F>>(link: &Link, arena: &Arena, session: &S) -> io::Result<()> {
     let devices = if link.watches() { session.notifier().into_iter().collect() } else { session.devices() };
     if devices.is_empty() {
-        return Err(io::Error::new(io::ErrorKind::Unsupported, "nobody else could go on with this session"));
+        return Err(io::Error::new(
+            io::ErrorKind::Unsupported,
+            "this FUSE backend cannot be handed over to another process",
+        ));
     }
     // First what the connections are of no use without.
     link.keep_memory(arena.memory())?;
@@ -110,7 +113,8 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
 ) -> Result<Mounted> {
     let (link, kept) = supervised.map_or_else(|| (None, Kept::default()), |(link, kept)| (Some(link), kept));
     let arena = kept.memory.map_or_else(Arena::new, Arena::adopt);
-    let arena = arena.map_err(|e| Error::io("mount: memory for the next process", &e))?;
+    let arena = arena
+        .map_err(|e| Error::io("mount: cannot set up the memory that is shared with the next process", &e))?;
     let resumes = !kept.devices.is_empty();
     let mut fs = Fs::new(fabric, control, arena);
     fs.outlives.store(options.remote || link.is_some_and(|link| !link.watches()), Ordering::Relaxed);
@@ -125,7 +129,7 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
         && let Err(e) = keep(link, &fs.arena, &session)
     {
         kos_types::log!(
-            "kos-fuse: the supervisor takes nothing: {e}: the mount does not outlive this process"
+            "kos-fuse: cannot pass the mount to the supervisor: {e}; the mount will not outlive this process"
         );
     }
 
@@ -224,7 +228,7 @@ fn resume<F: Fabric + 'static, S: Session<F>>(
     devices: Vec<OwnedFd>,
     threads: usize,
 ) -> Result<S> {
-    S::resume(Arc::clone(fs), devices, threads).map_err(|e| Error::io("mount: go on", &e))
+    S::resume(Arc::clone(fs), devices, threads).map_err(|e| Error::io("cannot resume the mount", &e))
 }
 
 /// Take over what that had. The leases begin first: with many open files it takes longer than a session lasts.
@@ -249,13 +253,15 @@ fn hand_over<F: Fabric + 'static, S: Session<F>>(fs: &Arc<Fs<F>>, session: &S) -
     Box::new(move |patience, go| {
         let devices: Vec<_> = devices.iter().filter_map(std::sync::Weak::upgrade).collect();
         if devices.is_empty() {
-            return Error::new(Kind::Unsupported, "it takes session=dev");
+            return Error::new(Kind::Unsupported, "this needs the FUSE backend session=dev");
         }
         let kept = |note| {
             let devices = devices.iter().map(|device| device.try_clone()).collect::<io::Result<_>>()?;
             io::Result::Ok(Kept { memory: Some(fs.arena.memory().try_clone_to_owned()?), devices, note })
         };
-        fs.hand_over(patience, &|note| kept(note).map_or_else(|e| Error::io("its descriptors", &e), go))
+        fs.hand_over(patience, &|note| {
+            kept(note).map_or_else(|e| Error::io("cannot duplicate the mount's file descriptors", &e), go)
+        })
     })
 }
 
@@ -272,7 +278,10 @@ fn serve<F: Fabric, S: Session<F>>(
         drop::<Sender<()>>(alive);
         ended();
     };
-    thread::Builder::new().name("session".into()).spawn(serve).map_err(|e| Error::io("mount: thread", &e))?;
+    thread::Builder::new()
+        .name("session".into())
+        .spawn(serve)
+        .map_err(|e| Error::io("cannot start the mount's thread", &e))?;
     Ok(session_ended)
 }
 
@@ -282,7 +291,7 @@ fn write_back(caches: &dyn Caches, files: &[Ino]) -> Result<()> {
     let mut files = files.iter();
     files
         .try_for_each(|&file| caches.drop_pages(file))
-        .map_err(|e| Error::io("unmount: pages of mappings", &e))
+        .map_err(|e| Error::io("unmount: cannot write back memory-mapped pages", &e))
 }
 
 fn raise_readahead(dev: u64) -> io::Result<()> {

@@ -160,7 +160,10 @@ impl Mounted {
     /// `Io` when the kernel refuses to unmount or the session does not end.
     pub fn unmount(self) -> Result<()> {
         if let Err(e) = self.flush_all() {
-            kos_types::log!("kos-fuse: {}: not all could be flushed: {e}", self.dir.display());
+            kos_types::log!(
+                "kos-fuse: {}: some buffered writes could not be flushed: {e}",
+                self.dir.display()
+            );
         }
         let gone = match detach(&self.dir, Detach::Unused) {
             Err(e) if e.kind() == io::ErrorKind::ResourceBusy => self.cut_off(),
@@ -181,7 +184,7 @@ impl Mounted {
             self.cut_off_elsewhere()?;
         }
         if self.ended.recv_timeout(END_DEADLINE) == Err(RecvTimeoutError::Timeout) {
-            return Err(Error::new(Kind::TimedOut, "unmount: the session does not end"));
+            return Err(Error::new(Kind::TimedOut, "unmount: timed out waiting for the FUSE session to end"));
         }
         (self.end)();
         self.flush_all()
@@ -190,7 +193,10 @@ impl Mounted {
     /// End the connection of a mount that is gone here and lives on in another mount namespace: a
     /// container's, which copied all mounts when it was made.
     fn cut_off_elsewhere(&self) -> Result<()> {
-        kos_types::log!("kos-fuse: {} is in use elsewhere: it is cut off", self.dir.display());
+        kos_types::log!(
+            "kos-fuse: {} is in use elsewhere, in another mount namespace; disconnecting it",
+            self.dir.display()
+        );
         self.fetch_all();
         self.end_connection()
     }
@@ -206,16 +212,22 @@ impl Mounted {
     /// What programs have written and still map, as far as it can be had.
     fn fetch_all(&self) {
         if let Err(e) = (self.write_back)() {
-            kos_types::log!("kos-fuse: {}: not all stores could be taken: {e}", self.dir.display());
+            kos_types::log!(
+                "kos-fuse: {}: some memory-mapped pages could not be written back: {e}",
+                self.dir.display()
+            );
         }
         if let Err(e) = self.flush_all() {
-            kos_types::log!("kos-fuse: {}: not all could be flushed: {e}", self.dir.display());
+            kos_types::log!(
+                "kos-fuse: {}: some buffered writes could not be flushed: {e}",
+                self.dir.display()
+            );
         }
     }
 
     /// Unmount although programs use it.
     fn cut_off(&self) -> Result<()> {
-        kos_types::log!("kos-fuse: {} is in use: its open files are cut off", self.dir.display());
+        kos_types::log!("kos-fuse: {} is in use; disconnecting its open files", self.dir.display());
         self.fetch_all();
         detach(&self.dir, Detach::Forced).map_err(|e| Error::io("unmount", &e))?;
         // fusermount3 takes it out of the tree, and forces nothing.

@@ -78,7 +78,7 @@ impl FromStr for SessionKind {
             "fuser" => Ok(Self::Fuser),
             "dev" => Ok(Self::Dev),
             "uring" => Ok(Self::Uring),
-            _ => Err(format!("there is no session {word:?}: it is uring, dev or fuser")),
+            _ => Err(format!("unknown session {word:?}: expected uring, dev or fuser")),
         }
     }
 }

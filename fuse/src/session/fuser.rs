@@ -90,7 +90,7 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
         for flag in WANTED.into_iter().filter(is_wanted).chain(locks) {
             let refused = config.add_capabilities(flag).is_err();
             if refused {
-                kos_types::log!("kos-fuse: this kernel has no {flag:?}; the mount works without");
+                kos_types::log!("kos-fuse: this kernel has no {flag:?}; continuing without it");
             }
             if flag == InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP {
                 self.0.fs.streams.store(!refused && super::takes_pages(WRITE_BYTES_MAX), Ordering::Relaxed);
@@ -103,7 +103,7 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
             && config.set_max_stack_depth(1).is_ok();
         if !in_place {
             kos_types::log!(
-                "kos-fuse: this kernel reads no copies in place; sealed files are read as others"
+                "kos-fuse: this kernel has no FUSE passthrough; sealed files are read like other files"
             );
         }
         self.0.fs.in_place.store(in_place, Ordering::Relaxed);
@@ -111,7 +111,7 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
         if config.set_max_write(WRITE_BYTES_MAX).is_err()
             || config.set_max_background(BACKGROUND_MAX).is_err()
         {
-            kos_types::log!("kos-fuse: the kernel keeps its own request sizes");
+            kos_types::log!("kos-fuse: the kernel rejected the request size limits; using its defaults");
         }
         Ok(())
     }

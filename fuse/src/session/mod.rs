@@ -71,7 +71,7 @@ pub(crate) trait Session<F: Fabric>: Sized + Send + 'static {
     /// # Errors
     /// When the session cannot.
     fn resume(_fs: Arc<Fs<F>>, _devices: Vec<OwnedFd>, _threads: usize) -> io::Result<Self> {
-        let what = "this session takes no connection over: stop the other one first";
+        let what = "this FUSE backend cannot take over a running mount; stop the other process first";
         Err(io::Error::new(io::ErrorKind::Unsupported, what))
     }
 

@@ -57,10 +57,11 @@ pub(super) type Start = Box<dyn Fn(&Path) -> Command>;
 pub(super) fn run(program: &Path, command: Start, upgrade: &Path) -> io::Result<u8> {
     // What is on the way out to a swap file cannot wait for a disk that only its own daemon could read.
     if let Err(e) = mlockall(MlockAllFlags::CURRENT) {
-        kos_types::log!("fabricd: supervisor: its memory may be swapped: {e}");
+        kos_types::log!("fabricd: supervisor: cannot lock its memory, which may be swapped out: {e}");
     }
-    let _namespace =
-        mount::namespace().inspect_err(|e| kos_types::log!("fabricd: supervisor: {e}: killed, it may hang"));
+    let _namespace = mount::namespace().inspect_err(|e| {
+        kos_types::log!("fabricd: supervisor: {e}; the supervisor may hang if it is killed")
+    });
     let mut signals = Signals::of_process()?;
     let mut keeper = Keeper {
         command,
@@ -142,7 +143,7 @@ impl Keeper {
                 None
             }
             Err(e) => {
-                kos_types::log!("fabricd: supervisor: start {}: {e}", self.program.display());
+                kos_types::log!("fabricd: supervisor: cannot start {}: {e}", self.program.display());
                 Some(Event::Ended(How::Unstarted))
             }
         }
@@ -235,7 +236,7 @@ impl Keeper {
         match clones {
             Ok((arena, device)) => Some(Watchdog::new(arena, Arc::new(device))),
             Err(e) => {
-                kos_types::log!("fabricd: supervisor: nobody watches the mount: {e}");
+                kos_types::log!("fabricd: supervisor: cannot start the mount's watchdog: {e}");
                 None
             }
         }
@@ -252,7 +253,10 @@ impl Keeper {
             }
             (Some(Word::Serves), _) => return Some(Event::Serves),
             // Of a later version, which goes without.
-            _ => kos_types::log!("fabricd (pid {}) left what is not kept", self.pid),
+            _ => kos_types::log!(
+                "fabricd (pid {}) sent an unknown message to the supervisor, which ignores it",
+                self.pid
+            ),
         }
         None
     }

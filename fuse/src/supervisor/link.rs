@@ -25,7 +25,7 @@ const FIRST: i32 = 3;
 pub(super) fn standard_input() -> io::Result<OwnedFd> {
     let socket = fcntl_dupfd_cloexec(stdin(), FIRST)?;
     if socket_type(&socket).ok() != Some(SocketType::SEQPACKET) {
-        let what = "the standard input is no connection to a supervisor";
+        let what = "standard input is not a connection to a supervisor";
         return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
     }
     dup2_stdin(open("/dev/null", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?)?;
@@ -93,7 +93,7 @@ impl Link {
                 _ => {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidData,
-                        "the supervisor says what is unknown",
+                        "the supervisor sent an unknown message",
                     ));
                 }
             }

@@ -40,8 +40,8 @@ impl How {
 impl fmt::Display for How {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Code(code) => write!(f, "ended with code {code}"),
-            Self::Signal(signal) => write!(f, "ended by signal {signal}"),
+            Self::Code(code) => write!(f, "exited with code {code}"),
+            Self::Signal(signal) => write!(f, "was killed by signal {signal}"),
             Self::Unstarted => f.write_str("could not be started"),
         }
     }
@@ -165,7 +165,7 @@ impl Plan {
         }
         (self.phase, self.failed) = (Phase::Serving, 0);
         if std::mem::take(&mut self.on_trial) {
-            acts.push(say("is of the new program, and serves"));
+            acts.push(say("runs the new version and is serving"));
         }
         if self.stop {
             acts.push(Act::Tell(Tell::Stop));
@@ -188,15 +188,17 @@ impl Plan {
                 // Whoever wants the end is served best by what has served.
                 self.on_trial = !self.stop;
                 let program = if self.on_trial { Program::New } else { Program::Same };
-                self.start(now, true, program, format!("{how}; the next one is started"))
+                self.start(now, true, program, format!("{how}; starting its successor"))
             }
             (_, How::Code(HANDED_OVER)) if served => {
-                self.start(now, keeps, Program::Same, format!("{how}; the next one is started"))
+                self.start(now, keeps, Program::Same, format!("{how}; starting its successor"))
             }
-            _ if !keeps => vec![say(format!("{how}; no mount is kept")), Act::Exit(how.code())],
+            _ if !keeps => {
+                vec![say(format!("{how}; there is no mount to keep alive")), Act::Exit(how.code())]
+            }
             // It was on its way out, and went all the way.
             (Phase::Serving, How::Code(code)) if self.stop => vec![Act::Exit(code)],
-            _ if served => self.start(now, true, Program::Same, format!("{how}; started again")),
+            _ if served => self.start(now, true, Program::Same, format!("{how}; restarting it")),
             _ => self.failed_start(now, how),
         }
     }
@@ -205,7 +207,7 @@ impl Plan {
         if std::mem::take(&mut self.on_trial) {
             // It has its whole time, whatever the new one took.
             (self.silent_since, self.failed) = (now, 0);
-            let line = format!("{how} before it served: back to the previous program");
+            let line = format!("{how} during startup; rolling back to the previous version");
             return self.start(now, true, Program::Previous, line);
         }
         self.failed += 1;
@@ -213,14 +215,14 @@ impl Plan {
         if self.failed >= FAILED_MAX || silent >= SILENCE_MAX {
             let (failed, silent) = (self.failed, silent.as_secs());
             let line = format!(
-                "{how} before it served; given up after {failed} starts in {silent} s: the mount ends, and what programs \
-                 had not synced is lost"
+                "{how} during startup; giving up after {failed} starts in {silent} s: the mount \
+                 stops, and writes that were not synced are lost"
             );
             return vec![say(line), Act::Exit(1)];
         }
         let pause = PAUSE * 2_u32.pow(self.failed - 1);
         self.phase = Phase::Pausing { until: now + pause };
-        vec![say(format!("{how} before it served; started again in {} ms", pause.as_millis()))]
+        vec![say(format!("{how} during startup; restarting it in {} ms", pause.as_millis()))]
     }
 
     fn start(&mut self, now: Instant, keeps: bool, program: Program, line: String) -> Vec<Act> {
@@ -245,7 +247,7 @@ impl Plan {
             // As if there were no supervisor.
             Phase::Starting { .. } if !keeps => vec![Act::Tell(Tell::Stop)],
             Phase::Starting { .. } | Phase::Pausing { .. } | Phase::Killed => {
-                vec![say("is to end: as soon as it serves")]
+                vec![say("will be stopped as soon as it has started")]
             }
         }
     }
@@ -258,10 +260,10 @@ impl Plan {
                 self.phase = Phase::HandingOver { until: Some(now + HAND_OVER_MAX) };
                 vec![Act::Tell(Tell::HandOver)]
             }
-            Phase::Serving => vec![say("has left no mount to keep: it is not replaced")],
+            Phase::Serving => vec![say("cannot be replaced, because the supervisor does not hold its mount")],
             Phase::Starting { .. } | Phase::Killed | Phase::Pausing { .. } => {
                 self.upgrade = true;
-                vec![say("is to be replaced: as soon as it serves")]
+                vec![say("will be replaced as soon as it has started")]
             }
         }
     }
@@ -277,11 +279,11 @@ impl Plan {
             }
             Phase::HandingOver { .. } => {
                 self.phase = Phase::HandingOver { until: None };
-                format!("has not handed over within {} s: it is ended", HAND_OVER_MAX.as_secs())
+                format!("did not hand over the mount within {} s; killing it", HAND_OVER_MAX.as_secs())
             }
             Phase::Starting { .. } | Phase::Killed | Phase::Serving => {
                 self.phase = Phase::Killed;
-                "does not come to serve: it is ended".to_owned()
+                "did not finish starting in time; killing it".to_owned()
             }
         };
         vec![say(line), Act::Tell(Tell::Kill)]

@@ -181,7 +181,7 @@ fn what_was_left_survives_crashes_until_a_clean_end() {
     assert_eq!(supervisor.lives(2), [FRESH, AGAIN]);
     supervisor.crash();
     assert_eq!(supervisor.lives(3), [FRESH, AGAIN, AGAIN]);
-    assert!(supervisor.log().contains("ended by signal 9; started again"));
+    assert!(supervisor.log().contains("was killed by signal 9; restarting it"));
     supervisor.signal(Signal::TERM);
     assert_eq!(supervisor.ends(), 0);
     assert_eq!(supervisor.lives(3).len(), 3);
@@ -204,7 +204,7 @@ fn starts_that_fail_are_given_up() {
     supervisor.crash();
     assert_eq!(supervisor.ends(), 1);
     assert_eq!(lines(&supervisor.path("starts")).len(), 5);
-    assert!(supervisor.log().contains("given up after 5 starts"));
+    assert!(supervisor.log().contains("giving up after 5 starts"));
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn an_upgrade_starts_the_program_that_is_named_and_what_is_none_gives_way() {
         supervisor.signal(Signal::HUP);
         assert_eq!(supervisor.lives(3 + nth)[2 + nth], second);
     }
-    assert_eq!(supervisor.log().matches("back to the previous program").count(), 2);
+    assert_eq!(supervisor.log().matches("rolling back to the previous version").count(), 2);
     supervisor.signal(Signal::HUP);
     assert_eq!(supervisor.lives(5)[4], second, "without a name it is the same");
     supervisor.signal(Signal::INT);

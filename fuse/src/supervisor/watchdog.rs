@@ -91,10 +91,11 @@ impl Watchdog {
             self.stuck = None;
             match abort(connection) {
                 Ok(()) => kos_types::log!(
-                    "kos-fuse: the mount's process was killed and could not end: the mount is ended"
+                    "kos-fuse: the mount's process was killed but could not exit; the mount was aborted"
                 ),
                 Err(e) => kos_types::log!(
-                    "kos-fuse: the mount's process was killed and cannot end: {e}; type umount -f"
+                    "kos-fuse: the mount's process was killed but cannot exit: {e}; \
+                     run `umount -f` on the mount point"
                 ),
             }
         }
@@ -114,8 +115,9 @@ impl Watchdog {
         // What waits has changed pages, or a request has some.
         let waiting = side_by_side(inodes, Instant::now() + LIMIT, move |ino| tell(&device, ino)).len();
         kos_types::log!(
-            "kos-fuse: the mount's process has not renewed its session in time: {count} inodes are thrown out of the kernel's \
-             memory, {waiting} of them when it runs again"
+            "kos-fuse: the mount's process has not renewed its session in time; invalidating the \
+             kernel's cache of {count} inodes, of which {waiting} must wait until the process \
+             runs again"
         );
     }
 }
@@ -124,7 +126,9 @@ fn tell(device: &OwnedFd, ino: u64) {
     match rustix::io::write(device, &inval_inode(ino, 0, 0)) {
         // The kernel has forgotten it; or the mount is gone.
         Ok(_) | Err(Errno::NOENT | Errno::NOTCONN | Errno::NODEV | Errno::CONNABORTED) => {}
-        Err(e) => kos_types::log!("kos-fuse: inode {ino} may be read as it was: {e}"),
+        Err(e) => kos_types::log!(
+            "kos-fuse: cannot invalidate the page cache of inode {ino}, so reads may return stale data: {e}"
+        ),
     }
 }
 

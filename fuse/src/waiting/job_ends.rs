@@ -18,7 +18,7 @@ pub(crate) fn exit_status(job: &Job) -> Vec<u8> {
 }
 
 fn interrupted() -> Error {
-    Error::new(Kind::Interrupted, "wait: a signal")
+    Error::new(Kind::Interrupted, "wait: interrupted by a signal")
 }
 
 impl JobEnds {

@@ -180,7 +180,7 @@ impl Locks {
     }
 
     fn end<F: Fabric>(&self, fabric: &F, waiter: Waiter) {
-        let signal = Err(Error::new(Kind::Interrupted, "lock: a signal"));
+        let signal = Err(Error::new(Kind::Interrupted, "lock: interrupted by a signal"));
         let given_up = Self::give_up(fabric, &waiter.what, signal);
         self.tell(fabric, waiter, given_up);
     }

@@ -117,7 +117,7 @@ impl<W: Awaited> Answerer<W> {
                 match changed(&fabric, seen, PERIOD) {
                     Ok(count) => seen = count,
                     Err(e) => {
-                        kos_types::log!("kos-fuse: waiting for {}: {e}; tried again in {PERIOD:?}", W::NAME);
+                        kos_types::log!("kos-fuse: waiting for {}: {e}; retrying in {PERIOD:?}", W::NAME);
                         thread::sleep(PERIOD);
                     }
                 }
@@ -125,7 +125,10 @@ impl<W: Awaited> Answerer<W> {
             }
         };
         let thread = thread::Builder::new().name(format!("wait-{}", W::NAME)).spawn(run);
-        Ok(Self { awaited, thread: Some(thread.map_err(|e| Error::io("waiting: thread", &e))?) })
+        Ok(Self {
+            awaited,
+            thread: Some(thread.map_err(|e| Error::io("cannot start the thread for waiting requests", &e))?),
+        })
     }
 }
 
@@ -138,7 +141,7 @@ impl<W: Awaited> Drop for Answerer<W> {
             kos_types::log!("kos-fuse: the thread that waits for {} panicked", W::NAME);
         }
         for waiter in waiting.take() {
-            (waiter.deliver)(Err(Error::new(Kind::Io, format!("{}: the mount ends", W::NAME))));
+            (waiter.deliver)(Err(Error::new(Kind::Io, format!("{}: the mount is stopping", W::NAME))));
         }
     }
 }

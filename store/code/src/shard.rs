@@ -233,7 +233,7 @@ pub fn decode_table(header: &ShardHeader, bytes: &[u8]) -> Result<Vec<u32>> {
     header.check()?;
     let payload_len = header.payload_len as usize;
     if bytes.len() != table_len(payload_len) || crc_fast::crc32_iscsi(bytes) != header.table_crc {
-        return Err(Error::new(Kind::Io, "shard table: checksum"));
+        return Err(Error::new(Kind::Io, "shard table: checksum mismatch"));
     }
     let (entries, _) = bytes.as_chunks();
     Ok(entries[..payload_len / BLOCK_BYTES].iter().map(|&e| u32::from_le_bytes(e)).collect())

@@ -163,15 +163,18 @@ fn encode_by_columns<'a>(
 /// are of one length, not 0. On an error nothing has changed.
 pub fn reconstruct(geometry: Geometry, shards: &mut [Option<Vec<u8>>]) -> Result<()> {
     if shards.len() != geometry.n() {
-        return Err(invalid("reconstruct: not n shards"));
+        return Err(invalid("reconstruct: wrong number of shards"));
     }
     let present = shards.iter().flatten().count();
     if present < geometry.k() {
-        return Err(Error::new(Kind::Io, format!("reconstruct: {present} of {} shards", geometry.k())));
+        return Err(Error::new(
+            Kind::Io,
+            format!("reconstruct: only {present} of {} shards are available", geometry.k()),
+        ));
     }
     let shard_len = shards.iter().flatten().next().map_or(0, Vec::len);
     if shard_len == 0 || shards.iter().flatten().any(|s| s.len() != shard_len) {
-        return Err(invalid("reconstruct: shards of different or no length"));
+        return Err(invalid("reconstruct: the shards are empty or differ in length"));
     }
     if present == geometry.n() {
         return Ok(());

@@ -16,8 +16,9 @@ use crate::place::{LEN, Place, entries, expect, names, shard_bytes};
 fn back_up(place: &Place) -> PathBuf {
     let made = || {
         let events = fs::read_to_string(place.mount().join("sys/events")).expect("events");
-        let paths =
-            events.lines().filter_map(|line| line.split_once("the metadata is in ")?.1.split(';').next());
+        let paths = events
+            .lines()
+            .filter_map(|line| line.split_once("the metadata is backed up in ")?.1.split(';').next());
         paths.map(PathBuf::from).collect::<Vec<_>>()
     };
     let (before, nodes) = (made().len(), place.mount().join("nodes"));
@@ -48,7 +49,7 @@ fn a_node_goes_on_from_a_backup_when_it_is_told_to() {
     let (before, backup) = (tree(&files), back_up(&place));
     fs::remove_file(place.mem("gone")).expect("unlink");
     place.expect(&["down"], 0);
-    assert!(place.expect(&["up", "--from-backup"], 1).contains("is whole, and newer than the backups"));
+    assert!(place.expect(&["up", "--from-backup"], 1).contains("is intact and newer than the backups"));
     // Numbers of a later start, which the backup knows nothing of.
     place.expect(&["up"], 0);
     wait_for("its bytes to go", || shard_bytes(&state) < 3 * LEN as u64 / 4);
@@ -68,7 +69,7 @@ fn a_node_goes_on_from_a_backup_when_it_is_told_to() {
     damage(&newer);
     let said = place.expect(&["up", "--from-backup"], 0);
     assert!(
-        said.contains("it is damaged") && said.contains("meta.before-") && names(&said, &backup),
+        said.contains("the backup is damaged") && said.contains("meta.before-") && names(&said, &backup),
         "{said}"
     );
     assert_eq!(tree(&files), before);
@@ -109,7 +110,7 @@ fn each_node_has_one_by_which_files_outlive_the_first_node() {
     let (left, to): (Vec<&Path>, _) =
         (nodes[1..].iter().map(PathBuf::as_path).collect(), place.root.path().join("out"));
     let said = rescue(place, &left, &to, &[], 0);
-    assert!(said.contains("it is damaged") && said.contains("0 damaged, 0 lost"), "{said}");
+    assert!(said.contains("the backup is damaged") && said.contains("0 damaged, 0 lost"), "{said}");
     assert_eq!(tree(&to.join("mem/files")), before);
     assert_eq!(entries(&to).iter().filter(|name| name.starts_with('.')).count(), 0);
 
@@ -118,7 +119,10 @@ fn each_node_has_one_by_which_files_outlive_the_first_node() {
         fs::remove_dir_all(state.join(name)).expect("lose it");
     }
     let said = place.expect(&["up"], 1);
-    assert!(said.contains("has no metadata, and had some at") && said.contains("--from-backup"), "{said}");
+    assert!(
+        said.contains("has no metadata, although a backup shows") && said.contains("--from-backup"),
+        "{said}"
+    );
     fs::remove_file(&backup).expect("lose it");
     place.expect(&["up", "--from-backup"], 0);
     assert_eq!(tree(&files), before);
@@ -135,14 +139,14 @@ fn tables_that_come_back_do_not_replace_those_that_went_on_from_a_backup() {
     let ([one, two], away) =
         ([0, 1].map(|nth| place.states[nth].join("meta")), place.root.path().join("away"));
     fs::remove_dir_all(one).expect("lose it");
-    assert!(place.expect(&["up", "--from-backup"], 1).contains("is whole"), "the other disk has them");
+    assert!(place.expect(&["up", "--from-backup"], 1).contains("is intact"), "the other disk has them");
     // Without a start, which would make a copy in its place.
     fs::rename(&two, &away).expect("rename");
     let mut go_back = Command::new(binary("fabricd"));
     go_back.arg("--from-backup").arg(place.state());
     expect(go_back, 0);
     fs::rename(&away, &two).expect("rename");
-    assert!(place.expect(&["up"], 1).contains("each went on without the other"));
+    assert!(place.expect(&["up"], 1).contains("were used separately"));
     fs::remove_dir_all(two).expect("as it says");
     place.expect(&["up"], 0);
     assert!(place.read("file") == data);

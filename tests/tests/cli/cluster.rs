@@ -266,7 +266,7 @@ fn damage_a_lost_disk_and_a_node_that_hangs_cost_no_byte() {
     let control =
         entries(&nodes).into_iter().map(|node| nodes.join(node).join("ctl")).find(|path| path.exists());
     fs::write(control.expect("a file for commands"), "scrub").expect("asks for it");
-    wait_for("a look at all shards", || cluster.events().contains("all shards are read"));
+    wait_for("a look at all shards", || cluster.events().contains("all shards were checked"));
     cluster.is_whole(2);
 
     // One loses all that was on its disks.
@@ -445,8 +445,9 @@ fn what_a_node_had_that_stays_away_is_written_anew() {
     cluster.kill(2);
     let rebuilt = |nodes| {
         let events = cluster.events();
-        let after = events.rsplit("stays away").next().unwrap_or_default();
-        events.matches("stays away").count() >= nodes && after.contains(" rebuilt 0 stripes lack shards")
+        let after = events.rsplit("is still unreachable").next().unwrap_or_default();
+        events.matches("is still unreachable").count() >= nodes
+            && after.contains(" rebuilt 0 stripes lack shards")
     };
     wait_for("the rebuilding", || rebuilt(1));
     // Five nodes have it now.

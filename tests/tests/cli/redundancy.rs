@@ -216,7 +216,7 @@ fn an_older_copy_never_wins_and_two_that_went_on_alone_are_refused() {
     back(1, "two-apart");
     let bytes = [0, 1].map(|state| shard_bytes(&place.states[state]));
     let said = place.expect(&["up"], 1);
-    assert!(said.contains("each went on without the other"), "{said}");
+    assert!(said.contains("were used separately"), "{said}");
     assert!(place.states.iter().all(|state| names(&said, &state.join("meta"))), "{said}");
     assert_eq!([0, 1].map(|state| shard_bytes(&place.states[state])), bytes, "nothing was deleted");
     take_away(&place, 0, "given-up");

@@ -58,7 +58,7 @@ fn without_rings_requests_come_by_dev_fuse_and_the_log_says_so() {
     command.env(SESSION, "uring").env("MNT", place.mount()).env("STATE", place.state());
     expect(command, 0);
     let said = "no io_uring: /sys/module/fuse/parameters/enable_uring";
-    assert!(log(&place).contains(said) && log(&place).contains("by /dev/fuse"), "{}", log(&place));
+    assert!(log(&place).contains(said) && log(&place).contains("using /dev/fuse"), "{}", log(&place));
 }
 
 #[test]

@@ -108,7 +108,7 @@ fn without_its_supervisor_a_daemon_goes_on() {
     wait_for("the news", || run(&place)["supervisor"].is_null());
     let events = place.mount().join("sys/events");
     let events = within("events", move || fs::read_to_string(events));
-    assert!(events.contains("supervisor it is gone"), "{events}");
+    assert!(events.contains("supervisor the supervisor has exited"), "{events}");
     place.write("file", b"words");
     assert!(place.status(0)["supervisor_pid"].is_null());
     let said = place.expect(&["up"], 0);
@@ -209,7 +209,7 @@ fn a_program_that_does_not_come_to_serve_gives_way_to_the_one_before() {
         let said = upgrade(&place, &broken, 1);
         let now = place.pid().expect("running");
         assert!(said.contains("the new program did not come to serve"), "{said}");
-        assert!(said.contains("back to the previous program"), "{said}");
+        assert!(said.contains("rolling back to the previous version"), "{said}");
         assert_ne!(now, old);
         assert_eq!((place.daemons(), supervisor(&place)), (vec![now], above));
         assert!(!place.state().join("upgrade").exists());
@@ -243,7 +243,7 @@ fn other_sessions_have_no_supervisor() {
     // Without anybody to hand over to it goes on.
     place.signal(Signal::HUP);
     let log = place.state().join("log/fabricd.log");
-    wait_for("the refusal", || fs::read_to_string(&log).expect("log").contains("this one goes on"));
+    wait_for("the refusal", || fs::read_to_string(&log).expect("log").contains("ignoring SIGHUP"));
     place.answers();
     place.expect(&["down"], 0);
     place.is_gone();

@@ -146,7 +146,7 @@ fn ctl_takes_commands_of_root() {
     assert_eq!(errno("sync\nnonsense\n"), Some(libc::EINVAL));
     assert_eq!(errno("drain\n"), Some(libc::EOPNOTSUPP));
     let told = events(&daemon);
-    for line in ["ctl sync", "ctl collect", "refused ctl: \"nonsense\"", "only others can be drained"] {
+    for line in ["ctl sync", "ctl collect", "refused ctl: \"nonsense\"", "this machine cannot be drained"] {
         assert!(told.contains(line), "{line}: {told}");
     }
 

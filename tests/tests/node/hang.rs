@@ -303,7 +303,7 @@ fn a_place_that_hangs_at_the_start_counts_as_lost_until_the_next() {
     machine.put("meanwhile", 2).expect("write");
     let health = machine.control("health");
     assert!(health.starts_with("degraded: 1 state directories take no writes"), "{health}");
-    assert!(machine.control("events").contains("its disk has not answered at the start"));
+    assert!(machine.control("events").contains("its disk did not answer during startup"));
     drop(hang);
     machine.daemon.stop();
     machine.daemon.spawn();

@@ -107,7 +107,7 @@ fn few_open_files_are_raised_or_refused() {
     };
     let refused = limited("256:256").output().expect("prlimit");
     let told = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && told.contains("256 open files are too few"), "{told}");
+    assert!(!refused.status.success() && told.contains("256 open files is too low"), "{told}");
 
     // A low soft limit is the custom; the daemon takes what it is allowed.
     let mut child = limited("40:1024").stderr(Stdio::null()).spawn().expect("prlimit");

@@ -169,7 +169,7 @@ fn a_start_that_meets_damage_goes_on_with_another_copy() {
     let (mut daemon, _second) = with_a_copy(all);
     assert_eq!(found(&daemon), FILES);
     let events = fs::read_to_string(daemon.mount().join("sys/events")).expect("events");
-    assert!(events.contains(" is gone on with"), "{events}");
+    assert!(events.contains("; continuing with "), "{events}");
     wait_for("a new copy", || daemon.log().matches("has a copy of it now").count() == 2);
     daemon.stop();
 }
@@ -188,7 +188,7 @@ fn damage_that_is_met_while_the_node_runs_has_it_go_on_with_another_copy() {
     };
     assert_eq!(read(), Err(Errno::IO), "nothing was damaged");
     let health = || fs::read_to_string(daemon.mount().join("sys/health")).unwrap_or_default();
-    wait_for("a word", || health().contains("goes on with another copy"));
+    wait_for("a word", || health().contains("uses another mirror"));
     wait_for("the next daemon", || health() == "ok\n");
     assert_eq!((read(), found(&daemon)), (Ok(true), FILES));
     daemon.stop();
@@ -212,14 +212,14 @@ fn metadata_that_was_refused_is_told_and_goes_on_by_itself() {
         power.refuse(Some(("meta", errno)));
         let refused = put(&new, &[8; LEN]).expect_err("refused");
         assert!(told.is_none_or(|told| refused.kind() == told), "{refused}");
-        wait_for("a word", || health().contains("the metadata takes no changes"));
+        wait_for("a word", || health().contains("the metadata accepts no changes"));
         assert!(fs::read(&kept).expect("reads go on") == [7; LEN]);
         power.refuse(None);
         wait_for("changes", || put(&new, &[9; LEN]).is_ok());
         wait_for("health", || health() == "ok\n");
         assert!(fs::read(&kept).expect("read") == [7; LEN] && fs::read(&new).expect("read") == [9; LEN]);
         let events = fs::read_to_string(daemon.mount().join("sys/events")).expect("events");
-        assert!(events.contains("the metadata takes no changes"), "{events}");
+        assert!(events.contains("the metadata accepts no changes"), "{events}");
         daemon.stop();
         drop(power);
     }

@@ -186,7 +186,7 @@ fn a_full_pool_gets_back_what_only_such_a_one_holds() {
     put("new", 200, &mut rng).expect("its room");
     assert_eq!(names(&daemon), [""; 0]);
     let events = fs::read_to_string(daemon.mount().join("sys/events")).expect("events");
-    assert!(events.contains(&format!("{name} is dropped")), "{events}");
+    assert!(events.contains(&format!("{name} was deleted")), "{events}");
 
     // What somebody has kept stays, whatever is full.
     fs::create_dir(daemon.mount().join("snap/own")).expect("takes a snapshot");

@@ -75,7 +75,7 @@ fn containers_have_their_own_users_in_a_volume() {
     assert_eq!(refused.raw_os_error(), Some(libc::EINVAL));
     let second = Second::place();
     let (code, said) = second.run(&source(&daemon, ""), &as_member(&daemon, "idmap"));
-    if said.contains("from Linux 6.12 on") {
+    if said.contains("need Linux 6.12 or later") {
         eprintln!("left out: {said}");
         return daemon.stop();
     }

@@ -43,7 +43,7 @@ impl Entry {
     /// Never, as far as is known.
     pub fn to_text(&self) -> Result<String> {
         toml::to_string(self)
-            .map_err(|e| Error::new(Kind::Invalid, alloc::format!("the cluster's record: {e}")))
+            .map_err(|e| Error::new(Kind::Invalid, alloc::format!("invalid cluster state: {e}")))
     }
 
     /// What [`Self::to_text`] gave.
@@ -54,7 +54,9 @@ impl Entry {
         let failed = |e| {
             Error::new(
                 Kind::Unsupported,
-                alloc::format!("an entry of the cluster's record: {e}: type kos upgrade here"),
+                alloc::format!(
+                    "cannot decode a change of the cluster state: {e}; run `kos upgrade` on this machine"
+                ),
             )
         };
         toml::from_str(text).map_err(failed)

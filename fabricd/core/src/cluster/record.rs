@@ -15,7 +15,7 @@ use super::Entry;
 pub const VERSION: u32 = 2;
 /// Machines that a cluster may have.
 const MACHINES_MAX: usize = 64;
-const FULL: &str = "the cluster has 64 machines, the most there may be";
+const FULL: &str = "the cluster already has the maximum of 64 machines";
 /// Tokens that may wait at once; those that have ended go first.
 const TOKENS_MAX: usize = 256;
 /// Earlier clusters whose machines are told that theirs is none any more.
@@ -172,7 +172,7 @@ impl Record {
     /// # Errors
     /// Never, as far as is known.
     pub fn to_text(&self) -> Result<String> {
-        toml::to_string(self).or_else(|e| refuse(Kind::Invalid, format!("the cluster's record: {e}")))
+        toml::to_string(self).or_else(|e| refuse(Kind::Invalid, format!("invalid cluster state: {e}")))
     }
 
     /// What [`Self::to_text`] gave.
@@ -181,7 +181,7 @@ impl Record {
     /// `Invalid` where it is damaged; `Unsupported` where this program is too old for it, or too new.
     pub fn of_text(text: &str) -> Result<Self> {
         let read: Self =
-            toml::from_str(text).or_else(|e| refuse(Kind::Invalid, format!("the cluster's record: {e}")))?;
+            toml::from_str(text).or_else(|e| refuse(Kind::Invalid, format!("invalid cluster state: {e}")))?;
         read.hears(VERSION).map(|()| read)
     }
 
@@ -190,11 +190,12 @@ impl Record {
         match speaks {
             _ if speaks < self.version => refuse(
                 Kind::Unsupported,
-                "the cluster has a later version than this machine: type kos upgrade here",
+                "the cluster version is newer than this machine supports; run `kos upgrade` on this machine",
             ),
             _ if speaks > self.version + 1 => refuse(
                 Kind::Unsupported,
-                "this machine's program is two versions ahead: type kos upgrade --finish on another one first",
+                "kosfs on this machine is two versions ahead of the cluster; first run \
+                 `kos upgrade --finish` on another machine",
             ),
             _ => Ok(()),
         }
@@ -225,12 +226,12 @@ impl Record {
     /// Who says so leads, and these are members.
     fn leads(&self, term: u64, nodes: &BTreeSet<NodeId>) -> Result<()> {
         if self.leader.is_none_or(|(leads, _)| leads != term) {
-            return refuse(Kind::Stale, "another machine leads by now");
+            return refuse(Kind::Stale, "another machine has become the leader");
         }
         let is_member =
             |node: &NodeId| self.machines.get(node).is_some_and(|machine| machine.state != State::Gone);
         if nodes.is_empty() || !nodes.iter().all(is_member) {
-            return refuse(Kind::Invalid, "copies are on machines of the cluster");
+            return refuse(Kind::Invalid, "metadata replicas must be on members of the cluster");
         }
         Ok(())
     }
@@ -243,7 +244,7 @@ impl Record {
         match entry {
             Entry::Leads { term, node } => {
                 if self.leader.is_some_and(|(leads, _)| leads >= term) {
-                    return refuse(Kind::Stale, "another machine leads by now");
+                    return refuse(Kind::Stale, "another machine has become the leader");
                 }
                 self.machine(node)?;
                 self.leader = Some((term, node));
@@ -279,7 +280,10 @@ impl Record {
             }
             Entry::State { node, state, now } => {
                 if state == State::Gone && self.in_sync == BTreeSet::from([node]) {
-                    return refuse(Kind::InUse, format!("only {} has all of the metadata", node.name()));
+                    return refuse(
+                        Kind::InUse,
+                        format!("{} holds the only up-to-date metadata replica", node.name()),
+                    );
                 }
                 self.machine(node)?.state = state;
                 self.watch(now);
@@ -296,13 +300,16 @@ impl Record {
                 if let Some(node) = self.copies.iter().find(|node| behind(node)) {
                     return refuse(
                         Kind::Unsupported,
-                        format!("{} has an older program: type kos upgrade there", node.name()),
+                        format!("{} runs an older version of kosfs; run `kos upgrade` there", node.name()),
                     );
                 }
                 if version != self.version + 1 {
                     return refuse(
                         Kind::Invalid,
-                        format!("the cluster has version {}, and goes up by one", self.version),
+                        format!(
+                            "the cluster has version {}, which can rise by only one at a time",
+                            self.version
+                        ),
                     );
                 }
                 (self.version, self.later_since) = (version, None);
@@ -323,7 +330,8 @@ impl Record {
         let Some(token) = token else {
             return refuse(
                 Kind::NotPermitted,
-                "the token was used, has ended or is of another cluster: type kos init there for a new one",
+                "the token was already used, has expired or belongs to another cluster; run `kos \
+                 init` on a member of the cluster to create a new one",
             );
         };
         if let Some(rights) = &token.guest {

@@ -9,7 +9,7 @@ fn refuse(attr: &Attr, flags: u32) -> Result<()> {
     if attr.mode & flags == 0 {
         return Ok(());
     }
-    Err(Error::new(Kind::NotPermitted, "it is immutable or append-only: see lsattr, chattr"))
+    Err(Error::new(Kind::NotPermitted, "the file is immutable or append-only; see lsattr and chattr"))
 }
 
 /// Whether a directory may get more names.
@@ -38,11 +38,16 @@ pub(super) fn set<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, letters: &[u8]) -> 
         flags |= match letter {
             b'i' => IMMUTABLE,
             b'a' => APPEND_ONLY,
-            _ => return Err(Error::new(Kind::Invalid, "trusted.kos.flags: i, a, both or nothing")),
+            _ => {
+                return Err(Error::new(
+                    Kind::Invalid,
+                    "trusted.kos.flags: expected i, a, both or an empty value",
+                ));
+            }
         };
     }
     if !matches!(inode.attr.kind, FileKind::File | FileKind::Dir) {
-        return Err(Error::new(Kind::Invalid, "trusted.kos.flags: of a file or directory"));
+        return Err(Error::new(Kind::Invalid, "trusted.kos.flags: only files and directories have flags"));
     }
     inode.attr.mode = inode.attr.mode & !(IMMUTABLE | APPEND_ONLY) | flags;
     inode.attr.ctime = txn.now;

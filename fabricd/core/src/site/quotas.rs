@@ -81,7 +81,8 @@ impl Quotas {
         // Types of memory name them.
         if let Some(value) = table.get_ref().get("shares") {
             let keys = value.get_ref().as_table();
-            let keys = keys.ok_or_else(|| refused(text, value.span().start, "shares: a table, [shares]"))?;
+            let keys =
+                keys.ok_or_else(|| refused(text, value.span().start, "shares: expected a table, [shares]"))?;
             quotas.shares = read(text, keys, set_share)?;
         }
         for (part, value) in table.get_ref() {
@@ -91,12 +92,15 @@ impl Quotas {
                 continue;
             }
             let tables = value.get_ref().as_table();
-            for (name, value) in
-                tables.ok_or_else(|| at("tables: [jobs.TYPE], [memory.TYPE], [users.NAME], [groups.NAME]"))?
-            {
+            for (name, value) in tables.ok_or_else(|| {
+                at("expected tables named [jobs.TYPE], [memory.TYPE], [users.NAME] or [groups.NAME]")
+            })? {
                 let at = |why: &str| refused(text, name.span().start, why);
                 let name = &**name.get_ref();
-                let keys = value.get_ref().as_table().ok_or_else(|| at("a table, with keys as cpus = 4"))?;
+                let keys = value
+                    .get_ref()
+                    .as_table()
+                    .ok_or_else(|| at("expected a table with keys such as cpus = 4"))?;
                 if part == "memory" {
                     let shares = &quotas.shares;
                     let preset =
@@ -210,7 +214,7 @@ fn read<T: Default>(
 fn set_share(shares: &mut BTreeMap<String, Most>, name: &str, value: &DeValue<'_>) -> Said<()> {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     if !is_plain || !(1..=32).contains(&name.len()) {
-        return Err(format!("{name:?}: a name of at most 32 letters, digits, - and _"));
+        return Err(format!("{name:?}: expected a name of at most 32 letters, digits, - and _"));
     }
     shares.insert(name.to_string(), most(name, true, value)?);
     Ok(())
@@ -281,22 +285,26 @@ fn most(key: &str, is_bytes: bool, value: &DeValue<'_>) -> Said<Most> {
     };
     if let Some(part) = text.strip_suffix('%') {
         let part = part.parse().ok().filter(|part| *part <= 100 && !text.starts_with('+'));
-        return part.map(Most::Percent).ok_or_else(|| format!("{key}: a part from 0% to 100%"));
+        return part
+            .map(Most::Percent)
+            .ok_or_else(|| format!("{key}: expected a percentage from 0% to 100%"));
     }
     let bytes = if is_bytes { units::bytes(text).ok() } else { None };
     let bytes = bytes.and_then(|bytes| i64::try_from(bytes).ok()).map(Most::Count);
     bytes.ok_or_else(|| {
-        format!("{key}: a number{}, or a part as \"50%\"", if is_bytes { " as \"16G\"" } else { "" })
+        format!(
+            "{key}: expected a number{}, or a percentage such as \"50%\"",
+            if is_bytes { " such as \"16G\"" } else { "" }
+        )
     })
 }
 
 fn member(name: &str) -> Said<Option<u32>> {
     match name {
         "*" => Ok(None),
-        _ => name
-            .parse()
-            .map(Some)
-            .map_err(|_| format!("there is no {name:?}: a name or a number, or \"*\" for each other one")),
+        _ => name.parse().map(Some).map_err(|_| {
+            format!("unknown user or group {name:?}: expected a name, a numeric id, or \"*\" for all others")
+        }),
     }
 }
 

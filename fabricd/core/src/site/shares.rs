@@ -36,7 +36,7 @@ pub(crate) fn enter<T: Tables>(tables: &mut Overlay<'_, T>, quotas: &Quotas) -> 
             names.push_str(name);
         }
         if position(&names, name).is_none() {
-            let what = "shares: 255 names have been used, and no more can be: take one of those";
+            let what = "shares: the limit of 255 names is reached; reuse an earlier name";
             return Err(Error::new(Kind::Invalid, what));
         }
     }

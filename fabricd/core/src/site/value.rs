@@ -21,24 +21,28 @@ const DAY_MS: u64 = 86_400_000;
 const UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", DAY_MS)];
 
 pub(crate) fn string<'v>(key: &str, value: &'v DeValue<'_>) -> Said<&'v str> {
-    value.as_str().ok_or_else(|| format!("{key}: a string, not {}", value.type_str()))
+    value.as_str().ok_or_else(|| format!("{key}: expected a string, not {}", value.type_str()))
 }
 
 pub(crate) fn yes(key: &str, value: &DeValue<'_>) -> Said<bool> {
-    value.as_bool().ok_or_else(|| format!("{key}: true or false"))
+    value.as_bool().ok_or_else(|| format!("{key}: expected true or false"))
 }
 
 pub(crate) fn number(key: &str, value: &DeValue<'_>, range: RangeInclusive<u32>) -> Said<u32> {
     let number =
         value.as_integer().and_then(|number| u32::from_str_radix(number.as_str(), number.radix()).ok());
     let within = number.filter(|number| range.contains(number));
-    within.ok_or_else(|| format!("{key}: a number from {} to {}", range.start(), range.end()))
+    within.ok_or_else(|| format!("{key}: expected a number from {} to {}", range.start(), range.end()))
 }
 
 /// `"100ms"`, `"5s"`, `"10m"`, `"2h"`, `"1d"`, or seconds as a number.
 pub(crate) fn millis(key: &str, value: &DeValue<'_>, least: u64) -> Said<u64> {
-    let wrong =
-        || format!("{key}: a time as \"100ms\", \"5s\", \"10m\", \"2h\", \"1d\"; at least {least} ms");
+    let wrong = || {
+        format!(
+            "{key}: expected a duration such as \"100ms\", \"5s\", \"10m\", \
+             \"2h\" or \"1d\", at least {least} ms"
+        )
+    };
     let (digits, factor) = match value {
         DeValue::Integer(number) if number.radix() == 10 => (number.as_str(), 1000),
         _ => {
@@ -73,7 +77,7 @@ pub(crate) fn moment(key: &str, value: &DeValue<'_>) -> Said<u64> {
         let secs = utc_secs([year, month, day, time.hour.into(), time.minute.into(), second]);
         u64::try_from(secs * 1000).ok()
     });
-    moment.ok_or_else(|| format!("{key}: a moment in UTC, as 2026-12-24T08:00:00Z"))
+    moment.ok_or_else(|| format!("{key}: expected a time in UTC, such as 2026-12-24T08:00:00Z"))
 }
 
 /// A moment as [`moment`] reads it.

@@ -30,8 +30,10 @@ impl Fabric for Client {
     fn report_loss(&self, ino: Ino, reason: &str) -> Option<String> {
         let report = || answer!(Bytes, self.ask_once(&Request::ReportLoss(ino, reason.to_owned())));
         let path = report();
-        let unreported =
-            path.as_ref().err().map_or_else(String::new, |e| format!(" (the leader was not told: {e})"));
+        let unreported = path
+            .as_ref()
+            .err()
+            .map_or_else(String::new, |e| format!(" (could not be reported to the leader: {e})"));
         self.report("lost", &format!("inode {}: {reason}{unreported}", ino.0));
         path.ok().filter(|path| !path.is_empty()).map(|path| String::from_utf8_lossy(&path).into_owned())
     }

@@ -30,7 +30,7 @@ impl Client {
         // Looked at after the answer: whoever gave it has said what it knows.
         if lock(&self.loans).is_stale(ino) {
             drop(self.ask_once(&Request::Close(ino, access)));
-            let what = "open: it is open in place from before the session was lost; close that first";
+            let what = "open: the file is still open with passthrough from a lost session; close it first";
             return Err(Error::new(Kind::Stale, what));
         }
         let mut held = lock(&self.held);

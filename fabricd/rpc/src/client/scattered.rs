@@ -98,11 +98,15 @@ impl Nodes {
         let addr = addr.unwrap_or(first);
         // On this machine that address would be somebody else's, or nobody's.
         if is_of_one_machine(addr.ip()) && !is_of_one_machine(first.ip()) {
-            return Err(away("only its own machine reaches it"));
+            return Err(away("its address is reachable only from its own machine"));
         }
         let mut known = lock(&self.known);
         if let Some(node) = known.get(&id).filter(|node| node.client.addr() == addr) {
-            return if node.rest.is_over() { Ok(Arc::clone(node)) } else { Err(away("it failed lately")) };
+            return if node.rest.is_over() {
+                Ok(Arc::clone(node))
+            } else {
+                Err(away("a recent request to it failed"))
+            };
         }
         let client = ShardClient::for_mount(id, addr, machine.identity())?;
         let node = Arc::new(Node { client, rest: Rest::default() });
@@ -137,7 +141,7 @@ impl Client {
     pub(super) fn scatter(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {
         let machine = self.machine()?;
         if data.len() < WRITE_MIN || !self.nodes.writes.is_over() {
-            return Err(Error::new(Kind::Unsupported, "not this way"));
+            return Err(Error::new(Kind::Unsupported, "this request must go through the leader"));
         }
         let assigned = self.nodes_of(&Request::AssignStripe(policy));
         let assigned = assigned.inspect_err(|_| self.nodes.writes.begin())?;
@@ -164,7 +168,7 @@ impl Client {
             Some(known) => known,
             None if !nodes.reads.is_over() || (out.len() < READ_MIN && nodes.met.get(id).is_none()) => {
                 nodes.met.insert(id, ());
-                return Err(Error::new(Kind::Unsupported, "not this way"));
+                return Err(Error::new(Kind::Unsupported, "this request must go through the leader"));
             }
             None => {
                 let found = self.nodes_of(&Request::FindStripe(id));
@@ -192,7 +196,7 @@ impl Nodes {
         let mut room = self.buffers.lend()?;
         let sealed = stripe::seal(to.stripe, policy.geometry, &layout, &coded, &mut room)?;
         if sealed.len() != nodes.len() {
-            return Err(Error::new(Kind::Invalid, "write: not a node for each shard"));
+            return Err(Error::new(Kind::Invalid, "write: some shards have no node assigned"));
         }
         let kept = (policy.class, policy.pin);
         let (mut under_way, mut failed) = (Vec::with_capacity(nodes.len()), Ok(()));
@@ -255,7 +259,7 @@ impl Known {
 
     fn node(&self, shard: usize) -> Result<&Node> {
         let node = self.nodes.get(shard).and_then(Option::as_deref).filter(|node| node.rest.is_over());
-        node.ok_or_else(|| Error::new(Kind::TimedOut, "read: a node that cannot be reached"))
+        node.ok_or_else(|| Error::new(Kind::TimedOut, "read: a node is unreachable"))
     }
 
     fn sums_of(&self, shard: usize) -> Result<&Sums> {
@@ -277,7 +281,7 @@ impl Known {
             let header = shard::decode_header(&blocks)?;
             if (header.stripe, usize::from(header.index), header.geometry) != (self.id, shard, self.geometry)
             {
-                return Err(Error::new(Kind::Io, "read: the header of another shard"));
+                return Err(Error::new(Kind::Io, "read: the header belongs to another shard"));
             }
             let table = shard::decode_table(&header, &blocks[HEADER_BYTES..])?;
             if let Some(known) = self.sums.get(shard) {
@@ -312,7 +316,7 @@ impl Known {
             };
             node.judge(asked.bytes(bytes))?;
             if !shard::verify_blocks(bytes, start / BLOCK_BYTES, table) {
-                return Err(Error::new(Kind::Io, "read: checksum"));
+                return Err(Error::new(Kind::Io, "read: checksum mismatch"));
             }
             if !whole.is_empty() {
                 let from = piece.at - start;

@@ -63,7 +63,9 @@ impl Refused {
     /// What went wrong on the way to another machine, or with who it is.
     pub(crate) fn by_network(e: &io::Error) -> Self {
         if e.kind() == ErrorKind::InvalidData {
-            let what = format!("one of the two is not of this cluster ({e}); to belong to it: kos join");
+            let what = format!(
+                "this machine and the server are not in the same cluster ({e}); run `kos join` to join it"
+            );
             return Self::ForGood(Error::new(Kind::NotPermitted, what));
         }
         Self::ForNow(e.to_string())
@@ -87,9 +89,12 @@ pub(crate) fn open<M: Serialize>(
     match greeting::receive(&stream, Instant::now() + FRAME_DEADLINE).map_err(for_now)? {
         Greeting::Known(heard) if heard == speech => Ok((stream, said)),
         // It has no room, and did not hear who asks.
-        Greeting::Known(_) => Err(Refused::ForNow("it lets nobody in now".to_owned())),
+        Greeting::Known(_) => Err(Refused::ForNow("the server is not accepting connections now".to_owned())),
         Greeting::Other(how) => {
-            let why = format!("the daemon cannot be asked: {how}: install both anew, umount and mount again");
+            let why = format!(
+                "the daemon is incompatible with this program: {how}; install the same \
+                 version of both, then unmount and mount again"
+            );
             Err(Refused::ForGood(Error::new(Kind::Io, why)))
         }
     }
@@ -146,7 +151,9 @@ impl Client {
                     if Instant::now() + CONNECT_PAUSE > until =>
                 {
                     let server = &self.options.server;
-                    return Err(away(format!("no daemon answers at {server} ({why}); start it: kos up")));
+                    return Err(away(format!(
+                        "no daemon answers at {server} ({why}); start it with `kos up`"
+                    )));
                 }
                 Err(Refused::Nobody(_) | Refused::ForNow(_)) => thread::sleep(CONNECT_PAUSE),
             }
@@ -177,21 +184,21 @@ impl Client {
             Ok(Some(_)) => {
                 decode::<std::result::Result<Welcome, (Kind, String)>>(&message).map_err(Refused::ForGood)?
             }
-            Ok(None) => return Err(Refused::ForNow("it closed the connection".to_owned())),
+            Ok(None) => return Err(Refused::ForNow("the server closed the connection".to_owned())),
             Err(e) => return Err(for_now(e)),
         };
         let welcome = welcome.map_err(|(kind, why)| Refused::of(kind, why))?;
         said.map_err(for_now)?;
         lock(&self.pool).lost.retain(|number| !lost.contains(number));
         if *self.born.get_or_init(|| welcome.born) != welcome.born {
-            let why = "another filesystem is behind the socket now: unmount, and mount that one";
+            let why = "the server now serves a different filesystem; unmount and mount again";
             return Err(Refused::ForGood(Error::new(Kind::Io, why)));
         }
         {
             // A session that was given up since is not taken again.
             let number = lock(&self.number);
             if *number != asked_as {
-                return Err(Refused::ForNow("the session was given up".to_owned()));
+                return Err(Refused::ForNow("the session was abandoned".to_owned()));
             }
             let Welcome { claim, proof, term, .. } = welcome;
             let before = lock(&self.session).replace(Had { claim, proof, term });
@@ -243,7 +250,11 @@ impl Client {
             // The first one may be about to.
             let told = wait(lock(&self.told), FIRST_LIMIT, &lacks);
             let told = wait(told, ANSWER_DEADLINE, &|told| lacks(told) && told.is_telling);
-            if lacks(&told) { Err("it was not told what is open".to_owned()) } else { Ok(()) }
+            if lacks(&told) {
+                Err("the list of open files has not been sent to the server yet".to_owned())
+            } else {
+                Ok(())
+            }
         };
         if done.is_err() {
             let mut number = lock(&self.number);

@@ -51,7 +51,8 @@ pub enum Leaver {
 
 impl List {
     pub(super) fn parse(text: &str) -> Result<Self> {
-        toml::from_str(text).map_err(|e| Error::new(Kind::Invalid, format!("who may come in: {e}")))
+        toml::from_str(text)
+            .map_err(|e| Error::new(Kind::Invalid, format!("invalid list of allowed machines: {e}")))
     }
 
     pub(super) fn text(&self) -> String {
@@ -114,7 +115,7 @@ impl List {
                     self.machine.values().filter(|known| !known.forgotten && !known.who.starts_with("node"));
                 let others: Vec<_> = others.filter_map(|known| Some(known.at?.to_string())).collect();
                 let what = format!(
-                    "no machine that only mounts came from {at}; from these some did: {}",
+                    "no mount-only machine joined from {at}; known addresses of such machines: {}",
                     others.join(", ")
                 );
                 return Err(Error::new(Kind::NotFound, what));

@@ -138,7 +138,7 @@ impl ShardClient {
             matches!(outcome, Ok(ShardAnswer::Data | ShardAnswer::Piece(_) | ShardAnswer::Member(_)));
         let out = if has_bytes { room(header.data) } else { &mut [] };
         if header.data != out.len() {
-            return Err(Error::new(Kind::Io, "shards: an answer of another length"));
+            return Err(Error::new(Kind::Io, "shards: the response has the wrong length"));
         }
         if header.data > 0 {
             frame::fill(stream, out, until).map_err(|e| self.lost("answer", &e))?;

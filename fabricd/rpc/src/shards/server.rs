@@ -215,7 +215,7 @@ impl Drop for ShardServer {
     fn drop(&mut self) {
         (self.stop)();
         if self.acceptor.take().is_some_and(|thread| thread.join().is_err()) {
-            kos_types::log!("kos-rpc: the acceptor of shards panicked");
+            kos_types::log!("kos-rpc: the thread that accepts shard connections panicked");
         }
     }
 }
@@ -231,7 +231,7 @@ impl<H> Shared<H> {
             // It may have closed first.
             drop(stream.shutdown(Shutdown::Read));
             if thread.join().is_err() {
-                kos_types::log!("kos-rpc: a connection of shards panicked");
+                kos_types::log!("kos-rpc: the thread of a shard connection panicked");
             }
         }
     }
@@ -244,7 +244,7 @@ fn accept<H: ShardHost>(shared: &Arc<Shared<H>>) {
             && e.kind() != ErrorKind::Interrupted
             && !shared.stopping.load(Ordering::SeqCst)
         {
-            kos_types::log!("kos-rpc: a connection of shards: {e}");
+            kos_types::log!("kos-rpc: a shard connection failed: {e}");
             thread::sleep(ACCEPT_PAUSE);
         }
     }
@@ -305,7 +305,10 @@ fn converse<H: ShardHost>(shared: &Shared<H>, stream: TcpStream, peer: SocketAdd
 
 fn serve_greeted<H: ShardHost>(shared: &Shared<H>, stream: &TlsStream) -> io::Result<()> {
     if stream.peer().is_none() {
-        return Err(io::Error::new(ErrorKind::PermissionDenied, "it has no certificate of this cluster"));
+        return Err(io::Error::new(
+            ErrorKind::PermissionDenied,
+            "the caller has no certificate of this cluster",
+        ));
     }
     if stream.protocol() == MOUNT_PROTOCOL {
         // Whoever asks finds it closed, and goes through the leader.
@@ -313,7 +316,10 @@ fn serve_greeted<H: ShardHost>(shared: &Shared<H>, stream: &TlsStream) -> io::Re
         return if is_full { Ok(()) } else { serve_mount(stream, &*shared.host) };
     }
     if !is_node(stream.peer().as_deref()) {
-        return Err(io::Error::new(ErrorKind::PermissionDenied, "its certificate is not a node's"));
+        return Err(io::Error::new(
+            ErrorKind::PermissionDenied,
+            "the caller's certificate is not a node certificate",
+        ));
     }
     answer_all(stream, |request, data, len| answer_node(&*shared.host, request, data, len))
 }
@@ -323,13 +329,13 @@ pub(crate) fn serve_mount<S: Shelf + ?Sized>(stream: &TlsStream, shelf: &S) -> i
     let is_guest = is_a(stream.peer().as_deref(), Who::Guest);
     answer_all(stream, |request, data, len| {
         if is_guest && request != ShardRequest::First {
-            return Err(Error::new(Kind::NotPermitted, "a guest is let in to no shards"));
+            return Err(Error::new(Kind::NotPermitted, "guests cannot access shards directly"));
         }
         // A number that was given out twice must not cost what has it.
         if let ShardRequest::Put { shard, .. } = request
             && shelf.read(shard, 0, &mut [0]).map_err(|e| e.kind()) != Err(Kind::NotFound)
         {
-            return Err(Error::new(Kind::InUse, "put: the shard is there"));
+            return Err(Error::new(Kind::InUse, "put: the shard already exists"));
         }
         answer_mount(shelf, request, data, len)
     })
@@ -404,10 +410,12 @@ fn answer_mount<S: Shelf + ?Sized>(
             Ok((ShardAnswer::Data, SUMS_BYTES))
         }
         ShardRequest::First => {
-            let first = shelf.first().ok_or_else(|| Error::new(Kind::NotFound, "nobody has told"))?;
+            let first = shelf.first().ok_or_else(|| {
+                Error::new(Kind::NotFound, "this node does not know the address of the leader")
+            })?;
             Ok((ShardAnswer::Text(first.to_string()), 0))
         }
-        _ => Err(Error::new(Kind::NotPermitted, "only a node of this cluster may ask for that")),
+        _ => Err(Error::new(Kind::NotPermitted, "only a node of this cluster may make this request")),
     }
 }
 

@@ -63,7 +63,7 @@ pub(super) fn draw(
     let pieces = from.pieces(STILL)?;
     let ask = |at, len| pieces.ask(growing.file.seal, at, len).map(|()| (at, len));
     let go_on = || {
-        let ends = || Error::new(Kind::Interrupted, "copy: the node ends");
+        let ends = || Error::new(Kind::Interrupted, "cache: the node is stopping");
         if stop.is_set() { Err(ends()) } else { Ok(()) }
     };
     let mut window = Window { growing, start: 0, map: None };
@@ -90,7 +90,7 @@ pub(super) fn draw(
                 near.arrived(growing, at..at + len as u64, &[sum])?;
                 (heard, max) = (Instant::now(), UNDER_WAY);
             }
-            Ok(_) => return Err(Error::new(Kind::Io, "a damaged piece")),
+            Ok(_) => return Err(Error::new(Kind::Io, "received a damaged block")),
             Err(e) if e.kind() == Kind::NotFound && heard.elapsed() < BEHIND => {
                 near.there(growing)?;
                 max = 1;

@@ -63,7 +63,8 @@ impl<'a> Sources<'a> {
                 Err(e) if !matches!(e.kind(), Kind::Interrupted | Kind::NoSpace) => {
                     let ino = growing.file.seal.ino.0;
                     kos_types::log!(
-                        "fabricd: copy of inode {ino} from node {}: {e}; its shards have the rest",
+                        "fabricd: cannot fetch the cached copy of inode {ino} from node \
+                         {}: {e}; reading the rest from shards",
                         node.0
                     );
                 }

@@ -62,5 +62,5 @@ impl Growing {
 /// Take the memory for a range that begins at a page: a store where there is none would be a signal, and this an error.
 pub(super) fn populate(map: &MmapMut, range: Range<usize>) -> Result<()> {
     let taken = map.advise_range(Advice::PopulateWrite, range.start, range.end - range.start);
-    taken.map_err(|e| Error::new(Kind::NoSpace, format!("copy: {e}")))
+    taken.map_err(|e| Error::new(Kind::NoSpace, format!("cache: cannot allocate memory: {e}")))
 }

@@ -67,11 +67,19 @@ impl Near {
         let mut table = lock(&self.table);
         match &files {
             Some(files) if files.len() > LIST_MAX => {
-                return Err(Error::new(Kind::TooLarge, "near: more files than a node has copies of"));
+                return Err(Error::new(
+                    Kind::TooLarge,
+                    "cache: the list has more files than a node can cache",
+                ));
             }
             Some(_) => self.changed.notify_all(),
             None if table.was_told() => {}
-            None => return Err(Error::new(Kind::Stale, "near: this node has begun anew, and has no list")),
+            None => {
+                return Err(Error::new(
+                    Kind::Stale,
+                    "cache: this node has restarted and has no list of files to cache",
+                ));
+            }
         }
         table.asked(files, usage);
         self.tidy(&mut table);
@@ -101,7 +109,10 @@ impl Near {
         let files = if copy.whole { vec![near::whole(&self.dir, seal)] } else { growing.to_vec() };
         for file in files {
             if let Err(e) = gone(fs::remove_file(file)) {
-                kos_types::log!("fabricd: copy of inode {}: {e}; the next start drops it", seal.ino.0);
+                kos_types::log!(
+                    "fabricd: cannot delete the cached copy of inode {}: {e}; the next start deletes it",
+                    seal.ino.0
+                );
             }
         }
         copy.taken
@@ -128,9 +139,9 @@ impl Near {
 
     /// Fill `out` with a piece of a copy, and answer its checksum.
     pub(super) fn piece(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32> {
-        let away = || Error::new(Kind::NotFound, "piece: it is not there");
+        let away = || Error::new(Kind::NotFound, "cache: the block is not cached on this node");
         if !at.is_multiple_of(PIECE as u64) || out.is_empty() || out.len() > PIECE {
-            return Err(Error::new(Kind::Invalid, "piece: copies are given in whole pieces"));
+            return Err(Error::new(Kind::Invalid, "cache: a request must cover exactly one block"));
         }
         let until = Instant::now() + SOON;
         let mut table = lock(&self.table);
@@ -152,10 +163,12 @@ impl Near {
             lock(&self.table).learn(seal, at, sum);
         } else if known != sum {
             let ino = seal.ino.0;
-            self.events
-                .add("damaged", &format!("a copy of inode {ino} in memory, at byte {at}: it is made anew"));
+            self.events.add(
+                "damaged",
+                &format!("the cached copy of inode {ino} is damaged at byte {at} and will be fetched again"),
+            );
             self.remove(&mut lock(&self.table), seal);
-            return Err(Error::new(Kind::Io, "piece: the copy is damaged"));
+            return Err(Error::new(Kind::Io, "cache: the cached copy is damaged"));
         }
         Ok(sum)
     }
@@ -213,7 +226,7 @@ impl Near {
         let (mut table, seal) = (lock(&self.table), growing.file.seal);
         let copy = table.drawn(seal)?;
         if copy.there < copy.size {
-            return Err(Error::new(Kind::Io, "copy: it is not whole"));
+            return Err(Error::new(Kind::Io, "cache: the cached copy is incomplete"));
         }
         fs::rename(near::growing(&self.dir, seal), near::whole(&self.dir, seal)).map_err(|e| failed(&e))?;
         copy.whole = true;

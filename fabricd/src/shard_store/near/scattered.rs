@@ -29,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// Ask the leader where bytes are, as somebody who mounts nothing.
 pub(super) fn connect(state: &Path) -> Result<Client> {
     let first =
-        followed(state).ok_or_else(|| Error::new(Kind::NotFound, "nobody has told where the leader is"))?;
+        followed(state).ok_or_else(|| Error::new(Kind::NotFound, "the address of the leader is unknown"))?;
     let server = Address::machine(&first.to_string(), Identity::of(state)?)?;
     let options = Options { server, dir: String::new(), source: String::new(), patience: PATIENCE };
     Client::connect(options, PATIENCE)
@@ -55,7 +55,7 @@ pub(super) fn draw(near: &Near, growing: &Growing, client: &Client, stop: &Stop)
         let others = (1..THREADS as u64).take_while(|&thread| thread < parts);
         let others: Vec<_> = others.map(|_| scope.spawn(|| drawing.run(|| false))).collect();
         let own = drawing.run(|| stop.is_set());
-        let panicked = |_| Err(Error::new(Kind::Io, "copy: a thread panicked"));
+        let panicked = |_| Err(Error::new(Kind::Io, "cache: a thread panicked"));
         others.into_iter().map(|thread| thread.join().unwrap_or_else(panicked)).fold(own, Result::and)
     })
 }
@@ -66,7 +66,7 @@ impl Drawing<'_> {
         let run = || {
             while let Some(part) = self.take()? {
                 if stops() {
-                    return Err(Error::new(Kind::Interrupted, "copy: the node ends"));
+                    return Err(Error::new(Kind::Interrupted, "cache: the node is stopping"));
                 }
                 self.fill(part)?;
             }
@@ -109,7 +109,7 @@ impl Drawing<'_> {
         while at < part.end {
             let extents = self.client.extents(self.growing.file.seal.ino, at, part.end - at)?.extents;
             if extents.is_empty() {
-                return Err(Error::new(Kind::Stale, "copy: the file is shorter now"));
+                return Err(Error::new(Kind::Stale, "cache: the file was truncated"));
             }
             for extent in &extents {
                 match self.fill_extent(extent, &mut map, (extent.off - part.start) as usize) {

@@ -177,7 +177,7 @@ impl Table {
     pub(super) fn drawn(&mut self, seal: Seal) -> Result<&mut Copy> {
         let is_drawn = self.drawing.is_some_and(|file| file.seal == seal);
         let copy = self.copies.get_mut(&seal).filter(|_| is_drawn);
-        copy.ok_or_else(|| Error::new(Kind::Interrupted, "copy: it is not wanted now"))
+        copy.ok_or_else(|| Error::new(Kind::Interrupted, "cache: the cached copy is no longer needed"))
     }
 
     pub(super) fn rest(&mut self, seal: Seal, until: Instant) {
@@ -197,10 +197,10 @@ impl Table {
     pub(super) fn piece(&self, seal: Seal, at: u64, len: usize) -> Result<Option<(u32, bool)>> {
         let Some(copy) = self.copies.get(&seal) else { return Ok(None) };
         if at >= copy.size || len as u64 != (copy.size - at).min(PIECE as u64) {
-            return Err(Error::new(Kind::Invalid, "piece: it is none of the file"));
+            return Err(Error::new(Kind::Invalid, "cache: the range is not a block of the file"));
         }
         let sum = copy.sums.get((at / PIECE as u64) as usize).copied();
-        let sum = sum.ok_or_else(|| Error::new(Kind::NotFound, "piece: the file is mostly holes"))?;
+        let sum = sum.ok_or_else(|| Error::new(Kind::NotFound, "cache: the file is mostly holes"))?;
         Ok((at + len as u64 <= copy.there).then_some((sum, copy.whole)))
     }
 

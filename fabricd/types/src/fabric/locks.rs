@@ -76,5 +76,5 @@ pub trait Locks: Send + Sync {
 
 /// For fabrics that keep no locks, as a test's.
 fn no_locks() -> Error {
-    Error::new(Kind::Unsupported, "this fabric keeps no locks")
+    Error::new(Kind::Unsupported, "this backend does not support locks")
 }

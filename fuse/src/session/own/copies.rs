@@ -47,7 +47,7 @@ impl Drop for Copy {
         match ioctl::backing_close(channels.first().device(), self.id) {
             // Forgotten already where an earlier process was killed just then.
             Ok(()) | Err(Errno::NOENT) => {}
-            Err(e) => kos_types::log!("kos-fuse: a copy of a sealed file stays open: {e}"),
+            Err(e) => kos_types::log!("kos-fuse: cannot close the cached copy of a sealed file: {e}"),
         }
         self.all.slots.put_back(self.slot);
     }
@@ -93,7 +93,7 @@ impl Copies {
             }
             // It takes no copies, and has none.
             Err(_) if asked.is_empty() && known.is_empty() => {}
-            Err(e) => kos_types::log!("kos-fuse: copies of sealed files may stay open: {e}"),
+            Err(e) => kos_types::log!("kos-fuse: cached copies of sealed files may stay open: {e}"),
         }
         known
     }

@@ -175,7 +175,7 @@ impl Channel {
     fn give_up(&self, unique: u64) {
         match rustix::io::write(&self.device, &OutHeader::error(unique, libc::EINTR).encode()) {
             Ok(_) | Err(Errno::NOENT | Errno::NODEV | Errno::CONNABORTED | Errno::NOTCONN) => {}
-            Err(e) => kos_types::log!("kos-fuse: request {unique} is not given up: {e}"),
+            Err(e) => kos_types::log!("kos-fuse: cannot cancel request {unique}: {e}"),
         }
     }
 

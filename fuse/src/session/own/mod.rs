@@ -50,22 +50,22 @@ const HANDSHAKE_SECONDS: i64 = 10;
 const HANDSHAKE_BYTES: usize = 8192;
 /// What the mount wants from the kernel, and what it does without.
 const WANTED: [(u64, &str); 16] = [
-    (flag::ASYNC_READ, "reads ahead at once"),
-    (flag::EXPORT_SUPPORT, "handles of files that the kernel has forgotten, for NFS"),
+    (flag::ASYNC_READ, "asynchronous readahead"),
+    (flag::EXPORT_SUPPORT, "file handles for NFS export"),
     (flag::BIG_WRITES, "writes of more than a page"),
-    (flag::PARALLEL_DIROPS, "lookups in one directory at once"),
-    (flag::DO_READDIRPLUS, "listings with attributes"),
-    (flag::READDIRPLUS_AUTO, "listings with attributes where they are used"),
-    (flag::ASYNC_DIO, "O_DIRECT requests at once"),
-    (flag::HANDLE_KILLPRIV_V2, "writes without a look at the file's capabilities"),
-    (flag::DIRECT_IO_ALLOW_MMAP, "mappings of what goes past the page cache"),
-    (flag::CACHE_SYMLINKS, "symbolic links kept"),
+    (flag::PARALLEL_DIROPS, "parallel lookups in one directory"),
+    (flag::DO_READDIRPLUS, "readdirplus"),
+    (flag::READDIRPLUS_AUTO, "adaptive readdirplus"),
+    (flag::ASYNC_DIO, "asynchronous O_DIRECT"),
+    (flag::HANDLE_KILLPRIV_V2, "writes without a capability lookup"),
+    (flag::DIRECT_IO_ALLOW_MMAP, "mmap of direct I/O files"),
+    (flag::CACHE_SYMLINKS, "caching of symbolic links"),
     (flag::MAX_PAGES, "requests of more than 128 KiB"),
-    (flag::POSIX_ACL, "access lists"),
-    (flag::DONT_MASK, "default access lists"),
-    (flag::PASSTHROUGH, "copies of sealed files read in place"),
-    (flag::HAS_EXPIRE_ONLY, "names kept beside other mounts"),
-    (flag::INIT_EXT, "newer features"),
+    (flag::POSIX_ACL, "POSIX ACLs"),
+    (flag::DONT_MASK, "default POSIX ACLs"),
+    (flag::PASSTHROUGH, "passthrough reads of cached copies"),
+    (flag::HAS_EXPIRE_ONLY, "caching of directory entries while other mounts exist"),
+    (flag::INIT_EXT, "extended INIT flags"),
 ];
 
 /// Entries that each ring begins with, and those that it may come to have.
@@ -121,7 +121,7 @@ fn prepare<F: Fabric + 'static>(wanted: &Wanted, ringed: &Arc<Ringed<F>>) -> Opt
     let payload_bytes = (u32::from(wanted.max_pages) * PAGE_BYTES) as usize;
     let shape = Shape { payload_bytes, depth: DEPTH, entries_max: ENTRIES_MAX };
     let prepared = switch_on().and_then(|_| Ring::prepare(shape, ringed));
-    prepared.inspect_err(|e| kos_types::log!("kos-fuse: no io_uring: {e}; requests come by /dev/fuse")).ok()
+    prepared.inspect_err(|e| kos_types::log!("kos-fuse: no io_uring: {e}; using /dev/fuse instead")).ok()
 }
 
 /// Read the kernel's first request and answer it.
@@ -132,7 +132,10 @@ fn shake_hands(device: &OwnedFd, wanted: &Wanted) -> io::Result<Agreed> {
         let mut polled = [PollFd::new(device, PollFlags::IN)];
         let limit = Timespec { tv_sec: HANDSHAKE_SECONDS, tv_nsec: 0 };
         if poll(&mut polled, Some(&limit))? == 0 {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the kernel does not begin"));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the kernel did not send the FUSE INIT request in time",
+            ));
         }
         let len = rustix::io::read(device, &mut buffer)?;
         let header = Header::decode(&buffer[..len]).map_err(io::Error::other)?;
@@ -156,7 +159,7 @@ fn shake_hands(device: &OwnedFd, wanted: &Wanted) -> io::Result<Agreed> {
             return Ok(agreed);
         }
     }
-    Err(io::Error::other("the kernel does not speak FUSE's protocol 7"))
+    Err(io::Error::other("the kernel does not support version 7 of the FUSE protocol"))
 }
 
 impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
@@ -164,7 +167,7 @@ impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
         // What is in the way is said when the rings are made.
         if RING && switch_on().unwrap_or(false) {
             kos_types::log!(
-                "kos-fuse: io_uring is switched on for FUSE, for mounts of this machine made from now on"
+                "kos-fuse: enabled io_uring for FUSE; this applies to all new FUSE mounts on this machine"
             );
         }
     }
@@ -192,20 +195,21 @@ impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
         }
         let agreed = shake_hands(&device, &wanted)?;
         if prepared.is_some() && !agreed.has(flag::OVER_IO_URING) {
-            kos_types::log!(
-                "kos-fuse: no io_uring: this kernel does not offer it; requests come by /dev/fuse"
-            );
+            kos_types::log!("kos-fuse: no io_uring: this kernel does not offer it; using /dev/fuse instead");
         }
         if shifts != 0 && !agreed.has(shifts) {
             return Err(io::Error::new(
                 io::ErrorKind::Unsupported,
-                "idmap: users are shifted from Linux 6.12 on",
+                "idmap: id-mapped mounts need Linux 6.12 or later",
             ));
         }
         let lacks = WANTED.iter().filter(|(flag, _)| agreed.lacks(&wanted) & flag != 0);
         let lacks: Vec<_> = lacks.map(|&(_, what)| what).collect();
         if !lacks.is_empty() {
-            kos_types::log!("kos-fuse: the mount does without what this kernel lacks: {}", lacks.join("; "));
+            kos_types::log!(
+                "kos-fuse: continuing without features that this kernel lacks: {}",
+                lacks.join("; ")
+            );
         }
         fs.arena.set_terms(agreed.to_words());
         let device = Arc::new(device);
@@ -219,7 +223,7 @@ impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
             match prepared.start(&device) {
                 Ok(rings) => ring = Some(rings),
                 Err(Refused { error, usable: true }) => {
-                    kos_types::log!("kos-fuse: no io_uring: {error}; requests come by /dev/fuse");
+                    kos_types::log!("kos-fuse: no io_uring: {error}; using /dev/fuse instead");
                 }
                 Err(Refused { error, .. }) => return Err(error),
             }
@@ -231,8 +235,12 @@ impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
     }
 
     fn resume(fs: Arc<Fs<F>>, devices: Vec<OwnedFd>, threads: usize) -> io::Result<Self> {
-        let other =
-            || io::Error::new(io::ErrorKind::InvalidData, "the earlier process was of another version");
+        let other = || {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the previous process ran an incompatible version of kosfs",
+            )
+        };
         let agreed = fs.arena.terms().and_then(Agreed::of_words).ok_or_else(other)?;
         let mut devices = devices.into_iter();
         let first = devices.next().ok_or(io::ErrorKind::NotConnected)?;

@@ -179,10 +179,10 @@ fn send(channel: &Channel, unique: u64, answer: Answer<&[u8]>) {
         // Who asked is gone, or was answered in our place; or the mount is gone.
         Ok(_) | Err(Errno::NOENT | Errno::NODEV | Errno::CONNABORTED | Errno::NOTCONN) => {}
         Err(e) => {
-            kos_types::log!("kos-fuse: an answer of {} bytes is refused: {e}", body.len());
+            kos_types::log!("kos-fuse: the kernel rejected a reply of {} bytes: {e}", body.len());
             let error = OutHeader::error(unique, libc::EIO).encode();
             if !body.is_empty() && rustix::io::write(channel.device(), &error).is_err() {
-                kos_types::log!("kos-fuse: request {unique} stays without an answer");
+                kos_types::log!("kos-fuse: cannot reply to request {unique}");
             }
         }
     }

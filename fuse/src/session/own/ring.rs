@@ -189,7 +189,7 @@ impl Prepared {
         let mut failed = None;
         for member in &self.members {
             if member.orders.send(Order::Register(Arc::clone(device), reporting.clone())).is_err() {
-                failed = Some(io::Error::other("a queue's thread is gone"));
+                failed = Some(io::Error::other("a queue's thread has exited"));
             }
         }
         drop(reporting);

@@ -50,7 +50,7 @@ pub(super) fn serve_deferred<F: Fabric + 'static>(
     };
     let run = move || {
         if let Err(e) = ThreadPool::run("fuse-work", threads, work) {
-            kos_types::log!("kos-fuse: threads for requests that wait: {e}");
+            kos_types::log!("kos-fuse: cannot start more threads for waiting requests: {e}");
         }
     };
     thread::Builder::new().name("fuse-work".into()).spawn(run).map(drop)
@@ -146,7 +146,8 @@ fn answer<F: Fabric + 'static>(
         && let Err(e) = unanswered.keep(&fs.files.buffers, request)
     {
         kos_types::log!(
-            "kos-fuse: request {}: {e}: if this process is killed now, nobody answers it",
+            "kos-fuse: cannot record request {}: {e}; if this process is \
+             killed now, the request gets no reply",
             header.unique
         );
     }

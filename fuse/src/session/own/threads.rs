@@ -109,7 +109,7 @@ impl ThreadPool {
                     None => {}
                     Some(Ok(())) => running += 1,
                     Some(Err(e)) => {
-                        kos_types::log!("kos-fuse: requests wait for others to be done: {e}");
+                        kos_types::log!("kos-fuse: cannot start another thread, so requests are queued: {e}");
                         pool.unwatched.store(true, Ordering::SeqCst);
                     }
                 },

@@ -36,12 +36,12 @@ impl fmt::Display for Malformed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match self.fault {
             Fault::Short => "too short",
-            Fault::Unterminated => "without its end",
+            Fault::Unterminated => "not terminated",
             Fault::Empty => "empty",
-            Fault::Trailing => "followed by bytes of nothing",
+            Fault::Trailing => "followed by unexpected bytes",
             Fault::Range => "out of range",
         };
-        write!(f, "a request of the kernel: the {} is {what}", self.part)
+        write!(f, "malformed FUSE request: the {} is {what}", self.part)
     }
 }
 

@@ -621,7 +621,10 @@ fn set_attributes<F: Fabric + 'static>(
     };
     fs.ask_for(wants, holds, None, move |fs, leased| {
         let again = |e: Error| match e.kind() {
-            Kind::Busy if resizes => Error::new(Kind::Interrupted, "size: another mount sets it too"),
+            Kind::Busy if resizes => Error::new(
+                Kind::Interrupted,
+                "another mount is changing the size of the file at the same time",
+            ),
             _ => e,
         };
         run(fs, leased.map_err(again));

@@ -38,7 +38,9 @@ impl Overdue {
             }
         };
         if let Err(e) = thread::Builder::new().name("overdue".into()).spawn(look) {
-            kos_types::log!("kos-fuse: {e}: requests that a disk holds up are not answered until it does");
+            kos_types::log!(
+                "kos-fuse: cannot start the timeout thread: {e}; requests to a hung disk will not time out"
+            );
         }
         Self(requests)
     }
@@ -68,11 +70,11 @@ fn look(requests: &Weak<Requests>, limit: Duration, answer: impl Fn(u64) -> io::
     for request in late {
         match answer(request) {
             Ok(()) => {
-                kos_types::log!("kos-fuse: request {request} takes too long and was answered ETIMEDOUT")
+                kos_types::log!("kos-fuse: request {request} timed out and was answered with ETIMEDOUT")
             }
             // It has just been answered by its own thread.
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            Err(e) => kos_types::log!("kos-fuse: request {request} takes too long, and has no answer: {e}"),
+            Err(e) => kos_types::log!("kos-fuse: request {request} timed out, and the reply failed: {e}"),
         }
     }
     thread::sleep(PERIOD);

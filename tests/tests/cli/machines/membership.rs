@@ -115,7 +115,7 @@ fn a_machine_is_forgotten_and_stays_outside_whoever_leads() {
     let is_well = || machines[0].status()["health"] == "ok" && machines[0].status()["nodes_may_fail"] == 1;
     wait_for("all to be well", is_well);
     let (code, said) = machines[1].try_kos(&["forget", "node-1"]);
-    assert!(code == Some(1) && said.contains("it leads: type kos down there"), "{said}");
+    assert!(code == Some(1) && said.contains("is the leader; run `kos down` on it"), "{said}");
     for (name, why) in [("node-9", "no such node"), ("10.77.0.9", "10.77.0.5"), ("1.2.3", "no machine")] {
         let (code, said) = machines[0].try_kos(&["forget", name]);
         assert!(code == Some(1) && said.contains(why), "{said}");
@@ -135,7 +135,7 @@ fn a_machine_is_forgotten_and_stays_outside_whoever_leads() {
     let is_outside = || {
         gone.run(&["umount", "-l", "/kos"]);
         let (code, said) = gone.try_kos(&["up"]);
-        assert!(code == Some(1) && said.contains("not of this cluster"), "{said}");
+        assert!(code == Some(1) && said.contains("not in the same cluster"), "{said}");
     };
     is_outside();
     // All others stay, and a new one comes.
@@ -164,7 +164,7 @@ fn a_machine_is_forgotten_and_stays_outside_whoever_leads() {
     }
     let (_, at) = leader(&machines).expect("a first one");
     let (code, said) = gone.try_kos(&["join", &at]);
-    assert!(code == Some(1) && said.contains("not of this cluster"), "{said}");
+    assert!(code == Some(1) && said.contains("not in the same cluster"), "{said}");
     assert_ne!(gone.run(&read).0, Some(0));
 }
 

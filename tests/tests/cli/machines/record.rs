@@ -79,7 +79,7 @@ fn the_machine_that_leads_may_go_and_come_back() {
     wait_for("three copies", || machines[leader(&machines)].copies() == 3);
     let ended = longest(&machines, |first| drop(first.kos(&["down"])));
     let events = machines[leader(&machines)].expect(&["cat", "/kos/sys/events"]);
-    let (_, since) = events.rsplit_once("leads from now on").expect("it has begun");
+    let (_, since) = events.rsplit_once("is now the leader").expect("it has begun");
     assert!(!since.contains("fenced"), "the next leader has waited for a mount that ended in order: {since}");
     eprintln!("a file took {killed} s at most when the leader was killed, and {ended} s when it ended");
     for machine in &machines {
@@ -123,9 +123,9 @@ fn what_the_last_leader_has_is_not_written_anew_at_once() {
         status["nodes_up"] == 2 && spare == [0, 1, 2].map(|nth| nth == gone)
     });
     let events = other.expect(&["cat", "/kos/sys/events"]);
-    let (_, since) = events.rsplit_once("leads from now on").expect("it has begun");
+    let (_, since) = events.rsplit_once("is now the leader").expect("it has begun");
     let lacks = |line: &str| line.contains("stripes lack shards") && !line.contains(" 0 stripes lack");
-    assert!(!since.lines().take_while(|line| !line.contains("stays away")).any(lacks), "{since}");
+    assert!(!since.lines().take_while(|line| !line.contains("is still unreachable")).any(lacks), "{since}");
 }
 
 #[test]

@@ -33,7 +33,9 @@ impl Machine {
     /// Have a backup of the metadata made.
     pub(super) fn back_up(&self) {
         self.expect(&["sh", "-ec", "echo backup > /kos/nodes/$(hostname)/ctl"]);
-        wait_for("a backup", || self.expect(&["cat", "/kos/sys/events"]).contains("the metadata is in"));
+        wait_for("a backup", || {
+            self.expect(&["cat", "/kos/sys/events"]).contains("the metadata is backed up in")
+        });
     }
 
     /// Type these lines, as root.

@@ -140,12 +140,14 @@ fn write_past_a_hung_disk(count: usize) {
     // A wait is 4 s: one for each file would be 40.
     assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
     let events = || writer.expect(&["cat", "/kos/sys/events"]);
-    wait_for("that it is told", || events().contains("is given no shards: its disk does not answer"));
+    wait_for("that it is told", || events().contains("receives no new shards: its disk does not answer"));
     let told = format!("the disk of node {count} does not answer");
     wait_for("that it is shown", || writer.try_kos(&["status"]).1.contains(&told));
     drop(frozen);
-    let is_back = |after: &str| after.contains(" is there");
-    wait_for("that it takes shards", || events().rsplit("is given no shards").next().is_some_and(is_back));
+    let is_back = |after: &str| after.contains(" is reachable");
+    wait_for("that it takes shards", || {
+        events().rsplit("receives no new shards").next().is_some_and(is_back)
+    });
     assert!(files().all(|(name, bytes)| hung.read(&name) == bytes));
 }
 

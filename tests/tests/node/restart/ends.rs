@@ -76,7 +76,7 @@ fn a_daemon_that_cannot_start_again_is_given_up() {
     });
     assert!(file.sync_all().is_err());
     wait_for("the supervisor's end", || daemon.has_ended());
-    assert!(daemon.log().contains("given up after 5 starts"), "{}", daemon.log());
+    assert!(daemon.log().contains("giving up after 5 starts"), "{}", daemon.log());
     drop(file);
     daemon.kill();
     fs::remove_file(&refuses).expect("remove");
@@ -144,7 +144,7 @@ fn a_daemon_that_fails_when_its_mount_has_gone_is_given_up() {
     wait_for("umount", || umount(&daemon.mount()));
     let status = daemon.wait();
     assert_eq!(status.code(), Some(1), "{}", daemon.log());
-    assert!(daemon.log().contains("given up after 5 starts"), "{}", daemon.log());
+    assert!(daemon.log().contains("giving up after 5 starts"), "{}", daemon.log());
     daemon.spawn();
     assert_eq!(fs::read(daemon.mem().join("file")).expect("read"), b"text");
     daemon.stop();

@@ -348,7 +348,7 @@ fn refused_quotas_name_line_and_key() {
         ("[users.5]\npriority = 3", 2, "priority"),
         ("[jobs.A]\nqueued = 3", 2, "queued"),
         ("[jobs.A]\ncpus = '101%'", 2, "0% to 100%"),
-        ("[jobs.A]\ncpus = '16G'", 2, "cpus: a number"),
+        ("[jobs.A]\ncpus = '16G'", 2, "cpus: expected a number"),
         ("[jobs.A]\nmem = 'much'", 2, "16G"),
         ("[jobs.A]\nrunning = '50%'", 2, "running"),
         ("[jobs.A]\npriority = 11", 2, "priority"),
@@ -358,7 +358,7 @@ fn refused_quotas_name_line_and_key() {
         ("\nshares = 3", 2, "[shares]"),
         ("[shares]\na = '1%'\n'a b' = '1%'", 3, "letters"),
         ("[shares]\na = '101%'", 2, "0% to 100%"),
-        ("[shares]\na = 'much'", 2, "a: a number as \"16G\""),
+        ("[shares]\na = 'much'", 2, "a: expected a number such as \"16G\""),
     ] {
         let why = Quotas::parse(text).expect_err(text).to_string();
         assert!(why.starts_with(&format!("line {line}: ")) && why.contains(word), "{text:?}: {why}");

@@ -206,10 +206,10 @@ impl<H: Handler> Queue<H> {
                 let e = io::Error::from_raw_os_error(errno);
                 if entry.commit_id == 0 {
                     // It goes on with those there are.
-                    kos_types::log!("kos-fuse: the kernel takes no more entries for requests: {e}");
+                    kos_types::log!("kos-fuse: the kernel accepts no more io_uring entries: {e}");
                     self.entries_max = self.entries.len();
                 } else {
-                    kos_types::log!("kos-fuse: the kernel did not take an answer: {e}");
+                    kos_types::log!("kos-fuse: the kernel rejected a reply: {e}");
                 }
                 if self.free + self.parked == 0 { Err(e) } else { Ok(()) }
             }
@@ -282,7 +282,7 @@ impl<H: Handler> Queue<H> {
             match self.add_entry() {
                 Ok(index) => self.give(index)?,
                 Err(e) => {
-                    kos_types::log!("kos-fuse: no memory for more entries for requests: {e}");
+                    kos_types::log!("kos-fuse: cannot allocate more io_uring entries: {e}");
                     self.entries_max = self.entries.len();
                 }
             }

@@ -109,7 +109,9 @@ impl Submission {
         self.push(sqe.build().user_data(NOTHING))?;
         self.submit()?;
         let refusal = self.ring.completion().find(|cqe| cqe.user_data() == NOTHING);
-        refusal.map(|cqe| -cqe.result()).ok_or_else(|| io::Error::other("the kernel did not refuse nothing"))
+        refusal
+            .map(|cqe| -cqe.result())
+            .ok_or_else(|| io::Error::other("the kernel did not answer the io_uring probe"))
     }
 
     fn command(&self, commit_id: u64) -> [u8; 80] {
@@ -126,7 +128,7 @@ impl Submission {
         // SAFETY: SQEs are made above only. A poll points to nothing. A command names the memory of an entry, which
         // the kernel touches in this thread's enters only: the queue that calls them keeps its entries meanwhile.
         let pushed = unsafe { self.ring.submission().push(&sqe) };
-        pushed.map_err(|_| io::Error::other("the ring takes no submission"))
+        pushed.map_err(|_| io::Error::other("the io_uring submission queue accepts no entries"))
     }
 
     /// Submit what is pushed, and don't wait. What the kernel completes at once is in [`Self::events`] afterwards.

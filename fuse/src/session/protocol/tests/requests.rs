@@ -186,5 +186,5 @@ fn headers_say_who_asks() {
 #[test]
 fn says_what_is_wrong() {
     let short = decode(&header(opcode::READ, 0), &[0; 39], &[], &OLDEST).expect_err("a byte is missing");
-    assert_eq!(short.to_string(), "a request of the kernel: the arguments is too short");
+    assert_eq!(short.to_string(), "malformed FUSE request: the arguments is too short");
 }

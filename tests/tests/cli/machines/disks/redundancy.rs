@@ -41,7 +41,9 @@ fn files_survive_a_long_outage_followed_by_the_loss_of_another_machine() {
     wait_for("the reduced code", || code(second) == "2+2");
     wait_for("the count", || second.status()["under_replicated_stripes"].as_u64() > Some(0));
     first.write("new", &data[5..]);
-    wait_for("the end of the delay", || second.expect(&["cat", "/kos/sys/events"]).contains("stays away"));
+    wait_for("the end of the delay", || {
+        second.expect(&["cat", "/kos/sys/events"]).contains("is still unreachable")
+    });
 
     first.reboot();
     start(third);
