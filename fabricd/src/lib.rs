@@ -22,6 +22,7 @@ mod sync;
 
 pub use counters::Counters;
 pub use events::Events;
+pub use figures::metric_header;
 pub use go_back::Bereft;
 pub use jobs::workers::{AGENTS_MAX, WorkerStatus, Workers};
 pub use jobs::{Runner, RunnerOptions, agent_connection, agent_lock, agent_protocol};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use fabricd::{
     Away, MountStatus, Node, NodeStatus, Other, Redundancy, Sessions, Space, Status, Who, Workers, gpus,
-    machine,
+    machine, metric_header,
 };
 use kos_copies::Lead;
 use kos_core::cluster::Record;
@@ -300,7 +300,7 @@ impl View {
     fn metrics(&self) -> String {
         let mut text = String::new();
         for (name, value) in self.node.counters().list().into_iter().chain(self.node.bytes_read_by_tier()) {
-            let _ = writeln!(text, "# TYPE {name} counter\n{name} {value}");
+            let _ = writeln!(text, "{}{name} {value}", metric_header(name, "counter"));
         }
         let redundancy = self.node.redundancy();
         for (name, value) in [
@@ -312,7 +312,7 @@ impl View {
             ("kos_stripes_exposed", redundancy.exposed),
             ("kos_copies_bytes", self.node.copies_bytes()),
         ] {
-            let _ = writeln!(text, "# TYPE {name} gauge\n{name} {value}");
+            let _ = writeln!(text, "{}{name} {value}", metric_header(name, "gauge"));
         }
         text + &gpus::metrics(&self.state) + &self.node.figures()
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use kos_types::Histogram;
 use kos_types::calls::{Call, Calls, SLOW_MAX, SlowCall, keep_slowest};
 
+use super::metric_header;
 use super::table::{Known, Table, Text, seconds};
 use crate::jobs::schedule::Cores;
 
@@ -98,7 +99,7 @@ impl Hour {
 
     /// For Prometheus.
     pub(super) fn metrics(&self) -> String {
-        let mut text = "# TYPE kos_call_seconds histogram\n".to_owned();
+        let mut text = metric_header("kos_call_seconds", "histogram");
         for (call, times) in Call::NAMES.iter().zip(&self.total.times).filter(|(_, times)| times.count() > 0)
         {
             let mut within = 0_u64;
@@ -113,7 +114,7 @@ impl Hour {
         }
         for (what, bytes) in [("read", self.total.read_bytes), ("written", self.total.written_bytes)] {
             let name = format!("kos_call_{what}_bytes_total");
-            let _ = writeln!(text, "# TYPE {name} counter\n{name} {bytes}");
+            let _ = writeln!(text, "{}{name} {bytes}", metric_header(&name, "counter"));
         }
         text
     }

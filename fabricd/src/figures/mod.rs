@@ -1,6 +1,7 @@
 //! Figures for people who look: what is kept for them, and the thread that keeps it. Nothing here decides anything.
 
 mod copies;
+mod help;
 mod hour;
 mod jobs;
 mod measured;
@@ -27,6 +28,7 @@ use crate::jobs::workers::Workers;
 use crate::sync::thread::{Stop, Worker};
 
 pub(crate) use self::copies::copies;
+pub use self::help::metric_header;
 
 /// Time between two looks at what is to be measured anew.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -101,7 +103,7 @@ impl Figures {
 
     /// For Prometheus.
     pub(crate) fn metrics(&self, node: &NodeState) -> String {
-        let mut text = self.hour().metrics() + "# TYPE kos_stripes_by_spare gauge\n";
+        let mut text = self.hour().metrics() + &metric_header("kos_stripes_by_spare", "gauge");
         let (by_spare, left) = node.stripes.defects.standing();
         for (spare, count) in by_spare.iter().enumerate().filter(|&(spare, &count)| spare < 2 || count > 0) {
             let _ = writeln!(text, "kos_stripes_by_spare{{shards=\"{spare}\"}} {count}");
@@ -115,7 +117,7 @@ impl Figures {
                 rebuilding.and_then(|(began, done)| seconds_left(began.elapsed(), done, left)),
             ),
         ] {
-            text.extend(value.map(|value| format!("# TYPE {name} gauge\n{name} {value}\n")));
+            text.extend(value.map(|value| format!("{}{name} {value}\n", metric_header(name, "gauge"))));
         }
         text
     }

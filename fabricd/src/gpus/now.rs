@@ -155,7 +155,7 @@ pub fn metrics(state: &Path) -> String {
     }
     let mut text = String::new();
     for (name, values) in by_name {
-        let _ = writeln!(text, "# TYPE kos_gpu_{name} gauge");
+        text += &crate::metric_header(&format!("kos_gpu_{name}"), "gauge");
         for (minor, value) in values {
             let _ = writeln!(text, "kos_gpu_{name}{{gpu=\"{minor}\"}} {value}");
         }
