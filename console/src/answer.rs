@@ -35,10 +35,10 @@ impl Answer {
     }
 }
 
-/// A refusal.
+/// The body of a failed request.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Error {
-    /// What happened, and what helps.
+    /// What failed, and what to do about it.
     error: String,
 }
 
@@ -73,11 +73,11 @@ impl Refusal {
     /// Of an error at something that was named, and that he may not be allowed to have.
     pub(crate) fn at(what: &str, why: io::Error) -> Self {
         match why.kind() {
-            ErrorKind::NotFound => Self::missing(format!("There is no {what}.")),
+            ErrorKind::NotFound => Self::missing(format!("Cannot find {what}.")),
             ErrorKind::PermissionDenied => Self {
-                more: "Its owner may, and root.".to_owned(),
+                more: "Log in as its owner or as root.".to_owned(),
                 command: "kos login",
-                ..Self::new(StatusCode::FORBIDDEN, format!("You may not do that with {what}."))
+                ..Self::new(StatusCode::FORBIDDEN, format!("Permission denied for {what}."))
             },
             _ => why.into(),
         }
@@ -85,7 +85,7 @@ impl Refusal {
 
     /// For programs.
     pub(crate) fn json(&self) -> Answer {
-        let try_it = if self.command.is_empty() { String::new() } else { format!("Type: {}", self.command) };
+        let try_it = if self.command.is_empty() { String::new() } else { format!("Run `{}`.", self.command) };
         let parts = [&self.text, &self.more, &try_it].into_iter().filter(|part| !part.is_empty());
         let error = parts.map(String::as_str).collect::<Vec<_>>().join(" ");
         Answer::new("application/json", format!("{}\n", serde_json::json!(Error { error }))).with(self.status)
@@ -97,16 +97,20 @@ impl From<io::Error> for Refusal {
     fn from(why: io::Error) -> Self {
         let (status, text, command) = match why.kind() {
             ErrorKind::NotFound | ErrorKind::NotConnected => {
-                (StatusCode::SERVICE_UNAVAILABLE, "No node answers at the mount.", "sudo kos up")
+                (StatusCode::SERVICE_UNAVAILABLE, "kosfs is not running at the mount point.", "sudo kos up")
             }
-            ErrorKind::PermissionDenied => (StatusCode::FORBIDDEN, "You may not read that.", "kos login"),
+            ErrorKind::PermissionDenied => (StatusCode::FORBIDDEN, "Permission denied.", "kos login"),
             ErrorKind::TimedOut => {
-                (StatusCode::SERVICE_UNAVAILABLE, "The mount does not answer now.", "sudo kos status")
+                (StatusCode::SERVICE_UNAVAILABLE, "The mount is not responding.", "sudo kos status")
             }
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-                (StatusCode::INSUFFICIENT_STORAGE, "There is no room for it.", "sudo kos status")
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => (
+                StatusCode::INSUFFICIENT_STORAGE,
+                "The filesystem is full, or a quota is exceeded.",
+                "sudo kos status",
+            ),
+            _ => {
+                (StatusCode::INTERNAL_SERVER_ERROR, "The console cannot access the mount.", "sudo kos status")
             }
-            _ => (StatusCode::INTERNAL_SERVER_ERROR, "The mount cannot be used.", "sudo kos status"),
         };
         Self { status, text: text.to_owned(), more: format!("{why}."), command }
     }

@@ -30,7 +30,7 @@ impl Ask {
             Self::Page(page) => page.answer(source),
             Self::Data(data) => data.answer(source),
             Self::Change(_) | Self::Press(_) | Self::Enter | Self::Leave | Self::Audit => {
-                Err(Refusal::unknown("That takes a login, or a token."))
+                Err(Refusal::unknown("This request requires a login or an API token."))
             }
         }
     }

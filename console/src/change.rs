@@ -96,13 +96,14 @@ fn tell(source: &Source, id: u64, word: &str) -> Made<u64> {
     let mut ctl = source.open_as(format!("jobs/{id}/ctl"), OFlags::WRONLY, 0).map_err(at(id))?;
     let status = status(source, id)?;
     if status.has_ended() {
-        let text = format!("Job {id} has ended: it is {}.", status.word("state"));
+        let text = format!("Job {id} has ended already. Its state is {}.", status.word("state"));
         return Err(Refusal::new(StatusCode::CONFLICT, text));
     }
     match ctl.write_all(word.as_bytes()) {
-        Err(e) if e.kind() == ErrorKind::InvalidInput => {
-            Err(Refusal::new(StatusCode::CONFLICT, format!("Job {id} does not take that now.")))
-        }
+        Err(e) if e.kind() == ErrorKind::InvalidInput => Err(Refusal::new(
+            StatusCode::CONFLICT,
+            format!("Job {id} does not accept this command in its current state."),
+        )),
         told => told.map(|()| id).map_err(at(id)),
     }
 }
@@ -111,7 +112,10 @@ fn remove(source: &Source, id: u64) -> Made<u64> {
     // Who is not its owner would take away as much of it as he may, and leave the rest.
     source.open_as(format!("jobs/{id}/ctl"), OFlags::WRONLY, 0).map_err(at(id))?;
     if !status(source, id)?.has_ended() {
-        return Err(Refusal::new(StatusCode::CONFLICT, format!("Job {id} has not ended: cancel it first.")));
+        return Err(Refusal::new(
+            StatusCode::CONFLICT,
+            format!("Cannot remove job {id}, because it has not ended. Cancel it first."),
+        ));
     }
     fs::remove_dir_all(source.mount.join(format!("jobs/{id}"))).map(|()| id).map_err(at(id))
 }
@@ -120,7 +124,7 @@ fn again(source: &Source, id: u64) -> Made<u64> {
     let status = status(source, id)?;
     // It would run as who asks: a click of root's must not give somebody's script root's rights.
     if Some(status.count("uid")) != source.uid.map(u64::from) {
-        return Err(Refusal::new(StatusCode::FORBIDDEN, format!("Only its owner runs job {id} again.")));
+        return Err(Refusal::new(StatusCode::FORBIDDEN, format!("Only its owner can run job {id} again.")));
     }
     let spec = source.open(&format!("jobs/{id}/spec")).map_err(at(id))?;
     let closed = source.dir(&format!("jobs/{id}")).map_err(at(id))?.0.metadata()?.mode() & 0o004 == 0;
@@ -132,11 +136,13 @@ fn again(source: &Source, id: u64) -> Made<u64> {
 /// Why a file of this name would be no job.
 fn wrong_name(name: &str) -> Option<&'static str> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(['/', '\0']) {
-        Some("A job's name has 1 to 240 bytes, and no slash.")
+        Some("A job name must be 1 to 240 bytes long, and must not contain a slash or a NUL byte.")
     } else if name.starts_with('.') || ["~", ".tmp", ".part"].iter().any(|end| name.ends_with(end)) {
-        Some("Copiers use such names for unfinished files: give it another name.")
+        Some(
+            "A job name must not start with a dot or end in ~, .tmp or .part, because such names mark unfinished files.",
+        )
     } else if name.bytes().all(|byte| byte.is_ascii_digit()) {
-        Some("A number names a job's directory: give it another name.")
+        Some("A job name must not be a number, because numbers are reserved for job IDs.")
     } else {
         None
     }
@@ -145,7 +151,7 @@ fn wrong_name(name: &str) -> Option<&'static str> {
 /// A file is judged whenever a descriptor of it is closed, and leaves the directory with the last one. So while there is a second
 /// one nobody else can drop a file of that name, and the newest job of that name is ours.
 fn drop_job(source: &Source, name: &str, text: &[u8], closed: bool) -> Made<u64> {
-    if let Some(why) = wrong_name(name).or_else(|| text.is_empty().then_some("The job is empty.")) {
+    if let Some(why) = wrong_name(name).or_else(|| text.is_empty().then_some("The job file is empty.")) {
         return Err(Refusal::bad(why));
     }
     let mut file = create(source, name, if closed { 0o600 } else { 0o644 })?;
@@ -160,7 +166,7 @@ fn drop_job(source: &Source, name: &str, text: &[u8], closed: bool) -> Made<u64>
     close(file).map_err(|why| rejected(source, name, why))?;
     let link = readlinkat(source.dir("jobs/by-name")?.0, name, Vec::new()).map_err(io::Error::from)?;
     let id = link.to_str().ok().and_then(|link| link.strip_prefix("../")?.parse().ok());
-    let id = id.ok_or_else(|| io::Error::other("by-name leads to no job"))?;
+    let id = id.ok_or_else(|| io::Error::other("the link in jobs/by-name does not point to a job"))?;
     close(last)?;
     let began = Instant::now();
     while began.elapsed() < BEGINS_MAX && status(source, id).is_ok_and(|status| status.word("state") == "new")
@@ -176,12 +182,12 @@ fn create(source: &Source, name: &str, mode: u32) -> Made<File> {
         match source.open_as(format!("jobs/{name}"), flags, mode) {
             Err(e) if e.kind() == ErrorKind::AlreadyExists => {
                 if began.elapsed() > TAKEN_MAX || source.dir(&format!("jobs/{name}")).is_ok() {
-                    let text = "Something else has this name in jobs/: give it another one.";
+                    let text = "A file or directory with this name already exists in jobs/. Choose another job name.";
                     return Err(Refusal::new(StatusCode::CONFLICT, text));
                 }
                 sleep(POLL);
             }
-            made => return made.map_err(|why| Refusal::at("the directory of jobs", why)),
+            made => return made.map_err(|why| Refusal::at("the jobs directory", why)),
         }
     }
 }
@@ -196,7 +202,7 @@ fn rejected(source: &Source, name: &str, why: io::Error) -> Refusal {
     let said = source.start_of(&format!("jobs/rejected/{name}.error"), TEXT_BYTES_MAX);
     Refusal::new(
         status,
-        format!("It was refused: {}", said.unwrap_or_else(|_unread| why.to_string()).trim_end()),
+        format!("The job was rejected: {}", said.unwrap_or_else(|_unread| why.to_string()).trim_end()),
     )
 }
 

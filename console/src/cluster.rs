@@ -12,6 +12,8 @@ const NAMED_MAX: usize = 4;
 /// Machines that one thread asks, one after the other.
 const ASKED_IN_A_ROW: usize = 8;
 const THREADS_MAX: usize = 16;
+const NO_REDUNDANCY: &str =
+    "Some data has no redundancy left. Another node failure would make that data unreadable.";
 
 /// `sys/status`, as far as it is shown.
 #[derive(Debug, Deserialize)]
@@ -89,19 +91,23 @@ impl Cluster {
         };
         let away: Vec<_> = self.nodes.iter().filter(|node| !node.answers()).map(Node::name).collect();
         if self.lost_stripes > 0 {
-            let text = format!("{} of files cannot be read now.", counted(self.lost_stripes, "stripe"));
+            let text = format!(
+                "Some file data is unreadable: too many shards are missing from {}.",
+                counted(self.lost_stripes, "stripe")
+            );
             return Sentence { sign: "■", class: "worse", word: "critical", ..bad(text, "") };
         }
         if !away.is_empty() {
-            let verb = if away.len() == 1 { "does" } else { "do" };
+            let verb = if away.len() == 1 { "is" } else { "are" };
             let who =
                 if away.len() > NAMED_MAX { counted(away.len() as u64, "node") } else { away.join(", ") };
-            return bad(format!("{who} {verb} not answer. All files are still readable."), "");
+            let more = if self.nodes_may_fail == Some(0) { NO_REDUNDANCY } else { "" };
+            return bad(format!("{who} {verb} unreachable. No data loss has been detected."), more);
         }
         if self.under_replicated_stripes > 0 {
             let lack = counted(self.under_replicated_stripes, "stripe");
             return bad(
-                "Redundancy is being restored. All files are still readable.".into(),
+                "Redundancy is being restored. No data loss has been detected.".into(),
                 &format!("{lack} left to rebuild."),
             );
         }
@@ -109,8 +115,8 @@ impl Cluster {
             return bad("The cluster is degraded.".to_owned(), "");
         }
         let text = match self.nodes.len() {
-            1 => "The node answers, and every stripe is whole.".to_owned(),
-            nodes => format!("All {} nodes answer, and every stripe is whole.", count(nodes as u64)),
+            1 => "The node is up, and all data is intact.".to_owned(),
+            nodes => format!("All {} nodes are up, and all data is intact.", count(nodes as u64)),
         };
         Sentence { sign: "✓", class: "", word: "healthy", text, more: self.may_fail() }
     }
@@ -121,13 +127,13 @@ impl Cluster {
         match self.nodes_may_fail {
             _ if self.nodes.len() < 2 => String::new(),
             None => String::new(),
-            Some(1) if self.leader_may_fail => "Any one of the nodes may fail now without a loss.".to_owned(),
+            Some(1) if self.leader_may_fail => "Any one node can fail without data loss.".to_owned(),
             Some(nodes @ 2..) if self.leader_may_fail => {
-                format!("Any {nodes} nodes may fail now without a loss.")
+                format!("Any {nodes} nodes can fail without data loss.")
             }
-            Some(0) => format!("If one of the nodes beside {leader} failed now, data would be lost."),
-            Some(1) => format!("Any one of the nodes beside {leader} may fail now without a loss."),
-            Some(nodes) => format!("Any {nodes} of the nodes beside {leader} may fail now without a loss."),
+            Some(0) => "The failure of a single node could cause data loss.".to_owned(),
+            Some(1) => format!("Any one node except {leader} can fail without data loss."),
+            Some(nodes) => format!("Any {nodes} nodes except {leader} can fail without data loss."),
         }
     }
 
@@ -268,24 +274,21 @@ mod tests {
             format!("{class}: {text}")
         };
         let away = r#""nodes":[{"id":3,"addr":"a","host":"c","state":"down"}],"health":"degraded""#;
-        assert_eq!(says("{}"), ": All 2 nodes answer, and every stripe is whole.");
+        assert_eq!(says("{}"), ": All 2 nodes are up, and all data is intact.");
         assert_eq!(
             says(&format!("{{{away}}}")),
-            "bad: node-3 does not answer. All files are still readable."
+            "bad: node-3 is unreachable. No data loss has been detected."
         );
         assert_eq!(
             says(&format!(r#"{{{away},"lost_stripes":1}}"#)),
-            "worse: 1 stripe of files cannot be read now."
+            "worse: Some file data is unreadable: too many shards are missing from 1 stripe."
         );
         assert_eq!(
             says(r#"{"health":"degraded","under_replicated_stripes":3}"#),
-            "bad: Redundancy is being restored. All files are still readable."
+            "bad: Redundancy is being restored. No data loss has been detected."
         );
         assert_eq!(says(r#"{"health":"degraded"}"#), "bad: The cluster is degraded.");
-        assert_eq!(
-            cluster("{}").sentence().more,
-            "Any one of the nodes beside box may fail now without a loss."
-        );
+        assert_eq!(cluster("{}").sentence().more, "Any one node except box can fail without data loss.");
     }
 
     #[test]

@@ -13,14 +13,14 @@ const IN_A_SECOND_MAX: u64 = 1000;
 /// What somebody gets who begins to follow.
 const FIRST_MAX: usize = 20;
 
-/// Something that happened to the cluster.
+/// A cluster event.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct Event {
-    /// Later ones have higher ones.
+    /// The event ID. Later events have higher IDs.
     pub(crate) id: u64,
-    /// In UTC, as `2026-12-24T08:00:00Z`.
+    /// The time in UTC, such as `2026-12-24T08:00:00Z`.
     pub(crate) time: String,
-    /// One word, as `mount` or `rebuilding`.
+    /// The kind of event in one word, such as `mount` or `rebuilding`.
     pub(crate) kind: String,
     pub(crate) text: String,
 }

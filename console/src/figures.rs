@@ -49,16 +49,16 @@ impl Chart {
             };
             let values: Vec<_> = rows.iter().filter_map(value).filter(|(age, _)| *age < seconds).collect();
             let top = values.iter().map(|(_, value)| *value).reduce(f64::max)?.max(least);
-            let now = number(last, key).map_or_else(|| "none now".to_owned(), text);
+            let now = number(last, key).map_or_else(|| "no data".to_owned(), text);
             Some(Self { name, key, now, top, top_text: text(top), seconds, values })
         };
         let rate = |bytes: f64| format!("{}/s", size(bytes as u64));
         let cores = number(last, "cores").unwrap_or(1.0);
         let charts = [
-            chart("Read", "read_bytes_per_second", 1_048_576.0, rate),
-            chart("Written", "written_bytes_per_second", 1_048_576.0, rate),
-            chart("Read, 99 of 100 within", "read_p99_seconds", 0.001, duration),
-            chart("Cores busy", "cores_busy", cores, |cores| count(cores.round() as u64)),
+            chart("Read throughput", "read_bytes_per_second", 1_048_576.0, rate),
+            chart("Write throughput", "written_bytes_per_second", 1_048_576.0, rate),
+            chart("Read latency (p99)", "read_p99_seconds", 0.001, duration),
+            chart("Busy cores", "cores_busy", cores, |cores| count(cores.round() as u64)),
         ];
         charts.into_iter().flatten().collect()
     }
@@ -125,7 +125,7 @@ impl Metrics {
                 let bound = self.labelled(&start).find(|(_, below)| *below >= part * number);
                 let bound =
                     bound.and_then(|(bound, _)| bound.parse().ok()).filter(|bound: &f64| bound.is_finite());
-                bound.map_or_else(|| "longer".to_owned(), duration)
+                bound.map_or_else(|| "off scale".to_owned(), duration)
             };
             Call {
                 name: name.to_owned(),
@@ -153,7 +153,7 @@ impl Metrics {
         let left = self.number("kos_rebuild_stripes_left").filter(|&left| left > 0)?;
         let (done, seconds) =
             (self.number("kos_rebuild_stripes_done")?, self.number("kos_rebuild_seconds_left")?);
-        Some((format!("Whole again in about {}.", span(seconds)), done, done + left))
+        Some((format!("The rebuild will finish in about {}.", span(seconds)), done, done + left))
     }
 }
 
@@ -166,7 +166,7 @@ mod tests {
         let bucket = |le, below| format!("kos_call_seconds_bucket{{call=\"read\",le=\"{le}\"}} {below}\n");
         let text = bucket("0.000016", 49) + &bucket("0.002048", 98) + &bucket("+Inf", 100);
         let calls = Metrics::parse(&(text + "kos_call_seconds_count{call=\"read\"} 100\n")).calls();
-        let [name, number, half, most] = ["read", "100", "2.0 ms", "longer"].map(str::to_owned);
+        let [name, number, half, most] = ["read", "100", "2.0 ms", "off scale"].map(str::to_owned);
         assert_eq!(calls, [Call { name, number, half, most }]);
     }
 

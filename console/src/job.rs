@@ -32,6 +32,8 @@ pub(crate) struct Job {
     pub(crate) tasks: Vec<Task>,
     /// Ranks and copies that run, each with its node.
     pub(crate) places: Vec<(String, String)>,
+    /// The tasks that are past their first attempt, up to a limit.
+    pub(crate) restarted: Vec<Task>,
     /// Of a service.
     pub(crate) address: Option<String>,
     pub(crate) results: Results,
@@ -42,6 +44,7 @@ pub(crate) struct Job {
 pub(crate) struct Task {
     pub(crate) index: String,
     pub(crate) state: String,
+    pub(crate) attempt: u64,
     pub(crate) exit: String,
     pub(crate) node: String,
     pub(crate) reason: String,
@@ -82,6 +85,7 @@ impl Job {
             asked,
             nodes: text("nodes", TEXT_BYTES_MAX).lines().map(str::to_owned).collect(),
             tasks: troubled(&tasks),
+            restarted: all_tasks(&tasks).filter(|task| task.attempt > 1).take(NAMED_MAX).collect(),
             places: places.map(|task| (task.index, task.node)).collect(),
             address: address_of(source, id),
             results: results(source, id).unwrap_or_default(),
@@ -103,10 +107,10 @@ fn troubled(table: &str) -> Vec<Task> {
 
 fn all_tasks(table: &str) -> impl Iterator<Item = Task> {
     let task = |line: &str| {
-        let [index, state, _, exit, node, _, reason] =
+        let [index, state, attempt, exit, node, _, reason] =
             <[&str; 7]>::try_from(line.splitn(7, '\t').collect::<Vec<_>>()).ok()?;
         let [index, state, exit, node, reason] = [index, state, exit, node, reason].map(str::to_owned);
-        Some(Task { index, state, exit, node, reason })
+        Some(Task { index, state, attempt: attempt.parse().unwrap_or_default(), exit, node, reason })
     };
     table.lines().skip(1).filter_map(task)
 }

@@ -33,18 +33,23 @@ pub(crate) const VIEWS: [(&str, &[&str]); 4] = [
     ("done", &["done"]),
 ];
 
+/// The groups in which pages count and list jobs. Unlike the [`VIEWS`], they keep cancelled jobs apart from failed jobs.
+pub(crate) const GROUPS: [(&str, &[&str]); 5] =
+    [VIEWS[0], VIEWS[1], ("failed", &["failed", "lost"]), ("cancelled", &["cancelled"]), VIEWS[3]];
+
 /// Which jobs somebody wants to see: all of them, where nothing is said.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(default)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Wanted {
-    /// A state, or a directory of `jobs/` that has those of several; or `closed`: one's own that not everybody may look at.
+    /// A job state, or a comma-separated list of states. On their own, `queued` and `failed` select all jobs in that directory of
+    /// `jobs/`, so `failed` includes cancelled and lost jobs. `closed` selects the private jobs that you may read.
     pub(crate) state: String,
-    /// By name or number.
+    /// The owner's user name or user ID.
     pub(crate) user: String,
-    /// A part of its name.
+    /// A substring of the job name.
     pub(crate) name: String,
-    /// Only jobs that are older than this one.
+    /// Return only jobs that are older than the job with this ID.
     pub(crate) after: Option<u64>,
 }
 
@@ -56,7 +61,16 @@ impl Wanted {
             _ if self.state.is_empty() || self.state == CLOSED => Some(all().collect()),
             // `failed` is both: the directory has more.
             Some((_, states)) => Some(states.to_vec()),
-            None => all().find(|state| *state == self.state).map(|state| vec![state]),
+            None => self.state.split(',').map(|wanted| all().find(|state| *state == wanted)).collect(),
+        }
+    }
+
+    /// The same filter as pages apply it: the name of one of the [`GROUPS`] selects exactly the states of that group.
+    pub(crate) fn by_group(&self) -> Self {
+        let group = GROUPS.iter().find(|(name, _)| *name == self.state);
+        Self {
+            state: group.map_or_else(|| self.state.clone(), |(_, states)| states.join(",")),
+            ..self.clone()
         }
     }
 }
@@ -85,9 +99,8 @@ impl Table {
         Ok(Self { jobs, is_cut })
     }
 
-    /// Jobs in a directory of `jobs/`.
-    fn count(&self, view: &str) -> usize {
-        let states = VIEWS.iter().find(|(name, _)| *name == view).map_or(&[][..], |(_, states)| states);
+    /// The number of jobs that are in any of these states.
+    fn count(&self, states: &[&str]) -> usize {
         self.jobs.iter().filter(|job| states.contains(&&*job.word("state"))).count()
     }
 
@@ -108,8 +121,8 @@ fn search(source: &Source, query: &str) -> Option<Vec<Status>> {
 /// How many jobs there are.
 #[derive(Debug)]
 pub(crate) struct Counts {
-    /// In each of [`VIEWS`].
-    pub(crate) views: [u64; 4],
+    /// The number of jobs in each of the [`GROUPS`].
+    pub(crate) views: [u64; 5],
     /// Of those that wait, how many for each kind of reason.
     pub(crate) why: Vec<(String, u64)>,
     /// There may be more.
@@ -125,14 +138,14 @@ impl Counts {
                 table.jobs.iter().filter(|job| will_never_run(job)).count() as u64,
             )];
             return Ok(Self {
-                views: VIEWS.map(|(view, _)| table.count(view) as u64),
+                views: GROUPS.map(|(_, states)| table.count(states) as u64),
                 why,
                 is_cut: table.is_cut,
             });
         };
         let why =
             counts.0.keys().filter_map(|key| Some((key.strip_prefix("why_")?.to_owned(), counts.count(key))));
-        let views = VIEWS.map(|(_, states)| states.iter().map(|state| counts.count(state)).sum());
+        let views = GROUPS.map(|(_, states)| states.iter().map(|state| counts.count(state)).sum());
         Ok(Self { views, why: why.collect(), is_cut: false })
     }
 
@@ -340,6 +353,8 @@ mod tests {
         for state in JobState::ALL {
             let own = VIEWS.iter().filter(|(_, states)| states.contains(&&*state.to_string()));
             assert_eq!(own.count(), 1, "{state}");
+            let groups = GROUPS.iter().filter(|(_, states)| states.contains(&&*state.to_string()));
+            assert_eq!(groups.count(), 1, "{state}");
         }
         assert!(VIEWS.iter().all(|(view, _)| JOBS_VIEWS.iter().any(|(known, _)| known == view)));
     }

@@ -152,7 +152,9 @@ impl<'a> Keys<'a> {
     pub(crate) fn add(&self, grant: &Grant) -> io::Result<Key> {
         self.remove_all(|grant| grant.ends <= now())?;
         if self.all()?.len() >= KEYS_MAX {
-            return Err(io::Error::other(format!("you have {KEYS_MAX} keys; end some by kos logout")));
+            return Err(io::Error::other(format!(
+                "you have reached the limit of {KEYS_MAX} logins and tokens; revoke some with `kos logout`"
+            )));
         }
         let key = Key::new(self.uid)?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
@@ -190,7 +192,10 @@ fn his_alone(source: &Source, path: &str, uid: u32) -> io::Result<Folder> {
     if found.uid() == uid && found.mode() & WRITABLE_BY_OTHERS == 0 {
         return Ok(dir);
     }
-    let why = format!("{} must be user {uid}'s, and writable by no other", source.mount.join(path).display());
+    let why = format!(
+        "{} must be owned by user {uid}, and must not be writable by other users",
+        source.mount.join(path).display()
+    );
     Err(io::Error::new(ErrorKind::PermissionDenied, why))
 }
 

@@ -22,7 +22,7 @@ pub(crate) struct Args {
     days: u16,
     #[arg(long)]
     list: bool,
-    /// Where the console of this machine is.
+    /// The URL of this machine's console
     #[arg(long)]
     address: Option<String>,
 }
@@ -30,14 +30,16 @@ pub(crate) struct Args {
 pub(crate) fn run(mount: PathBuf, args: &Args, beacons: &[String]) -> Result<(), String> {
     let uid = geteuid().as_raw();
     let source = mounted(mount, uid)?;
-    let failed = |e: io::Error| format!("cannot keep keys in {}/home/{uid}: {e}", source.mount.display());
+    let failed = |e: io::Error| {
+        format!("cannot access the logins and tokens in {}/home/{uid}: {e}", source.mount.display())
+    };
     let said = match (&args.token, &args.address) {
         _ if args.list => list(&source, uid).map_err(failed)?,
         (Some(name), _) => {
             let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
             if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(is_plain) {
                 return Err(format!(
-                    "a token's name has 1 to {NAME_BYTES_MAX} letters, digits and any of - _ ."
+                    "invalid token name {name:?}: use 1 to {NAME_BYTES_MAX} letters, digits, hyphens, underscores or dots"
                 ));
             }
             let grant = Grant::new(Kind::Token, name, u64::from(args.days) * DAY_SECONDS);
@@ -46,12 +48,16 @@ pub(crate) fn run(mount: PathBuf, args: &Args, beacons: &[String]) -> Result<(),
         (None, Some(address)) => {
             let key =
                 add(&source, uid, &Grant::new(Kind::Login, "", LOGIN_SECONDS), beacons).map_err(failed)?;
-            kos_types::log_line(format_args!("Open this in a browser within 10 minutes; it works once:"));
+            kos_types::log_line(format_args!(
+                "Open this URL in a browser within 10 minutes. It works only once."
+            ));
             format!("{}login?key={key}\n", own_name(address, &key))
         }
-        (None, None) => return Err("no console runs for this mount; start one: sudo kos up".to_owned()),
+        (None, None) => {
+            return Err("no console is running for this mount; start it with `sudo kos up`".to_owned());
+        }
     };
-    io::stdout().write_all(said.as_bytes()).map_err(|e| format!("cannot print it: {e}"))
+    io::stdout().write_all(said.as_bytes()).map_err(|e| format!("cannot write to standard output: {e}"))
 }
 
 /// Ends the tokens of a name, or else all logins.
@@ -60,8 +66,12 @@ pub(crate) fn end(mount: PathBuf, token: Option<&str>) -> Result<(), String> {
     let source = mounted(mount, uid)?;
     let is_meant = |grant: &Grant| (grant.kind == Kind::Token).then_some(&*grant.name) == token;
     match (Keys::of(&source, uid).and_then(|keys| keys.remove_all(is_meant)), token) {
-        (Err(e), _) if e.kind() != ErrorKind::NotFound => Err(format!("cannot end keys: {e}")),
-        (Ok(0) | Err(_), Some(name)) => Err(format!("you have no token {name:?}; see kos login --list")),
+        (Err(e), _) if e.kind() != ErrorKind::NotFound => {
+            Err(format!("cannot revoke the logins or tokens: {e}"))
+        }
+        (Ok(0) | Err(_), Some(name)) => {
+            Err(format!("you have no token named {name:?}; list your tokens with `kos login --list`"))
+        }
         _ => Ok(()),
     }
 }
@@ -70,7 +80,9 @@ fn mounted(mount: PathBuf, uid: u32) -> Result<Source, String> {
     let source = Source::new(mount, Some(uid));
     match source.dir("home").and_then(|_| source.dir("jobs")) {
         Ok(_) => Ok(source),
-        Err(e) => Err(format!("no node answers at {} ({e}); start it: kos up", source.mount.display())),
+        Err(e) => {
+            Err(format!("kosfs is not running at {} ({e}); start it with `kos up`", source.mount.display()))
+        }
     }
 }
 
@@ -92,8 +104,8 @@ fn list(source: &Source, uid: u32) -> io::Result<String> {
     all.sort_by_key(|(_, grant)| grant.ends);
     let line = |(_, grant): (_, Grant)| {
         let what = match grant.kind {
-            Kind::Login => "an address of kos login".to_owned(),
-            Kind::Browser => "a browser".to_owned(),
+            Kind::Login => "unused login URL".to_owned(),
+            Kind::Browser => "browser login".to_owned(),
             Kind::Token => format!("token {}", grant.name.replace(char::is_control, "?")),
         };
         format!("until {}Z  {what}\n", utc(grant.ends.cast_signed()))

@@ -25,20 +25,20 @@ use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Show the cluster in a browser, and answer programs
+/// Serve the web console and the HTTP API
 #[derive(Debug, Parser)]
 #[command(name = "kos-serve", version)]
 struct Args {
-    /// Where kosfs is mounted
+    /// Mount point of kosfs
     #[arg(long, value_name = "DIR", env = "KOS_MOUNT", default_value = "/kos")]
     mount: PathBuf,
-    /// Where it listens [default: 127.0.0.1:7670, or another port where that is taken]
+    /// Address to listen on [default: 127.0.0.1:7670, or another port if 7670 is in use]
     #[arg(long, value_name = "ADDRESS[:PORT]")]
     web: Option<String>,
-    /// The node that it belongs to, which keeps its certificate and its audit log; it ends with that node's mount
+    /// Data directory that stores the certificate and the audit log. The console exits when that node's mount is gone
     #[arg(long, value_name = "DIR")]
     state: Option<PathBuf>,
-    /// A name in the abstract space of sockets, at which it says its address
+    /// Name of an abstract Unix socket on which the console reports its address
     #[arg(long, value_name = "NAME")]
     beacon: Vec<String>,
     #[command(subcommand)]
@@ -47,13 +47,13 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// What kos login does
+    /// Create a login URL or an API token (run by `kos login`)
     Login(login::Args),
-    /// What kos logout does
+    /// Revoke logins or an API token (run by `kos logout`)
     Logout { token: Option<String> },
-    /// What kos top does
+    /// Show the console in a terminal (run by `kos top`)
     Top,
-    /// Act for those who have a key (run by the server)
+    /// Handle the requests of authenticated users (run by the server)
     #[command(hide = true)]
     Keep,
 }

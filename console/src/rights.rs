@@ -46,9 +46,10 @@ impl Rights {
         let groups = String::from_utf8_lossy(&said.stdout);
         match groups.split_whitespace().map(str::parse).collect::<Result<Vec<u32>, _>>() {
             Ok(groups) if said.status.success() && !groups.is_empty() => Ok(Self { uid, groups }),
-            _ => {
-                Err(io::Error::new(ErrorKind::PermissionDenied, format!("this machine knows no user {uid}")))
-            }
+            _ => Err(io::Error::new(
+                ErrorKind::PermissionDenied,
+                format!("user {uid} has no account on this machine"),
+            )),
         }
     }
 
@@ -56,7 +57,9 @@ impl Rights {
     pub(crate) fn act<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
         thread::scope(|scope| {
             let acts = thread::Builder::new().spawn_scoped(scope, || self.take().map(|()| work()))?;
-            acts.join().map_err(|_panic| io::Error::other("it met a fault of its own; see its log"))?
+            acts.join().map_err(|_panic| {
+                io::Error::other("internal error in the console; see log/console.log in the data directory")
+            })?
         })
     }
 

@@ -61,7 +61,7 @@ on("htmx:beforeOnLoad", ({ detail }) => {
 setInterval(() => {
   const late = find("#late");
   const age = Math.round((Date.now() - seen) / 1000);
-  if (late) Object.assign(late, { hidden: age < 10, textContent: `${age} s old` });
+  if (late) Object.assign(late, { hidden: age < 10, textContent: `updated ${age} s ago` });
 }, 1000);
 
 function copy(line) {

@@ -1,4 +1,4 @@
-# Rules for Prometheus, over /metrics of a job named kosfs. Every machine tells of the whole cluster, so each is taken once.
+# Prometheus alert rules for a scrape job named kosfs. Every machine reports the whole cluster, so the rules aggregate with max or min.
 groups:
   - name: kosfs
     rules:
@@ -6,44 +6,44 @@ groups:
         expr: max by (job) (up{job="kosfs"}) == 0
         for: 2m
         labels: {severity: critical}
-        annotations: {summary: "No console answers. Type: sudo kos status"}
+        annotations: {summary: "No kosfs console is reachable. Run `sudo kos status` on a cluster machine."}
       - alert: KosfsDataUnreadable
         expr: max by (job) (kos_stripes_lost) > 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "{{ $value }} stripes cannot be read now. See docs/RECOVERY.md"}
+        annotations: {summary: "{{ $value }} stripes are unreadable. See docs/RECOVERY.md."}
       - alert: KosfsLastShards
         expr: max by (job) (kos_stripes_by_spare{shards="0"}) > 0
         for: 5m
         labels: {severity: critical}
-        annotations: {summary: "{{ $value }} stripes are lost with the next shard"}
+        annotations: {summary: "{{ $value }} stripes have no redundancy left. They become unreadable if they lose another shard."}
       - alert: KosfsNodeAway
         expr: max by (job) (kos_nodes_away) > 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $value }} nodes do not answer. Type there: sudo kos up"}
+        annotations: {summary: "{{ $value }} nodes are unreachable. Run `sudo kos up` on those machines."}
       - alert: KosfsDiskFailed
         expr: max by (job) (kos_places_failed) > 0
         for: 1m
         labels: {severity: warning}
-        annotations: {summary: "A disk has failed. Type: sudo kos disk"}
+        annotations: {summary: "A disk has failed. Run `sudo kos disk` for details."}
       - alert: KosfsDegraded
         expr: min by (job) (kos_healthy) == 0
         for: 30m
         labels: {severity: warning}
-        annotations: {summary: "It needs a look. Type: sudo kos status"}
+        annotations: {summary: "The cluster is degraded. Run `sudo kos status` for the reason."}
       - alert: KosfsNearlyFull
         expr: min by (job) (kos_space_free_bytes / kos_space_bytes) < 0.1
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: "{{ $value | humanizePercentage }} of the space is free"}
+        annotations: {summary: "Only {{ $value | humanizePercentage }} of the space is free. Remove files or add disks."}
       - alert: KosfsReadsSlow
         expr: histogram_quantile(0.99, max by (job, le) (rate(kos_call_seconds_bucket{call="read"}[5m]))) > 1
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: "One read in a hundred takes more than a second. See /kos/sys/slow"}
+        annotations: {summary: "The p99 read latency is above one second. /kos/sys/slow lists the slowest calls."}
       - alert: KosfsJobsNeverRun
         expr: max by (job) (kos_jobs_waiting{why="never"}) > 0
         for: 1h
         labels: {severity: info}
-        annotations: {summary: "No node can run {{ $value }} jobs. Type: kos ps"}
+        annotations: {summary: "{{ $value }} queued jobs cannot run on any node. Run `kos ps` for the reasons."}

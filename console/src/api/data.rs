@@ -46,13 +46,13 @@ fn with_user(mut job: Status, users: &HashMap<String, String>) -> Fields {
     job.0
 }
 
-/// Some jobs, the newest first.
+/// One page of jobs, newest first.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Jobs {
-    /// Each with the keys of its `status`, `why` it waits, and `user`; null for what is not known yet.
+    /// Each job has the keys of its `status` file, plus `why` and `user`. Values that are not known yet are null.
     #[schema(value_type = Vec<Object>)]
     jobs: Vec<Fields>,
-    /// The `after` of the next page; null at the end.
+    /// The value to pass as `after` for the next page, or null on the last page.
     next: Option<u64>,
 }
 
@@ -66,20 +66,20 @@ impl Jobs {
     }
 }
 
-/// The keys of its `status`, as `id`, `name`, `state` and `exit`; `user`; and these.
+/// A job. It also has `user` and the keys of its `status` file, such as `id`, `name`, `state` and `exit`.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Job {
     #[serde(flatten)]
     #[schema(value_type = Object)]
     status: Fields,
-    /// Why it waits, or how far it is.
+    /// The reason why the job is waiting, or its progress.
     why: String,
-    /// Where it runs, or ran last.
+    /// The nodes on which the job is running or last ran.
     nodes: Vec<String>,
-    /// Seconds and bytes.
+    /// Resource usage, in seconds and bytes.
     #[schema(value_type = Object)]
     metrics: Fields,
-    /// Of a service: where it answers on each machine that runs jobs.
+    /// For a service, the address at which it accepts connections on every machine that runs jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     address: Option<String>,
 }
@@ -102,7 +102,7 @@ impl Job {
 
 pub(super) fn output(source: &Source, id: u64, file: &str, from: u64) -> Made {
     if !["stdout", "stderr"].contains(&file) {
-        return Err(Refusal::missing("Of a job stdout and stderr are read here."));
+        return Err(Refusal::missing("Unknown output stream. Use stdout or stderr."));
     }
     let at = |why| Refusal::at(&format!("job {id}"), why);
     let mut file = source.open(&format!("jobs/{id}/{file}")).map_err(at)?;
@@ -111,16 +111,16 @@ pub(super) fn output(source: &Source, id: u64, file: &str, from: u64) -> Made {
     Ok(Answer::new("application/octet-stream", bytes(&file, OUTPUT_BYTES_MAX)?))
 }
 
-/// A node. What its machine does not tell is left out.
+/// A node. Values that its machine does not report are omitted.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Node {
-    /// Its directory in `/kos/nodes`.
+    /// The name of the node's directory in `/kos/nodes`.
     name: String,
     id: u64,
     host: String,
     state: String,
     leads: bool,
-    /// Of the last minute.
+    /// The one-minute load average.
     #[serde(skip_serializing_if = "Option::is_none")]
     load: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -129,12 +129,12 @@ pub(crate) struct Node {
     memory_bytes_total: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     memory_bytes_used: Option<u64>,
-    /// Of its memory, what is for files.
+    /// The size of the memory tier.
     #[serde(skip_serializing_if = "Option::is_none")]
     tier_bytes_total: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     tier_bytes_used: Option<u64>,
-    /// Places for tasks.
+    /// The number of task slots.
     #[serde(skip_serializing_if = "Option::is_none")]
     slots: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -171,7 +171,7 @@ impl Node {
     }
 }
 
-/// What a paragraph of `/kos/nodes/NODE/{cpu,memory,disks,gpus}` says, and these.
+/// A device. It also has the keys of its entry in `/kos/nodes/NODE/{cpu,memory,disks,gpus}`.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Device {
     node: String,
@@ -201,20 +201,20 @@ impl Device {
     }
 }
 
-/// All state. Its parts are read one after the other.
+/// The whole cluster state. Its parts are read one after another, not atomically.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Export {
-    /// In seconds since 1970.
+    /// The time of the export, in Unix seconds.
     time: u64,
     #[schema(value_type = Object)]
     status: Fields,
     nodes: Vec<Node>,
     devices: Vec<Device>,
-    /// The newest 10,000 at most, of those that everybody may look at.
+    /// The newest world-readable jobs, up to 10,000.
     jobs: Jobs,
-    /// The last 100.
+    /// The latest 100 events.
     events: Vec<Event>,
-    /// What files below `/kos` say, by their paths: `sched/usage`, `sched/running`, `sys/memory` and others.
+    /// The contents of control files, keyed by path: `sched/usage`, `sched/running`, `sys/memory` and others.
     #[schema(value_type = Object)]
     files: Fields,
 }

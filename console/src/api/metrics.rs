@@ -22,28 +22,44 @@ pub(super) fn text(source: &Source) -> io::Result<String> {
     let one = |value: Option<u64>| value.map(|value| (String::new(), value)).into_iter().collect();
     let (cluster, usage) = (Cluster::of(source)?, Lines::of(&source.read("sys/usage")?));
     let answer = cluster.nodes.iter().filter(|node| node.answers()).count();
-    gauge("healthy", "1 where sys/health says ok.", one(Some((cluster.health == "ok").into())));
-    gauge("nodes_up", "Nodes that answer.", one(Some(answer as u64)));
-    gauge("nodes_away", "Nodes that do not.", one(Some((cluster.nodes.len() - answer) as u64)));
-    gauge("nodes_may_fail", "Nodes that may fail now without a loss.", one(cluster.nodes_may_fail));
-    gauge("space_bytes", "Room for files.", one(usage.number("bytes_total")));
-    gauge("space_free_bytes", "What is free of it.", one(usage.number("bytes_free")));
-    gauge("tier_bytes", "Memory for files.", one(usage.number("ram_bytes_total")));
-    gauge("tier_used_bytes", "What is used of it.", one(usage.number("ram_bytes_used")));
-    gauge("slots", "Places for tasks.", one(Some(cluster.workers.iter().map(|worker| worker.slots).sum())));
+    gauge(
+        "healthy",
+        "1 if the cluster's health is ok, otherwise 0.",
+        one(Some((cluster.health == "ok").into())),
+    );
+    gauge("nodes_up", "Nodes that are reachable.", one(Some(answer as u64)));
+    gauge("nodes_away", "Nodes that are unreachable.", one(Some((cluster.nodes.len() - answer) as u64)));
+    gauge("nodes_may_fail", "Nodes that can fail now without data loss.", one(cluster.nodes_may_fail));
+    gauge("space_bytes", "Total space for files, in bytes.", one(usage.number("bytes_total")));
+    gauge("space_free_bytes", "Free space for files, in bytes.", one(usage.number("bytes_free")));
+    gauge("tier_bytes", "Size of the memory tier, in bytes.", one(usage.number("ram_bytes_total")));
+    gauge(
+        "tier_used_bytes",
+        "Bytes of the memory tier that are in use.",
+        one(usage.number("ram_bytes_used")),
+    );
+    gauge(
+        "slots",
+        "Task slots on all workers.",
+        one(Some(cluster.workers.iter().map(|worker| worker.slots).sum())),
+    );
     gauge(
         "slots_busy",
-        "Those that are taken.",
+        "Task slots that are occupied.",
         one(Some(cluster.workers.iter().map(|worker| worker.busy).sum())),
     );
 
     let counts = Status::parse(&source.newer("sched/counts").unwrap_or_default());
     let state =
         |state: &JobState| Some((format!("{{state=\"{state}\"}}"), whole(&counts, &state.to_string())?));
-    gauge("jobs", "Jobs by their state.", JobState::ALL.iter().filter_map(state).collect());
+    gauge("jobs", "Number of jobs in each state.", JobState::ALL.iter().filter_map(state).collect());
     let why =
         |key: &String| Some((format!("{{why=\"{}\"}}", key.strip_prefix("why_")?), whole(&counts, key)?));
-    gauge("jobs_waiting", "Jobs by why they do not run.", counts.0.keys().filter_map(why).collect());
+    gauge(
+        "jobs_waiting",
+        "Number of waiting jobs for each reason.",
+        counts.0.keys().filter_map(why).collect(),
+    );
 
     let mut memory = Vec::new();
     for row in source.rows("sys/memory") {
@@ -51,8 +67,12 @@ pub(super) fn text(source: &Source) -> io::Result<String> {
         let state = |state| Some((format!("{{type=\"{of}\",state=\"{state}\"}}"), whole(&row, state)?));
         memory.extend(PAGE_STATES.into_iter().filter_map(state));
     }
-    gauge("memory_bytes", "What sys/memory says; the type all is the sum.", memory);
+    gauge(
+        "memory_bytes",
+        "Bytes of the memory tier by memory type and state. The type named all is the total.",
+        memory,
+    );
     let held = source.rows("sys/held").last().and_then(|all| whole(all, "bytes"));
-    gauge("snapshots_bytes", "What only snapshots hold.", one(held));
+    gauge("snapshots_bytes", "Bytes of data that only snapshots still use.", one(held));
     Ok(text)
 }

@@ -57,17 +57,17 @@ impl Data {
     }
 }
 
-/// A change is made.
+/// The response to a successful change.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Done {
-    /// The job that was made or changed.
+    /// The ID of the job that was created or changed.
     pub(crate) id: u64,
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Closed {
-    /// Only its owner and root may look at the job.
+    /// Make the job private, so that only its owner and root can see it.
     #[serde(default)]
     pub(crate) closed: bool,
 }
@@ -75,7 +75,7 @@ pub(crate) struct Closed {
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Offset {
-    /// Bytes that are left out.
+    /// The byte offset at which to start reading.
     #[serde(default)]
     pub(crate) from: u64,
 }

@@ -22,17 +22,17 @@ const VALUE_BYTES_MAX: usize = 8 << 10;
 #[serde(default)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Place {
-    /// A directory below `/kos/mem`, as `models/llama`; no link is followed.
+    /// A directory relative to `/kos/mem`, such as `models/llama`. Symbolic links are not followed.
     dir: String,
-    /// Only names behind this one.
+    /// Return only names that sort after this name.
     after: String,
 }
 
-/// Some of what is in a directory, in the order of its names.
+/// One page of directory entries, sorted by name.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Regions {
     regions: Vec<Region>,
-    /// The `after` of the next page; null at the end.
+    /// The value to pass as `after` for the next page, or null on the last page.
     next: Option<String>,
 }
 
@@ -43,21 +43,23 @@ pub(crate) struct Region {
     kind: &'static str,
     bytes: u64,
     uid: u32,
-    /// In seconds since 1970.
+    /// The modification time, in Unix seconds.
     modified: i64,
-    /// Its attributes `user.kos.*`, where the reader may read it.
+    /// The entry's `user.kos.*` attributes, if you have permission to read them.
     policy: BTreeMap<String, String>,
 }
 
 impl Regions {
     pub(super) fn of(source: &Source, place: &Place) -> Made<Self> {
         if place.dir.split('/').any(|part| part == "..") || place.dir.contains('\0') {
-            return Err(Refusal::bad("dir is a path below /kos/mem, without `..`."));
+            return Err(Refusal::bad(
+                "The parameter dir must be a path relative to /kos/mem, without `..` or NUL bytes.",
+            ));
         }
         let path = format!("mem/{}", place.dir);
         let dir = source.dir(&path).map_err(|why| match Errno::from_io_error(&why) {
             Some(Errno::LOOP | Errno::NOTDIR | Errno::NAMETOOLONG) => {
-                Refusal::bad(format!("{path} is no directory."))
+                Refusal::bad(format!("{path} is not a directory, or its path contains a symbolic link."))
             }
             _ => Refusal::at(&format!("directory {path}"), why),
         })?;

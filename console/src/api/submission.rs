@@ -6,28 +6,28 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
-/// A job. Beside these it may have every key of a specification, as `args`, `env`, `array`, `kernel` or `port`.
+/// A job to submit. It also accepts every key of a job specification, such as `args`, `env`, `array`, `kernel` or `port`.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(example = json!({
     "name": "sum", "command": ["cksum", "/kos/mem/large"], "priority": 7, "requirements": { "cpus": 2, "mem": "1G" }
 }))]
 pub(crate) struct Submission {
-    /// `job`, where none is said.
+    /// The job name. The default is `job`.
     name: Option<String>,
-    /// A program and its arguments, or one line for the shell.
+    /// A program and its arguments, or a shell command as one string.
     #[schema(value_type = Option<Value>)]
     command: Option<Value>,
-    /// Whose quota it is under: a specification's `type`.
+    /// The job's `type`, which selects the quota that applies to the job.
     kind: Option<String>,
-    /// From 1 to 10.
+    /// The priority, from 1 to 10.
     priority: Option<u64>,
-    /// What each task needs: `cpus`, `mem`, `gpus`, `time`, `on`.
+    /// The resources that each task needs: `cpus`, `mem`, `gpus`, `time`, `on`.
     #[serde(default)]
     #[schema(value_type = Object)]
     requirements: Map<String, Value>,
-    /// An http(s) address that its end is posted to.
+    /// An HTTP or HTTPS URL that receives a POST request when the job ends.
     callback: Option<String>,
-    /// Only its owner and root may look at it.
+    /// Make the job private, so that only its owner and root can see it.
     #[serde(default)]
     closed: bool,
     #[serde(flatten)]
@@ -37,8 +37,9 @@ pub(crate) struct Submission {
 
 impl Submission {
     pub(crate) fn change(json: &[u8]) -> Made<Change> {
-        let job: Self = serde_json::from_slice(json)
-            .map_err(|why| Refusal::bad(format!("This is no job in JSON: {why}.")))?;
+        let job: Self = serde_json::from_slice(json).map_err(|why| {
+            Refusal::bad(format!("The request body is not a valid JSON job description: {why}."))
+        })?;
         let own = [
             ("command", job.command),
             ("type", job.kind.map(Value::from)),
@@ -49,7 +50,7 @@ impl Submission {
         let mut spec = job.others;
         for (key, value) in own.chain(job.requirements) {
             if spec.contains_key(&key) {
-                return Err(Refusal::bad(format!("{key} is said twice.")));
+                return Err(Refusal::bad(format!("The key {key} is set twice. Set it only once.")));
             }
             spec.insert(key, value);
         }

@@ -53,7 +53,8 @@ impl App {
             });
             reader.await.map_err(io::Error::from)?
         };
-        let late = format!("No answer within {ANSWER_LIMIT:?}; a change may still be made");
+        let late =
+            format!("The request timed out after {ANSWER_LIMIT:?}. A requested change may still take effect");
         timeout(ANSWER_LIMIT, made).await.map_err(|_late| io::Error::new(ErrorKind::TimedOut, late))?
     }
 
@@ -63,7 +64,7 @@ impl App {
     }
 
     async fn for_everybody(&self, ask: Ask) -> Made {
-        let own = || Refusal::unknown("This node is a user's own, and shows nothing without his login.");
+        let own = || Refusal::unknown("This node runs without root, so its console requires a login.");
         let source = self.everybody.clone().ok_or_else(own)?;
         self.by_reader(move || ask.answer(&source)).await
     }
@@ -131,14 +132,14 @@ impl Caller {
         if self.peer.way == Way::Plain {
             return Err(Refusal::new(
                 StatusCode::FORBIDDEN,
-                "From other machines keys are taken by https:// alone.",
+                "Logins and tokens from other machines are accepted only over https://.",
             ));
         }
         let only_reads = matches!(ask, Ask::Page(_) | Ask::Data(_) | Ask::Audit);
         if kind == Kind::Browser && !only_reads && !self.has_origin {
             return Err(Refusal::new(
                 StatusCode::FORBIDDEN,
-                "A browser changes things by these pages alone.",
+                "The request has no Origin header. A browser login can make changes only from the console's own pages.",
             ));
         }
         let from = self.peer.addr.ip().to_canonical().to_string();

@@ -31,13 +31,13 @@ pub(super) fn bind(name: &str) -> Result<UnixListener, String> {
         }
         bound => bound,
     }
-    .map_err(|e| format!("cannot listen at @{name}: {e}"))
+    .map_err(|e| format!("cannot listen on @{name}: {e}"))
 }
 
 /// For the runtime that this is called in.
 pub(super) fn taken(listener: UnixListener) -> Result<tokio::net::UnixListener, String> {
     let taken = listener.set_nonblocking(true).and_then(|()| tokio::net::UnixListener::from_std(listener));
-    taken.map_err(|e| format!("cannot listen for programs of this machine: {e}"))
+    taken.map_err(|e| format!("cannot listen on the discovery socket: {e}"))
 }
 
 pub(super) async fn serve(listener: tokio::net::UnixListener, address: String, app: App) {
@@ -53,7 +53,7 @@ pub(super) async fn serve(listener: tokio::net::UnixListener, address: String, a
                 });
             }
             Err(e) => {
-                log_line(format_args!("kos serve: cannot take a connection: {e}"));
+                log_line(format_args!("kos serve: cannot accept a connection: {e}"));
                 sleep(Duration::from_secs(1)).await;
             }
         }
@@ -78,8 +78,11 @@ async fn converse(stream: &tokio::net::UnixStream, address: String, app: &App) -
 
 /// Has the console make the home of who asks.
 pub(crate) fn ask_for_home(name: &str) -> io::Result<()> {
-    let none =
-        |_| io::Error::other("it is made by a console of this machine (sudo kos up), or by your first job");
+    let none = |_| {
+        io::Error::other(
+            "your home directory does not exist yet; to create it, start the console with `sudo kos up` and try again, or submit a job",
+        )
+    };
     let mut stream = UnixStream::connect_addr(&SocketAddr::from_abstract_name(name)?).map_err(none)?;
     stream.set_read_timeout(Some(HOME_LIMIT))?;
     stream.write_all(HOME)?;

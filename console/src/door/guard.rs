@@ -51,7 +51,7 @@ pub(super) async fn guard(
             (
                 StatusCode::TEMPORARY_REDIRECT,
                 [(header::LOCATION, there)],
-                "this server answers other machines by https:// alone\n",
+                "Requests from other machines must use https://.\n",
             )
                 .into_response()
         }
@@ -69,15 +69,15 @@ fn refusal(headers: &HeaderMap, own: &[String]) -> Option<&'static str> {
     let host = text(header::HOST).unwrap_or_default();
     if !is_own(host, own) {
         return Some(
-            "this server answers by its address, by localhost and by the name of its machine, or by the one that \
-             --web NAME gives it",
+            "Unknown host name. Use the console's IP address, localhost, the machine's host name, or the name \
+             given with --web NAME.",
         );
     }
     let is_foreign = |origin: &str| {
         let from = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
         !from.is_some_and(|from| from.eq_ignore_ascii_case(host))
     };
-    text(header::ORIGIN).is_some_and(is_foreign).then_some("this server answers no pages of others")
+    text(header::ORIGIN).is_some_and(is_foreign).then_some("Cross-origin requests are not allowed.")
 }
 
 /// Whether a `Host` is an address, or one of this machine's names.

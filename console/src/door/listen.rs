@@ -25,14 +25,11 @@ pub(crate) fn listen(web: Option<&str>) -> Result<(TcpListener, Vec<String>), St
                 return Ok((listener, names.filter(|name| !name.is_empty()).collect()));
             }
             Err(e) if e.kind() == ErrorKind::AddrInUse => taken = Some((port, e)),
-            Err(e) => return Err(format!("cannot listen at {}: {e}", SocketAddr::new(addr, port))),
+            Err(e) => return Err(format!("cannot listen on {}: {e}", SocketAddr::new(addr, port))),
         }
     }
-    let (port, e) = taken.ok_or("no port to listen at")?;
-    Err(format!(
-        "cannot listen at {}: {e}; leave the port out to have a free one",
-        SocketAddr::new(addr, port)
-    ))
+    let (port, e) = taken.ok_or("no port to listen on")?;
+    Err(format!("cannot listen on {}: {e}; omit the port to use a free one", SocketAddr::new(addr, port)))
 }
 
 /// What people type to reach a server that listens there.
@@ -69,7 +66,8 @@ impl Wish {
         if let Ok(addr) = text.trim_matches(['[', ']']).parse() {
             return Ok(Self { addr, port: None, name: None });
         }
-        let wrong = || format!("--web {text}: write an address, as 127.0.0.1 or 10.0.0.1:{PORT}");
+        let wrong =
+            || format!("--web {text}: invalid address; use a value such as 127.0.0.1 or 10.0.0.1:{PORT}");
         let (name, port) = match text.rsplit_once(':') {
             None => (text, None),
             Some((name, port)) => (name, Some(port.parse().map_err(|_no| wrong())?)),
@@ -79,7 +77,8 @@ impl Wish {
             return Err(wrong());
         }
         let found = (name, 0).to_socket_addrs().map_err(|e| format!("--web {name}: {e}"))?.next();
-        let addr = found.ok_or_else(|| format!("--web {name}: it has no address"))?.ip();
+        let addr =
+            found.ok_or_else(|| format!("--web {name}: the name does not resolve to an address"))?.ip();
         Ok(Self { addr, port, name: Some(name.to_owned()) })
     }
 }
@@ -114,6 +113,6 @@ mod tests {
         assert_ne!(port(&first), port(&second));
         assert!(names.iter().all(|name| !name.is_empty()));
         let why = listen(Some(&format!("127.0.0.1:{}", port(&first)))).expect_err("it is taken");
-        assert!(why.contains("leave the port out"), "{why}");
+        assert!(why.contains("omit the port"), "{why}");
     }
 }

@@ -27,7 +27,7 @@ pub(crate) fn run(
     beacons: &[String],
 ) -> Result<(), String> {
     if state.is_some() {
-        rustix::process::setsid().map_err(|e| format!("cannot leave the terminal: {e}"))?;
+        rustix::process::setsid().map_err(|e| format!("cannot detach from the terminal: {e}"))?;
     }
     let (listener, own) = listen::listen(web)?;
     let addr = listener.local_addr().map_err(|e| format!("cannot listen: {e}"))?;
@@ -36,17 +36,17 @@ pub(crate) fn run(
     let address = listen::address(addr, &own, tls.is_some());
     let beacons: Vec<_> = beacons.iter().map(|name| beacon::bind(name)).collect::<Result<_, _>>()?;
     let (line, mut keeper) =
-        Line::start(&mount, state).map_err(|e| format!("cannot start its keeper: {e}"))?;
+        Line::start(&mount, state).map_err(|e| format!("cannot start the privileged helper process: {e}"))?;
     // What a user's own process reads, not everybody may.
     let everybody = [0, NOBODY].contains(&geteuid().as_raw()).then(|| Source::new(mount.clone(), None));
-    rights::give_up().map_err(|e| format!("cannot give up root's rights: {e}"))?;
+    rights::give_up().map_err(|e| format!("cannot drop root privileges: {e}"))?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .max_blocking_threads(app::READERS_MAX)
         .enable_all()
         .build()
-        .map_err(|e| format!("cannot start its threads: {e}"))?;
+        .map_err(|e| format!("cannot start the server threads: {e}"))?;
     let inside = runtime.enter();
     let app = App::new(everybody, line);
     for beacon in beacons {
@@ -63,8 +63,8 @@ pub(crate) fn run(
     drop(inside);
     // Readers may hang in the mount.
     runtime.shutdown_background();
-    match ended.map_err(|e| format!("cannot wait for its keeper: {e}"))? {
+    match ended.map_err(|e| format!("cannot wait for the privileged helper process: {e}"))? {
         ended if ended.success() => Ok(()),
-        ended => Err(format!("its keeper has ended ({ended})")),
+        ended => Err(format!("the privileged helper process exited ({ended})")),
     }
 }

@@ -30,8 +30,9 @@ const LOOK: Duration = Duration::from_secs(1);
 
 #[derive(Debug, OpenApi)]
 #[openapi(
-    info(title = "kosfs", description = "Without a token: what everybody may read. With one of `kos login --token NAME`: what its \
-        user may do with the files. What is not known is left out. A refusal has a status from 400 on, and `error`."),
+    info(title = "kosfs", description = "Requests without a token can read only world-readable information. A request \
+        with a token from `kos login --token NAME` has the permissions of the token's owner. Unknown values are omitted. \
+        A failed request returns a status of 400 or higher and a body with the field `error`."),
     paths(status, jobs, submit, job, put, remove, output, tell, nodes, devices, regions, history, export, events, audit, metrics),
     security((), ("token" = []))
 )]
@@ -64,7 +65,7 @@ fn asked<T>(query: Asked<T>) -> Made<T> {
 }
 
 fn named<T>(path: Named<T>) -> Made<T> {
-    path.map(|path| path.0).map_err(|_no| Refusal::missing("Jobs have numbers."))
+    path.map(|path| path.0).map_err(|_no| Refusal::missing("Invalid job ID. A job ID is a number."))
 }
 
 /// Answers what could be understood.
@@ -78,10 +79,14 @@ async fn answer(caller: &Caller, ask: Made<Ask>) -> Response {
 async fn whole(body: Body) -> Made<Vec<u8>> {
     match timeout(REQUEST_LIMIT, to_bytes(body, JOB_SPEC_BYTES_MAX)).await {
         Ok(Ok(bytes)) => Ok(bytes.into()),
-        Ok(Err(why)) => {
-            Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, format!("A job has at most 1 MiB: {why}.")))
-        }
-        Err(_) => Err(Refusal::new(StatusCode::REQUEST_TIMEOUT, "The job did not come in time.")),
+        Ok(Err(why)) => Err(Refusal::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            format!("Cannot read the request body, which is limited to 1 MiB: {why}."),
+        )),
+        Err(_) => Err(Refusal::new(
+            StatusCode::REQUEST_TIMEOUT,
+            "The console timed out while it waited for the request body.",
+        )),
     }
 }
 
@@ -92,41 +97,41 @@ async fn description(caller: Caller) -> Response {
     caller.respond(Answer::json(&description).unwrap_or_else(|why| Refusal::from(why).json()))
 }
 
-/// How the cluster is, as `kos status --json` says it
+/// Get the cluster status, in the format of `kos status --json`
 #[utoipa::path(get, path = "/api/status", responses((status = OK, description = "sys/status", body = Object)))]
 async fn status(caller: Caller) -> Response {
     caller.ask(Ask::Data(Data::Status)).await
 }
 
-/// The newest 50 of the jobs that are asked for
-#[utoipa::path(get, path = "/api/jobs", params(Wanted), responses((status = OK, description = "A page", body = api::Jobs)))]
+/// List the newest 50 jobs that match the filter
+#[utoipa::path(get, path = "/api/jobs", params(Wanted), responses((status = OK, description = "One page of jobs", body = api::Jobs)))]
 async fn jobs(caller: Caller, wanted: Asked<Wanted>) -> Response {
     answer(&caller, asked(wanted).map(Data::Jobs).map(Ask::Data)).await
 }
 
-/// Submit a job that is said in JSON
+/// Submit a job described in JSON
 #[utoipa::path(post, path = "/api/jobs", request_body = Submission, security(("token" = [])), responses(
-    (status = CREATED, description = "It is accepted", body = api::Done),
-    (status = BAD_REQUEST, description = "What is wrong with it", body = Error),
+    (status = CREATED, description = "The job was submitted", body = api::Done),
+    (status = BAD_REQUEST, description = "The job is invalid", body = Error),
 ))]
 async fn submit(caller: Caller, body: Body) -> Response {
     answer(&caller, whole(body).await.and_then(|json| Submission::change(&json)).map(Ask::Change)).await
 }
 
-/// One job: its status, why it waits, and what it used
-#[utoipa::path(get, path = "/api/jobs/{job}", params(("job" = u64, Path, description = "Its number")), responses(
+/// Get a job's status, its reason for waiting and its resource usage
+#[utoipa::path(get, path = "/api/jobs/{job}", params(("job" = u64, Path, description = "The job ID")), responses(
     (status = OK, description = "The job", body = api::Job),
-    (status = NOT_FOUND, description = "There is none", body = Error),
+    (status = NOT_FOUND, description = "The job does not exist", body = Error),
 ))]
 async fn job(caller: Caller, id: Named<u64>) -> Response {
     answer(&caller, named(id).map(Data::Job).map(Ask::Data)).await
 }
 
-/// Submit a file as it is, in any form that `/kos/jobs` takes: `curl -T FILE`
-#[utoipa::path(put, path = "/api/jobs/{job}", params(("job" = String, Path, description = "The file's name"), Closed),
+/// Submit a job file in any format that `/kos/jobs` accepts, for example with `curl -T FILE`
+#[utoipa::path(put, path = "/api/jobs/{job}", params(("job" = String, Path, description = "The job name"), Closed),
     request_body(content = String, content_type = "application/octet-stream"), security(("token" = [])), responses(
-    (status = CREATED, description = "It is accepted", body = api::Done),
-    (status = BAD_REQUEST, description = "What is wrong with it", body = Error),
+    (status = CREATED, description = "The job was submitted", body = api::Done),
+    (status = BAD_REQUEST, description = "The job is invalid", body = Error),
 ))]
 async fn put(caller: Caller, name: Named<String>, closed: Asked<Closed>, body: Body) -> Response {
     let drop = |text| {
@@ -136,79 +141,82 @@ async fn put(caller: Caller, name: Named<String>, closed: Asked<Closed>, body: B
     answer(&caller, whole(body).await.and_then(drop)).await
 }
 
-/// Remove a job that has ended, with its results
-#[utoipa::path(delete, path = "/api/jobs/{job}", params(("job" = u64, Path, description = "Its number")),
+/// Remove a finished job and its results
+#[utoipa::path(delete, path = "/api/jobs/{job}", params(("job" = u64, Path, description = "The job ID")),
     security(("token" = [])), responses(
-    (status = OK, description = "It is gone", body = api::Done),
-    (status = CONFLICT, description = "It has not ended", body = Error),
+    (status = OK, description = "The job was removed", body = api::Done),
+    (status = CONFLICT, description = "The job has not ended", body = Error),
 ))]
 async fn remove(caller: Caller, id: Named<u64>) -> Response {
     answer(&caller, named(id).map(Change::Remove).map(Ask::Change)).await
 }
 
-/// What a job printed, 1 MiB at most; nothing where there is no more yet
+/// Read up to 1 MiB of a job's output; the response is empty if there is no further output yet
 #[utoipa::path(get, path = "/api/jobs/{job}/{word}", params(
-    ("job" = u64, Path, description = "Its number"), ("word" = String, Path, description = "`stdout` or `stderr`"), Offset,
-), responses((status = OK, description = "Its bytes", body = String, content_type = "application/octet-stream")))]
+    ("job" = u64, Path, description = "The job ID"), ("word" = String, Path, description = "`stdout` or `stderr`"), Offset,
+), responses((status = OK, description = "The output", body = String, content_type = "application/octet-stream")))]
 async fn output(caller: Caller, path: Named<(u64, String)>, offset: Asked<Offset>) -> Response {
     let ask = |(id, file): (u64, String)| Ok(Ask::Data(Data::Output { id, file, from: asked(offset)?.from }));
     answer(&caller, named(path).and_then(ask)).await
 }
 
-/// Cancel, suspend or resume a job, or submit one's own once more
+/// Cancel, suspend or resume a job, or submit one of your own jobs again
 #[utoipa::path(post, path = "/api/jobs/{job}/{word}", params(
-    ("job" = u64, Path, description = "Its number"),
+    ("job" = u64, Path, description = "The job ID"),
     ("word" = String, Path, description = "`cancel`, `suspend`, `resume` or `again`"),
 ), security(("token" = [])), responses(
-    (status = OK, description = "It is told", body = api::Done),
-    (status = CREATED, description = "The new job of `again`", body = api::Done),
-    (status = CONFLICT, description = "It has ended", body = Error),
+    (status = OK, description = "The command was accepted", body = api::Done),
+    (status = CREATED, description = "The new job that `again` submitted", body = api::Done),
+    (status = CONFLICT, description = "The job has ended already", body = Error),
 ))]
 async fn tell(caller: Caller, path: Named<(u64, String)>) -> Response {
-    let unknown = || Refusal::missing("A job takes cancel, suspend, resume and again.");
+    let unknown = || Refusal::missing("Unknown job command. Use cancel, suspend, resume or again.");
     let change = named(path).and_then(|(id, word)| Change::named(&word, id).ok_or_else(unknown));
     answer(&caller, change.map(Ask::Change)).await
 }
 
-/// Each node, with what its machine tells
+/// List the nodes, with their load, memory and GPUs
 #[utoipa::path(get, path = "/api/nodes", responses((status = OK, description = "All nodes", body = Vec<api::Node>)))]
 async fn nodes(caller: Caller) -> Response {
     caller.ask(Ask::Data(Data::Nodes)).await
 }
 
-/// Processors, memory, disks and GPUs of the nodes that answer
-#[utoipa::path(get, path = "/api/devices", responses((status = OK, description = "All", body = Vec<api::Device>)))]
+/// List the processors, memory, disks and GPUs of reachable nodes
+#[utoipa::path(get, path = "/api/devices", responses((status = OK, description = "All devices", body = Vec<api::Device>)))]
 async fn devices(caller: Caller) -> Response {
     caller.ask(Ask::Data(Data::Devices)).await
 }
 
-/// What is in a directory of `/kos/mem`, 200 names at a time
-#[utoipa::path(get, path = "/api/regions", params(Place), responses((status = OK, description = "A page", body = api::Regions)))]
+/// List a directory under `/kos/mem`, 200 entries at a time
+#[utoipa::path(get, path = "/api/regions", params(Place), responses((status = OK, description = "One page of entries", body = api::Regions)))]
 async fn regions(caller: Caller, place: Asked<Place>) -> Response {
     answer(&caller, asked(place).map(Data::Regions).map(Ask::Data)).await
 }
 
-/// Throughput, latency and busy cores of the last hour, the oldest first
+/// Get the throughput, latency and busy cores of the last hour, oldest sample first
 #[utoipa::path(get, path = "/api/history", responses((status = OK, description = "sys/history", body = Vec<Object>)))]
 async fn history(caller: Caller) -> Response {
     caller.ask(Ask::Data(Data::History)).await
 }
 
-/// All state at once, with the newest 10,000 jobs
+/// Export the whole cluster state, including the newest 10,000 jobs
 #[utoipa::path(get, path = "/api/export", responses((status = OK, description = "The state", body = api::Export)))]
 async fn export(caller: Caller) -> Response {
     caller.ask(Ask::Data(Data::Export)).await
 }
 
-/// The last events, and new ones as they happen
+/// Stream the latest events, followed by new events as they happen
 ///
-/// Server-sent events. The stream ends after ten minutes at most; who comes back with `Last-Event-ID` goes on from there.
+/// The response uses server-sent events. The stream ends within ten minutes; reconnect with `Last-Event-ID` to resume.
 #[utoipa::path(get, path = "/api/events", responses(
-    (status = OK, description = "The `data` of each", body = crate::events::Event, content_type = "text/event-stream"),
+    (status = OK, description = "The `data` field of each event", body = crate::events::Event, content_type = "text/event-stream"),
 ))]
 async fn events(caller: Caller, headers: HeaderMap) -> Response {
     let Ok(place) = Arc::clone(&caller.app.streams).try_acquire_owned() else {
-        return caller.respond(Refusal::new(StatusCode::TOO_MANY_REQUESTS, "Too many follow events.").json());
+        return caller.respond(
+            Refusal::new(StatusCode::TOO_MANY_REQUESTS, "Too many event streams are open. Try again later.")
+                .json(),
+        );
     };
     let from = headers.get("last-event-id").and_then(|id| id.to_str().ok()?.parse().ok());
     let first = match news(&caller, from).await {
@@ -236,15 +244,15 @@ async fn news(caller: &Caller, from: Option<u64>) -> Result<News, Answer> {
     serde_json::from_slice(&answer.body).map_err(|_refusal| answer)
 }
 
-/// The last logins and changes by this console, the oldest first; for the node's owner
+/// Get the latest entries of this console's audit log, oldest first; only the user who runs the node may read them
 #[utoipa::path(get, path = "/api/audit", security(("token" = [])),
     responses((status = OK, description = "log/audit.log", body = Vec<Object>)))]
 async fn audit(caller: Caller) -> Response {
     caller.ask(Ask::Audit).await
 }
 
-/// Counters, gauges and histograms for Prometheus
-#[utoipa::path(get, path = "/metrics", responses((status = OK, description = "Its text format", body = String)))]
+/// Get the metrics for Prometheus
+#[utoipa::path(get, path = "/metrics", responses((status = OK, description = "The Prometheus text format", body = String)))]
 async fn metrics(caller: Caller) -> Response {
     caller.ask(Ask::Data(Data::Metrics)).await
 }

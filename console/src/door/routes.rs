@@ -72,7 +72,7 @@ async fn jobs(caller: Caller, Query(wanted): Query<Wanted>) -> Response {
 async fn job(caller: Caller, Path(id): Path<String>) -> Response {
     match id.parse() {
         Ok(id) => caller.ask(Ask::Page(Page::Job(id))).await,
-        Err(_) => caller.respond(pages::trouble(&Refusal::missing("Jobs have numbers."))),
+        Err(_) => caller.respond(pages::trouble(&Refusal::missing("Invalid job ID. A job ID is a number."))),
     }
 }
 
@@ -101,8 +101,10 @@ struct Login {
 async fn login(caller: Caller, Query(Login { key }): Query<Login>) -> Response {
     let Some(key) = key else {
         let more =
-            "It prints an address. Who opens that can do here what you can do with the files.".to_owned();
-        let how = Refusal { more, ..Refusal::unknown("To log in, type this on the console's machine.") };
+            "The command prints a URL that works once. The browser that opens the URL gets your permissions."
+                .to_owned();
+        let how =
+            Refusal { more, ..Refusal::unknown("To log in, run this command on the console's machine.") };
         return caller.respond(pages::trouble(&how));
     };
     caller.with_login(key).ask(Ask::Enter).await
@@ -110,8 +112,8 @@ async fn login(caller: Caller, Query(Login { key }): Query<Login>) -> Response {
 
 async fn missing(caller: Caller, uri: Uri) -> Response {
     caller.respond(if uri.path().starts_with("/api/") {
-        Refusal::missing("There is no such address; /api/openapi.json has all.").json()
+        Refusal::missing("Unknown API route. /api/openapi.json lists all routes.").json()
     } else {
-        pages::trouble(&Refusal::missing("There is no such page."))
+        pages::trouble(&Refusal::missing("Page not found."))
     })
 }

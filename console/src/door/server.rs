@@ -53,7 +53,7 @@ pub(super) async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, route
             }
             Err(e) => {
                 // As where there are too many open files: some close soon.
-                kos_types::log_line(format_args!("kos serve: cannot take a connection: {e}"));
+                kos_types::log_line(format_args!("kos serve: cannot accept a connection: {e}"));
                 sleep(Duration::from_secs(1)).await;
             }
         }

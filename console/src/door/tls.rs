@@ -22,7 +22,9 @@ pub(super) fn acceptor(state: Option<&Path>, own: &[String], ip: IpAddr) -> Resu
     let addr = Some(ip).filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string());
     let names = own.iter().cloned().chain(addr).chain(["localhost".to_owned()]).collect();
     match state.map(|state| state.join(DIR)) {
-        None => make(names).and_then(|pair| of(&pair)).map_err(|e| format!("cannot make a certificate: {e}")),
+        None => make(names)
+            .and_then(|pair| of(&pair))
+            .map_err(|e| format!("cannot create a TLS certificate: {e}")),
         Some(dir) => kept(&dir, names)
             .and_then(|pair| of(&pair))
             .map_err(|e| format!("cannot use {CHAIN} and {KEY} in {}: {e}", dir.display())),

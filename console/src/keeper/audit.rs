@@ -64,8 +64,12 @@ impl Audit {
         job: impl FnOnce(&T) -> Option<u64>,
         act: impl FnOnce() -> Made<T>,
     ) -> Made<T> {
-        let closed =
-            |e| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, format!("The audit log is closed: {e}."));
+        let closed = |e| {
+            Refusal::new(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                format!("The request was rejected because the audit log cannot be opened: {e}."),
+            )
+        };
         let file = self.path.as_deref().map(|path| self.open(path)).transpose().map_err(closed)?;
         let done = act();
         match &done {
@@ -78,7 +82,9 @@ impl Audit {
         match file.map(write) {
             Some(Ok(())) => {}
             // It is done all the same, and who asked has to know that.
-            Some(Err(e)) => log_line(format_args!("kos serve: not in the audit log ({e}): {line}")),
+            Some(Err(e)) => {
+                log_line(format_args!("kos serve: cannot write this entry to the audit log ({e}): {line}"))
+            }
             None => log_line(format_args!("{line}")),
         }
         done
@@ -94,7 +100,11 @@ impl Audit {
 
     /// The last entries, the oldest first.
     pub(super) fn newest(&self) -> Made {
-        let none = || Refusal::missing("This console was started by hand, and prints what is done.");
+        let none = || {
+            Refusal::missing(
+                "This console was started with `kos serve`, so it prints its audit log to the terminal.",
+            )
+        };
         let text = match File::open(self.path.as_ref().ok_or_else(none)?) {
             Err(e) if e.kind() == ErrorKind::NotFound => String::new(),
             file => end_of(&file?, SHOWN_BYTES_MAX)?.0,

@@ -78,7 +78,7 @@ pub(super) fn serve(answer: impl Fn(Request) -> Answer + Send + Sync + 'static) 
         let Some(RecvAncillaryMessage::ScmRights(mut fds)) = control.drain().next() else { continue };
         let Some(stream) = fds.next().map(UnixStream::from) else { continue };
         let answer = Arc::clone(&answer);
-        let failed = |e| log_line(format_args!("kos serve: a request got no answer: {e}"));
+        let failed = |e| log_line(format_args!("kos serve: cannot answer a request: {e}"));
         if let Err(e) =
             thread::Builder::new().spawn(move || converse(&stream, &*answer).unwrap_or_else(failed))
         {

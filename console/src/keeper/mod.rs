@@ -53,7 +53,8 @@ pub(crate) fn run(mount: PathBuf, state: Option<PathBuf>) -> Result<(), String> 
         let watch = thread::Builder::new().spawn(move || watch::end_with_node(&mount, &state));
         watch.map_err(|e| format!("cannot start a thread: {e}"))?;
     }
-    line::serve(move |request| keeper.answer(&request)).map_err(|e| format!("its second process ends: {e}"))
+    line::serve(move |request| keeper.answer(&request))
+        .map_err(|e| format!("the privileged helper process failed: {e}"))
 }
 
 impl Keeper {
@@ -71,7 +72,7 @@ impl Keeper {
     }
 
     fn serve(&self, key: &str, kind: Kind, from: &str, ask: &Ask) -> Made {
-        let ended = || Refusal::unknown("This key has ended, was used already, or is none.");
+        let ended = || Refusal::unknown("This login or token is invalid, has expired, or was used already.");
         let key: Key = key.parse().map_err(|()| ended())?;
         let is_for_it =
             |grant: &Grant| grant.kind == kind && (kind == Kind::Login) == matches!(ask, Ask::Enter);
@@ -100,9 +101,10 @@ impl Keeper {
                 Ok(Answer { key: Some(String::new()), ..Answer::see("/") })
             }
             Ask::Audit if key.uid == rustix::process::geteuid().as_raw() => self.audit.newest(),
-            Ask::Audit => {
-                Err(Refusal::new(StatusCode::FORBIDDEN, "Only the node's owner reads its audit log."))
-            }
+            Ask::Audit => Err(Refusal::new(
+                StatusCode::FORBIDDEN,
+                "Only the user who runs the node can read the audit log.",
+            )),
         }
     }
 
@@ -128,8 +130,8 @@ impl Keeper {
         if let Some(user) = lock(&self.users).get(&uid).filter(|user| user.since.elapsed() < USER_FRESH) {
             return Ok(Arc::clone(user));
         }
-        let rights =
-            Rights::of(uid).inspect_err(|e| log_line(format_args!("kos serve: a key of {uid}: {e}")))?;
+        let rights = Rights::of(uid)
+            .inspect_err(|e| log_line(format_args!("kos serve: cannot authenticate user {uid}: {e}")))?;
         let source = Source::new(self.mount.clone(), Some(uid));
         let user = Arc::new(User { rights, source, since: Instant::now() });
         let mut users = lock(&self.users);

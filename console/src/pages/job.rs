@@ -1,11 +1,11 @@
 //! One job: what it prints; which tasks failed; what it used of what it asked for; its result.
 
-use super::jobs::{bar, sign};
+use super::jobs::{bar, seconds_left, sign};
 use super::{Frame, short};
 use crate::amount::{Bar, count, counted, size};
 use crate::answer::{Made, Refusal};
 use crate::cluster::Cluster;
-use crate::figures::{number, whole};
+use crate::figures::number;
 use crate::job::{Job, Task};
 use crate::jobs::{since, time};
 use crate::source::Source;
@@ -36,7 +36,7 @@ pub(crate) struct One {
     pub(crate) may_not: String,
     /// Of a service.
     pub(crate) address: Option<String>,
-    /// `Ranks` or `Copies`, and those of each node.
+    /// The section's heading, and the ranks or service replicas that run on each node.
     pub(crate) places: Option<(&'static str, Vec<(String, String)>)>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
@@ -77,12 +77,16 @@ impl One {
         let (name, (sign, class)) = (short(&status.word("name"), NAME_MAX), sign(&state));
         let (tasks, results) = (status.count("tasks"), &job.results);
         // The node looks through all jobs for it.
-        let now = if status.count("tasks_running") > 0 { used_now(source, id) } else { Vec::new() };
+        let now = if status.count("tasks_running") > 0 {
+            used_now(source, id, job.address.is_some())
+        } else {
+            Vec::new()
+        };
         let more = if results.is_more { "more than " } else { "" };
         Ok(Self {
             frame: Frame::new(source, &cluster, "/jobs", format!("{name} {id}")),
             life: life(&job, &state),
-            why: why(&job, &state),
+            why: restarts(&job).into_iter().chain(why(&job, &state)).collect(),
             commands: commands(status, &state, source),
             may_not: may_not(status, source),
             places: places(&job),
@@ -120,7 +124,23 @@ fn why(job: &Job, state: &str) -> Vec<String> {
     reason.iter().chain(lines).map(|line| short(line, 400)).collect()
 }
 
-/// `failed with exit status 1 on node-2 after 14m00s, 3h02m ago, dropped by bob`
+/// A sentence that reports the restarts of the job or of its tasks, if there were any.
+fn restarts(job: &Job) -> Option<String> {
+    // The status has the attempt number of the task that started last.
+    let attempt = job.status.count("attempt");
+    if job.status.count("tasks") <= 1 {
+        return (attempt > 1).then(|| format!("This job was restarted {}.", counted(attempt - 1, "time")));
+    }
+    let tasks: Vec<_> =
+        job.restarted.iter().map(|task| format!("#{} (attempt {})", task.index, task.attempt)).collect();
+    if tasks.is_empty() {
+        (attempt > 1).then(|| "At least one task of this job was restarted.".to_owned())
+    } else {
+        Some(format!("Restarted tasks include {}.", tasks.join(", ")))
+    }
+}
+
+/// `failed with exit status 1 on node-2 after 14m00s, 3h02m ago, submitted by bob`
 fn life(job: &Job, state: &str) -> String {
     let status = &job.status;
     let uid = status.word("uid");
@@ -133,13 +153,13 @@ fn life(job: &Job, state: &str) -> String {
     };
     let ago = |key| time(status, key).map(|at| format!(", {} ago", span(since(at)))).unwrap_or_default();
     match state {
-        "running" => format!("runs{at} for {ran}, dropped by {user}"),
+        "running" => format!("running{at} for {ran}, submitted by {user}"),
         "done" | "failed" | "cancelled" | "lost" => {
             let exit = status.0.get("exit").and_then(Value::as_u64).filter(|&exit| exit > 0);
             let exit = exit.map(|exit| format!(" with exit status {exit}")).unwrap_or_default();
-            format!("{state}{exit}{at} after {ran}{}, dropped by {user}", ago("ended"))
+            format!("{state}{exit}{at} after {ran}{}, submitted by {user}", ago("ended"))
         }
-        _ => format!("{state} for {ran}, dropped by {user}"),
+        _ => format!("{state} for {ran}, submitted by {user}"),
     }
 }
 
@@ -156,7 +176,7 @@ fn commands(status: &Status, state: &str, source: &Source) -> Vec<Action> {
     match state {
         "done" | "failed" | "cancelled" | "lost" => {
             let again = format!("kos submit {}/jobs/{id}/spec", source.mount.display());
-            let question = format!("Remove job {id}, with what it printed and its results?");
+            let question = format!("Remove job {id}, including its output and results?");
             vec![
                 action("Run again", again, "again", 'a', String::new()),
                 action("Remove", format!("kos rm {id}"), "remove", 'd', question),
@@ -171,43 +191,46 @@ fn cancel_question(status: &Status) -> String {
     let [id, all, running, done, failed] =
         ["id", "tasks", "tasks_running", "tasks_done", "tasks_failed"].map(|key| status.count(key));
     if all < 2 {
-        return format!("Cancel job {id}? What it has written stays.");
+        return format!("Cancel job {id}? Its output and results are kept.");
     }
-    let never = count(all.saturating_sub(running + done + failed));
+    let never = counted(all.saturating_sub(running + done + failed), "queued task");
     format!(
-        "Cancel job {id}? Of its tasks {} end and {never} never begin. What {} have done stays.",
-        count(running),
-        count(done)
+        "Cancel job {id}? This stops {} and skips {never}. Output and results are kept.",
+        counted(running, "running task")
     )
 }
 
 fn may_not(status: &Status, source: &Source) -> String {
     match source.uid.map(u64::from) {
-        None => "To do that here, log in: kos login".to_owned(),
+        None => "To control this job from the console, log in with `kos login`.".to_owned(),
         Some(uid) if uid == 0 || uid == status.count("uid") => String::new(),
-        Some(_) => "Only its owner and root change it.".to_owned(),
+        Some(_) => "Only the job's owner and root can control this job.".to_owned(),
     }
 }
 
 fn places(job: &Job) -> Option<(&'static str, Vec<(String, String)>)> {
     let mut nodes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     job.places.iter().for_each(|(task, node)| nodes.entry(node).or_default().push(task));
-    let line =
-        |(node, tasks): (&&str, &Vec<&str>)| ((*node).to_owned(), short(&tasks.join(", "), 4 * PLACES_MAX));
+    let (heading, noun) =
+        if job.address.is_some() { ("Running replicas", "replica") } else { ("Running ranks", "rank") };
+    let line = |(node, tasks): (&&str, &Vec<&str>)| {
+        let numbers = short(&tasks.join(", #"), 4 * PLACES_MAX);
+        ((*node).to_owned(), format!("{} (#{numbers})", counted(tasks.len() as u64, noun)))
+    };
     let mut lines: Vec<_> = nodes.iter().take(PLACES_MAX).map(line).collect();
     if nodes.len() > PLACES_MAX {
-        lines.push((counted((nodes.len() - PLACES_MAX) as u64, "other node"), "the rest".to_owned()));
+        lines.push((counted((nodes.len() - PLACES_MAX) as u64, "other node"), "not shown".to_owned()));
     }
-    (!lines.is_empty()).then_some((if job.address.is_some() { "Copies" } else { "Ranks" }, lines))
+    (!lines.is_empty()).then_some((heading, lines))
 }
 
 /// What its tasks have together while they run, as far as it is measured.
-fn used_now(source: &Source, id: u64) -> Vec<Used> {
+fn used_now(source: &Source, id: u64, is_service: bool) -> Vec<Used> {
     let mut places = source.rows("sched/running");
     places.retain(|place| place.count("id") == id);
     let sum = |key| places.iter().filter_map(|place| number(place, key)).reduce(|one, other| one + other);
     let cores = sum("cores_used").zip(sum("cores_asked")).map(|(used, asked)| Used {
-        name: "Cores now",
+        name: "Current cores",
         // A service asks for none.
         text: if asked > 0.0 { format!("{used:.1} of {asked}") } else { format!("{used:.1}") },
         bar: (asked > 0.0).then(|| Bar::new(&[("", (used * 100.0) as u64)], (asked * 100.0) as u64)),
@@ -215,10 +238,14 @@ fn used_now(source: &Source, id: u64) -> Vec<Used> {
     let memory = sum("memory_bytes").map(|used| used as u64).map(|used| {
         let asked = sum("memory_bytes_asked").map(|asked| asked as u64);
         let of = asked.map(|asked| format!(" of {}", size(asked))).unwrap_or_default();
-        Used { name: "Memory now", text: size(used) + &of, bar: asked.map(|asked| Bar::used(used, asked)) }
+        Used {
+            name: "Current memory",
+            text: size(used) + &of,
+            bar: asked.map(|asked| Bar::used(used, asked)),
+        }
     });
-    let left = places.iter().filter_map(|place| whole(place, "seconds_left")).max();
-    let left = left.filter(|&left| left > 0).map(|left| Used {
+    // A service runs until it is cancelled, so the scheduler's estimate does not apply.
+    let left = seconds_left(&places).filter(|_| !is_service).map(|left| Used {
         name: "Time left",
         text: format!("about {}", span(left)),
         bar: None,
@@ -229,7 +256,9 @@ fn used_now(source: &Source, id: u64) -> Vec<Used> {
 fn tasks_text(status: &Status) -> String {
     let [all, done, running, failed] =
         ["tasks", "tasks_done", "tasks_running", "tasks_failed"].map(|key| count(status.count(key)));
-    format!("{done} of {all} are done, {running} run, {failed} failed")
+    // The scheduler counts the tasks that a cancellation stopped together with the failed tasks.
+    let unfinished = if status.word("state") == "cancelled" { "cancelled or failed" } else { "failed" };
+    format!("{done} of {all} done, {running} running, {failed} {unfinished}")
 }
 
 /// What is known of it, which is nothing before the first task has ended.
@@ -240,27 +269,29 @@ fn used(job: &Job) -> Vec<Used> {
     let mut add = |name, text: String, bar| used.push(Used { name, text, bar });
     if memory > 0 {
         match asked.and_then(|asked| asked.mem_bytes) {
-            Some(most) => {
-                add("Memory", format!("{} of {}", size(memory), size(most)), Some(Bar::used(memory, most)))
-            }
-            None => add("Memory", size(memory), None),
+            Some(most) => add(
+                "Peak memory",
+                format!("{} of {}", size(memory), size(most)),
+                Some(Bar::used(memory, most)),
+            ),
+            None => add("Peak memory", size(memory), None),
         }
-        add("Processors", format!("{} s", known.word("cpu_seconds")), None);
+        add("CPU time", format!("{} s", known.word("cpu_seconds")), None);
         let [read, written] = ["read_bytes", "written_bytes"].map(|key| size(known.count(key)));
-        add("Read, written", format!("{read}, {written}"), None);
+        add("I/O", format!("{read} read, {written} written"), None);
     }
     let [waited, ran] = ["wait_seconds", "run_seconds"].map(|key| known.word(key));
     if waited != "-" {
-        let ran = if ran == "-" { String::new() } else { format!(", ran {ran} s") };
-        add("Times", format!("waited {waited} s{ran}"), None);
+        let ran = if ran == "-" { String::new() } else { format!(", ran for {ran} s") };
+        add("Time", format!("queued for {waited} s{ran}"), None);
     }
     if let Some(asked) = asked {
         let cores = asked.cpus.map(|cpus| counted(cpus.into(), "core"));
         let gpus = (asked.gpus > 0).then(|| counted(asked.gpus.into(), "GPU"));
-        let time = asked.time_secs.map(|secs| format!("at most {}", span(secs)));
+        let time = asked.time_secs.map(|secs| format!("time limit {}", span(secs)));
         let words: Vec<_> = [cores, gpus, time].into_iter().flatten().collect();
         if !words.is_empty() {
-            add("Each task has", words.join(", "), None);
+            add("Requested per task", words.join(", "), None);
         }
     }
     used

@@ -5,7 +5,7 @@ use crate::amount::{Bar, count, counted};
 use crate::cluster::Cluster;
 use crate::figures::whole;
 use crate::job::address_of;
-use crate::jobs::{CLOSED, Counts, VIEWS, Wanted, find, will_never_run};
+use crate::jobs::{CLOSED, Counts, GROUPS, Wanted, find, will_never_run};
 use crate::source::Source;
 use askama::Template;
 use askama::filters::urlencode;
@@ -80,7 +80,7 @@ impl Row {
             },
             time: span(job.seconds(SystemTime::now())),
             never: will_never_run(job),
-            why: short(&why(job, &state), WHY_MAX),
+            why: short(&joined([why(job, &state), restart_note(job)]), WHY_MAX),
             state,
         }
     }
@@ -88,7 +88,8 @@ impl Row {
 
 /// Tasks that are done, run, and failed.
 pub(super) fn bar(job: &Status) -> Bar {
-    let parts = [("", "tasks_done"), ("rest", "tasks_running"), ("act", "tasks_failed")];
+    let unfinished = if job.word("state") == "cancelled" { "rest" } else { "act" };
+    let parts = [("", "tasks_done"), ("rest", "tasks_running"), (unfinished, "tasks_failed")];
     Bar::new(&parts.map(|(class, key)| (class, job.count(key))), job.count("tasks"))
 }
 
@@ -111,19 +112,35 @@ fn why(job: &Status, state: &str) -> String {
     match state {
         "running" if job.count("tasks") > 1 => {
             let failed = if failed > 0 { format!(", {} failed", count(failed)) } else { String::new() };
-            format!(
-                "{} now{failed}",
-                if running == 1 { "1 runs".into() } else { format!("{} run", count(running)) }
-            )
+            format!("{} running{failed}", counted(running, "task"))
         }
         "running" => known("node").map(|node| format!("on {node}")).unwrap_or_default(),
         "done" => String::new(),
-        "failed" | "lost" | "cancelled" => {
+        "cancelled" => known("reason").unwrap_or_else(|| state.to_owned()),
+        "failed" | "lost" => {
             let exit = known("exit").map(|exit| format!("exit status {exit}"));
             known("reason").or(exit).unwrap_or_default()
         }
         _ => known("why").unwrap_or_default(),
     }
+}
+
+/// A note for a job that is past its first attempt; empty otherwise.
+fn restart_note(job: &Status) -> String {
+    match job.count("attempt") {
+        0 | 1 => String::new(),
+        attempt => format!("restarted (attempt {attempt})"),
+    }
+}
+
+/// Joins the parts that are not empty with semicolons.
+fn joined(parts: [String; 2]) -> String {
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ")
+}
+
+/// The longest remaining time in these rows of `sched/running`. An estimate of zero means that the job has outrun it.
+pub(super) fn seconds_left<'a>(rows: impl IntoIterator<Item = &'a Status>) -> Option<u64> {
+    rows.into_iter().filter_map(|row| whole(row, "seconds_left")).max().filter(|&left| left > 0)
 }
 
 /// The same list, with another state or behind another job.
@@ -142,7 +159,7 @@ fn href(wanted: &Wanted, state: &str, after: Option<u64>) -> String {
 impl Jobs {
     pub(crate) fn of(source: &Source, wanted: Wanted) -> io::Result<Self> {
         let (cluster, counts) = (Cluster::of(source)?, Counts::of(source)?);
-        let (found, users) = (find(source, &wanted)?, users());
+        let (found, users) = (find(source, &wanted.by_group())?, users());
         let more = if counts.is_cut { "+" } else { "" };
         let chip = |view: &'static str, word, number: Option<u64>| Chip {
             href: href(&wanted, view, None),
@@ -150,9 +167,9 @@ impl Jobs {
             number: number.map(|number| count(number) + more).unwrap_or_default(),
             is_on: wanted.state == view,
         };
-        let views = VIEWS.iter().zip(["Run", "Wait", "Failed", "Done"]).zip(counts.views);
+        let views = GROUPS.iter().zip(["Running", "Queued", "Failed", "Cancelled", "Done"]).zip(counts.views);
         let views = views.map(|(((view, _), word), number)| chip(view, word, Some(number)));
-        let closed = source.uid.map(|_| chip(CLOSED, "Closed", None));
+        let closed = source.uid.map(|_| chip(CLOSED, "Private", None));
         let mut rows: Vec<_> = found.jobs.iter().map(|job| Row::new(job, &users)).collect();
         add_news(source, &mut rows);
         Ok(Self {
@@ -180,43 +197,40 @@ fn add_news(source: &Source, rows: &mut [Row]) {
     for row in running {
         let own = places.iter().filter(|place| place.count("id") == row.id);
         if let Some(address) = address_of(source, row.id) {
-            (row.why, row.bar, row.far) =
-                (format!("a service at {address}; {}", row.why), None, String::new());
-        } else if let Some(left) = own.filter_map(|place| whole(place, "seconds_left")).max() {
-            row.why += &format!("; about {} to go", span(left));
+            (row.why, row.bar, row.far) = (format!("service at {address}; {}", row.why), None, String::new());
+        } else if let Some(left) = seconds_left(own) {
+            row.why += &format!("; about {} left", span(left));
         }
     }
 }
 
-/// `They wait: 2 for room, 1 for a quota.`
+/// `Queued jobs are waiting for: free resources (2), quota (1).`
 fn reasons(counts: &Counts) -> String {
     let words = [
-        ("room", "room"),
+        ("room", "free resources"),
         ("turn", "their turn"),
-        ("quota", "a quota"),
+        ("quota", "quota"),
         ("after", "another job"),
-        ("data", "the node that has their data"),
-        ("retry", "another try"),
-        ("suspended", "kos resume"),
+        ("data", "the node that caches their input"),
+        ("retry", "a retry"),
+        ("suspended", "`kos resume`"),
     ];
     let reason = |(kind, word)| {
         let (_, number) = counts.why.iter().find(|(known, number)| known == kind && *number > 0)?;
-        Some(format!("{} for {word}", count(*number)))
+        Some(format!("{word} ({})", count(*number)))
     };
     let reasons: Vec<_> = words.into_iter().filter_map(reason).collect();
-    if reasons.is_empty() { String::new() } else { format!("They wait: {}.", reasons.join(", ")) }
+    if reasons.is_empty() {
+        String::new()
+    } else {
+        format!("Queued jobs are waiting for: {}.", reasons.join(", "))
+    }
 }
 
 fn sentence(running: u64, queued: u64) -> String {
-    let verb = |number: u64, verb: &str| format!("{verb}{}", if number == 1 { "s" } else { "" });
     match (running, queued) {
-        (0, 0) => "No job runs or waits.".to_owned(),
-        (_, 0) => format!("{} {}, and none waits.", counted(running, "job"), verb(running, "run")),
-        (0, _) => format!("{} {}, and none runs.", counted(queued, "job"), verb(queued, "wait")),
-        _ => {
-            let (runs, waits) = (verb(running, "run"), verb(queued, "wait"));
-            format!("{} {runs}, and {} {waits}.", counted(running, "job"), count(queued))
-        }
+        (0, 0) => "No jobs are running or queued.".to_owned(),
+        _ => format!("{} running, {} queued.", counted(running, "job"), count(queued)),
     }
 }
 
@@ -226,10 +240,10 @@ mod tests {
 
     #[test]
     fn the_sentence_is_one() {
-        assert_eq!(sentence(0, 0), "No job runs or waits.");
-        assert_eq!(sentence(1, 0), "1 job runs, and none waits.");
-        assert_eq!(sentence(0, 2), "2 jobs wait, and none runs.");
-        assert_eq!(sentence(6, 1), "6 jobs run, and 1 waits.");
+        assert_eq!(sentence(0, 0), "No jobs are running or queued.");
+        assert_eq!(sentence(1, 0), "1 job running, 0 queued.");
+        assert_eq!(sentence(0, 2), "0 jobs running, 2 queued.");
+        assert_eq!(sentence(6, 1), "6 jobs running, 1 queued.");
     }
 
     #[test]

@@ -107,7 +107,7 @@ fn remarks(cluster: &Cluster) -> Vec<String> {
     let mut remarks: Vec<_> =
         cluster.remarks.iter().take(REMARKS_MAX).map(|remark| short(remark, 400)).collect();
     if cluster.remarks.len() > REMARKS_MAX {
-        remarks.push(format!("And {} more: kos status", cluster.remarks.len() - REMARKS_MAX));
+        remarks.push(format!("Run `kos status` to see {} more.", cluster.remarks.len() - REMARKS_MAX));
     }
     remarks
 }

@@ -90,7 +90,7 @@ impl Nodes {
                 state: node.state.clone(),
                 answers: node.answers(),
                 load: machine.load.map(|(load, cores)| {
-                    (Bar::new(&[("", load.round() as u64)], cores), format!("{load:.1} of {cores}"))
+                    (Bar::new(&[("", load.round() as u64)], cores), format!("{load:.1} / {cores}"))
                 }),
                 memory: of(machine.memory),
                 tier: of(machine.tier),
@@ -98,7 +98,7 @@ impl Nodes {
                 more,
                 busy: cluster
                     .slots(node)
-                    .map(|(busy, slots)| format!("{busy} of {slots}"))
+                    .map(|(busy, slots)| format!("{busy} / {slots}"))
                     .unwrap_or_default(),
                 name,
             });
@@ -126,9 +126,9 @@ fn more_of(node: &crate::cluster::Node, cluster: &Cluster) -> String {
         Some(node.host.clone()).filter(|host| *host != node.name() && !host.is_empty()),
         node.rack.as_ref().map(|rack| format!("rack {rack}")),
         if leads {
-            Some("leads".to_owned())
+            Some("leader".to_owned())
         } else {
-            node.copy.as_ref().map(|how| format!("metadata {how}"))
+            node.copy.as_ref().map(|how| format!("metadata replica: {how}"))
         },
         Some(node.state.clone()).filter(|state| state != "up"),
     ];
@@ -140,12 +140,12 @@ fn sentence(cluster: &Cluster) -> String {
     let slots = cluster.workers.iter().map(|worker| (worker.busy, worker.slots));
     let (busy, slots) = slots.fold((0, 0), |(busy, slots), (b, s)| (busy + b, slots + s));
     let nodes = match (answer, cluster.nodes.len()) {
-        (1, 1) => "The node answers".to_owned(),
-        (some, all) if some == all => format!("{} nodes answer", count(all as u64)),
-        (some, all) => format!("{some} of {all} nodes answer"),
+        (1, 1) => "The node is up".to_owned(),
+        (some, all) if some == all => format!("All {} nodes are up", count(all as u64)),
+        (some, all) => format!("{some} of {all} nodes are up"),
     };
     // Services take none, so there may be more tasks than places.
-    format!("{nodes}. Tasks that run: {}, with places for {}.", count(busy), count(slots))
+    format!("{nodes}. Running tasks: {}. Task slots: {}.", count(busy), count(slots))
 }
 
 fn gpu(node: &str, lines: &Lines) -> Gpu {

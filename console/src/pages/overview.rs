@@ -2,7 +2,7 @@
 
 use super::jobs::Row;
 use super::{Frame, rebuild, remarks, short};
-use crate::amount::{Bar, count, size};
+use crate::amount::{Bar, count, counted, size};
 use crate::cluster::{Cluster, Lines, Machine};
 use crate::events;
 use crate::figures::{Chart, Metrics, whole};
@@ -99,7 +99,7 @@ impl Overview {
         let cells = machines.iter().map(|(node, machine)| Cell {
             name: node.name(),
             answers: node.answers(),
-            load: machine.load.map(|(load, cores)| format!("{load:.0} of {cores}")).unwrap_or_default(),
+            load: machine.load.map(|(load, cores)| format!("{load:.0} / {cores}")).unwrap_or_default(),
             bar: machine.load.map(|(load, cores)| Bar::new(&[("", load.round() as u64)], cores)),
         });
         let mut nodes: Vec<_> = cells.collect();
@@ -159,7 +159,7 @@ fn states(all: Option<&Status>) -> String {
     let state = |(key, word)| {
         whole(all?, key).filter(|&bytes| bytes > 0).map(|bytes| format!("; {} {word}", size(bytes)))
     };
-    [("pinned", "pinned"), ("spilled", "moved to disk")].into_iter().filter_map(state).collect()
+    [("pinned", "pinned"), ("spilled", "spilled to disk")].into_iter().filter_map(state).collect()
 }
 
 fn amounts<'a>(
@@ -175,11 +175,16 @@ fn amounts<'a>(
     let gpu = sum("bytes_used").zip(sum("bytes_total").filter(|&all| all > 0));
     [
         memory.map(|of| {
-            Amount::new("Memory", "sys/usage", of, format!("{} used by files{}", size(of.0), states(all)))
+            Amount::new(
+                "Memory tier",
+                "sys/usage",
+                of,
+                format!("{} used by files{}", size(of.0), states(all)),
+            )
         }),
-        gpu.map(|of| Amount::new("GPU memory", "nodes/*/gpus", of, format!("{} GPUs", gpus.len()))),
+        gpu.map(|of| Amount::new("GPU memory", "nodes/*/gpus", of, counted(gpus.len() as u64, "GPU"))),
         disks.map(|of| {
-            Amount::new("Disks", "sys/usage", of, format!("{} used, parity not counted", size(of.0)))
+            Amount::new("Disks", "sys/usage", of, format!("{} used, excluding parity", size(of.0)))
         }),
     ]
     .into_iter()
@@ -190,9 +195,10 @@ fn amounts<'a>(
 /// As the page of jobs has them.
 fn counts(all: &Counts) -> Vec<Count> {
     let words = [
-        ("running", "on", "●", "run"),
-        ("queued", "", "○", "wait"),
+        ("running", "on", "●", "running"),
+        ("queued", "", "○", "queued"),
         ("failed", "act", "✕", "failed"),
+        ("cancelled", "", "–", "cancelled"),
         ("done", "", "✓", "done"),
     ];
     let more = if all.is_cut { "+" } else { "" };

@@ -2,7 +2,7 @@
 
 use super::Frame;
 use super::jobs::Row;
-use crate::amount::{Bar, count};
+use crate::amount::{Bar, count, counted};
 use crate::cluster::Cluster;
 use crate::jobs::{waiting, waits};
 use crate::source::Source;
@@ -14,8 +14,14 @@ use std::io;
 const WAITING_MAX: usize = 20;
 const USERS_MAX: usize = 20;
 /// Seconds within which jobs began, and what that is called; the last has all others.
-const STEPS: [(u64, &str); 6] =
-    [(1, "1 s"), (10, "10 s"), (60, "1 min"), (600, "10 min"), (3600, "1 h"), (u64::MAX, "more")];
+const STEPS: [(u64, &str); 6] = [
+    (1, "up to 1 s"),
+    (10, "1 to 10 s"),
+    (60, "10 to 60 s"),
+    (600, "1 to 10 min"),
+    (3600, "10 to 60 min"),
+    (u64::MAX, "over 1 h"),
+];
 
 #[derive(Debug, Template)]
 #[template(path = "sched.html")]
@@ -45,20 +51,16 @@ impl Sched {
         let policy = metrics.word("policy");
         let sentence = match (part(&waits, 50), part(&waits, 95)) {
             (Some(half), Some(most)) if within(half) == within(most) => {
-                format!("95 of 100 jobs began within {}.", within(most))
+                format!("95% of jobs started within {}.", within(most))
             }
             (Some(half), Some(most)) => {
-                format!(
-                    "Half of all jobs began within {}, and 95 of 100 within {}.",
-                    within(half),
-                    within(most)
-                )
+                format!("50% of jobs started within {}, and 95% within {}.", within(half), within(most))
             }
-            _ => "No job has begun yet.".to_owned(),
+            _ => "No job has started yet.".to_owned(),
         };
         let of = match waits.len() {
             0 => String::new(),
-            some => format!("Of the newest {} that have begun. ", count(some as u64)),
+            some => format!("Based on the latest {}. ", counted(some as u64, "started job")),
         };
         let accounts: Vec<_> = Status::rows(&source.read("sched/usage")?).collect();
         let month = accounts.first().map(|account| account.word("month")).unwrap_or_default();
@@ -73,7 +75,7 @@ impl Sched {
         Ok(Self {
             frame: Frame::new(source, &cluster, "/sched", "Scheduling"),
             sentence,
-            more: format!("{of}The policy is {policy}."),
+            more: format!("{of}The scheduling policy is {policy}."),
             steps: steps(&waits),
             waiting: waiting(source, WAITING_MAX)?.iter().map(|job| Row::new(job, &users)).collect(),
             figures: figures(&metrics),
@@ -111,12 +113,12 @@ fn figures(metrics: &Status) -> Vec<(&'static str, String)> {
     }
     let share = metrics.0.get("utilisation").and_then(serde_json::Value::as_f64);
     let mut figures = vec![
-        ("Jobs that ended", count(metrics.count("jobs_ended"))),
-        ("Wait", format!("{} s", metrics.word("wait_seconds"))),
-        ("From the drop to the end", format!("{} s", metrics.word("turnaround_seconds"))),
-        ("Tasks that gave way", count(metrics.count("context_switches"))),
+        ("Finished jobs", count(metrics.count("jobs_ended"))),
+        ("Mean queue time", format!("{} s", metrics.word("wait_seconds"))),
+        ("Mean turnaround time", format!("{} s", metrics.word("turnaround_seconds"))),
+        ("Preemptions", count(metrics.count("context_switches"))),
     ];
-    figures.extend(share.map(|share| ("Cores in use", format!("{:.0} %", share * 100.0))));
+    figures.extend(share.map(|share| ("Core utilization", format!("{:.0}%", share * 100.0))));
     figures
 }
 

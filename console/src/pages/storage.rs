@@ -1,7 +1,7 @@
 //! Is data whole; who holds the memory; which disk or quota is next.
 
 use super::{Frame, rebuild, remarks, short};
-use crate::amount::{Bar, count, counted, duration, size};
+use crate::amount::{Bar, count, duration, size};
 use crate::cluster::{Cluster, Lines};
 use crate::figures::{Call, Metrics, number, whole};
 use crate::jobs::since;
@@ -112,7 +112,7 @@ impl Storage {
             disks_more,
             stripes: stripes(&cluster, &metrics),
             rebuild: rebuild(&metrics),
-            types: source.rows("sys/memory").iter().rev().take(ROWS_MAX).rev().map(of_type).collect(),
+            types: types_in_use(&source.rows("sys/memory")),
             held: held(&source.rows("sys/held")),
             copies: copies(&source.rows("sys/copies")),
             calls: metrics.calls(),
@@ -127,19 +127,32 @@ impl Storage {
 fn stripes(cluster: &Cluster, metrics: &Metrics) -> Vec<(String, String, bool)> {
     let stripe = |what: &str, number: u64| (what.to_owned(), count(number), number > 0);
     let mut all = vec![
-        stripe("cannot be read now", cluster.lost_stripes),
-        stripe("lack shards, and are rebuilt", cluster.under_replicated_stripes),
+        stripe("unreadable", cluster.lost_stripes),
+        stripe("missing shards, waiting for a rebuild", cluster.under_replicated_stripes),
     ];
     for (spare, number) in metrics.by_spare() {
-        let spare = if spare == "0" { "no" } else { &spare };
-        all.push(stripe(&format!("of them may lose {spare} more"), number));
+        let margin = match &*spare {
+            "0" => "no redundancy left".to_owned(),
+            "1" => "can lose 1 more shard".to_owned(),
+            _ => format!("can lose {spare} more shards"),
+        };
+        all.push(stripe(&format!("missing shards but still readable: {margin}"), number));
     }
-    all.push(stripe("are spread unevenly, and moved", cluster.under_spread_stripes));
+    all.push(stripe("unevenly spread, waiting to be rebalanced", cluster.under_spread_stripes));
     all
 }
 
 fn bytes(row: &Status, key: &str) -> String {
     whole(row, key).map(size).unwrap_or_default()
+}
+
+/// The memory types that hold any data, followed by the row of totals, which is the last row of `sys/memory`.
+fn types_in_use(rows: &[Status]) -> Vec<(String, [String; 6])> {
+    let Some((totals, types)) = rows.split_last() else { return Vec::new() };
+    let is_used = |row: &&Status| {
+        ["used", "pinned", "dirty", "shared", "spilled", "stored"].iter().any(|key| row.count(key) > 0)
+    };
+    types.iter().filter(is_used).take(ROWS_MAX - 1).chain([totals]).map(of_type).collect()
 }
 
 fn of_type(row: &Status) -> (String, [String; 6]) {
@@ -152,7 +165,8 @@ fn of_type(row: &Status) -> (String, [String; 6]) {
 /// All together, which is the last row, and the newest ones.
 fn held(rows: &[Status]) -> Vec<[String; 3]> {
     let row = |(nth, row): (usize, &Status)| {
-        let name = if nth == 0 { format!("all {}", rows.len() - 1) } else { short(&row.word("name"), 60) };
+        let name =
+            if nth == 0 { format!("total ({})", rows.len() - 1) } else { short(&row.word("name"), 60) };
         [name, bytes(row, "bytes"), bytes(row, "bytes_alone")]
     };
     rows.iter().rev().take(if rows.len() > 1 { ROWS_MAX } else { 0 }).enumerate().map(row).collect()
@@ -167,11 +181,7 @@ fn copies(rows: &[Status]) -> Vec<[String; 3]> {
     }
     let mut nodes: Vec<_> = nodes.into_iter().collect();
     nodes.sort_by_key(|(_, sum)| std::cmp::Reverse(*sum));
-    nodes
-        .into_iter()
-        .take(ROWS_MAX)
-        .map(|(node, (bytes, files))| [node, counted(files, "file"), size(bytes)])
-        .collect()
+    nodes.into_iter().take(ROWS_MAX).map(|(node, (bytes, files))| [node, count(files), size(bytes)]).collect()
 }
 
 fn slow(call: &Status, users: &HashMap<String, String>) -> [String; 5] {
@@ -196,7 +206,7 @@ fn shares(memories: impl Iterator<Item = std::sync::Arc<str>>) -> Vec<Full> {
         }
     }
     let share = |(name, (used, most))| Full { name, used, most: Some(most) };
-    let mut shares: Vec<_> = all.into_iter().map(share).collect();
+    let mut shares: Vec<_> = all.into_iter().map(share).filter(|share| share.used > 0).collect();
     shares.sort_by_key(|share| std::cmp::Reverse(share.thousandths()));
     shares
 }

@@ -63,7 +63,7 @@ fn start_reader(source: Source) -> (Sender<Order>, Receiver<Report>) {
 fn print(orders: &Sender<Order>, reports: &Receiver<Report>) -> Result<(), String> {
     orders.send((None, View::Overview, COLUMNS)).map_err(|e| e.to_string())?;
     let (_, _, sheet) =
-        reports.recv_timeout(PRINT_LIMIT).map_err(|_late| "it does not answer; see kos status")?;
+        reports.recv_timeout(PRINT_LIMIT).map_err(|_late| "the mount is not responding; run `kos status`")?;
     let (sheet, look) = (sheet.map_err(|why| format!("{} {}", why.text, why.more))?, Look::of_environment());
     let text: String =
         sheet.rows.iter().map(|row| format!("{}\n", look.line(row).to_string().trim_end())).collect();
@@ -91,7 +91,9 @@ fn show(
             && (state.change.is_some() || state.sheet.is_none() || (!state.is_held && Instant::now() >= due))
         {
             let order = (state.change.take(), state.view.clone(), terminal.size()?.width.into());
-            orders.send(order).map_err(|_ended| io::Error::other("its reader has ended"))?;
+            orders
+                .send(order)
+                .map_err(|_ended| io::Error::other("the thread that reads the mount has exited"))?;
             is_read = true;
         }
         terminal.draw(|frame| screen::draw(frame, &state, look, mount, seen.elapsed()))?;

@@ -16,12 +16,12 @@ const WIDE: u16 = 100;
 /// With fewer, the mount is not named.
 const NARROW: u16 = 80;
 const HELP: [&str; 6] = [
-    "1 to 5   pages                        a   run a job again",
-    "j k      move                         s   suspend, or resume",
-    "Enter    open a job; Esc: back        x   cancel; it asks first",
-    "/        find, by name or number      d   remove; it asks first",
-    "Tab      jobs of the next state       n   the next page of a list",
-    "space    hold still, go on            q   quit",
+    "1 to 5   switch between pages         a   run the job again",
+    "j k      move down or up              s   suspend or resume the job",
+    "Enter    open the job (Esc: back)     x   cancel the job (asks first)",
+    "/        search by job name or ID     d   remove the job (asks first)",
+    "Tab      filter jobs by state         n   show the next page",
+    "space    pause or resume updates      q   quit",
 ];
 
 pub(super) fn draw(frame: &mut Frame<'_>, state: &State, look: Look, mount: &str, age: Duration) {
@@ -30,8 +30,8 @@ pub(super) fn draw(frame: &mut Frame<'_>, state: &State, look: Look, mount: &str
     let [top, middle, bottom] = Layout::vertical(heights).horizontal_margin(1).areas(frame.area());
 
     let how = match &state.sheet {
-        _ if state.is_held => Row::of("held still", "look"),
-        _ if age >= FRESH => Row::of(format!("▲ {} s old", age.as_secs()), "look"),
+        _ if state.is_held => Row::of("paused", "look"),
+        _ if age >= FRESH => Row::of(format!("▲ updated {} s ago", age.as_secs()), "look"),
         sheet => sheet.as_ref().map(|sheet| sheet.how.clone()).unwrap_or_default(),
     };
     frame.render_widget(look.line(&head(state, mount, top.width)), top);
@@ -75,7 +75,7 @@ fn head(state: &State, mount: &str, columns: u16) -> Row {
 fn foot(state: &State) -> Vec<Row> {
     let rows = match (&state.prompt, &state.sheet) {
         (Prompt::Help, _) => HELP.map(|line| Row::of(line, "")).into(),
-        (Prompt::Find(typed), _) => vec![Row::of("Name or number: ", "head").and(typed, "").and(" ", "here")],
+        (Prompt::Find(typed), _) => vec![Row::of("Job name or ID: ", "head").and(typed, "").and(" ", "here")],
         (Prompt::Sure { line, question, .. }, _) => {
             vec![Row::of(format!("$ {line}"), ""), Row::of(question, "look"), Row::of("y yes  n no", "head")]
         }
@@ -85,11 +85,12 @@ fn foot(state: &State) -> Vec<Row> {
                 .actions
                 .iter()
                 .filter_map(|one| Some(format!("{} {}  ", one.button?.1, one.what.to_lowercase())));
-            vec![Row::of(keys.collect::<String>() + "Esc back  ? keys  q quit", "soft")]
+            vec![Row::of(keys.collect::<String>() + "Esc back  ? help  q quit", "soft")]
         }
         (Prompt::Keys, sheet) => {
-            let more = if sheet.as_ref().is_some_and(|sheet| sheet.next.is_some()) { "n more  " } else { "" };
-            vec![Row::of(format!("j k move  Enter open  / find  {more}? keys  q quit"), "soft")]
+            let more =
+                if sheet.as_ref().is_some_and(|sheet| sheet.next.is_some()) { "n next page  " } else { "" };
+            vec![Row::of(format!("j k move  Enter open  / search  {more}? help  q quit"), "soft")]
         }
     };
     [Row::default()].into_iter().chain(rows).collect()

@@ -8,7 +8,7 @@ use crate::jobs::{CLOSED, Wanted};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
 /// What Tab goes through.
-const STATES: [&str; 6] = ["", "running", "queued", "failed", "done", CLOSED];
+const STATES: [&str; 7] = ["", "running", "queued", "failed", "cancelled", "done", CLOSED];
 const TYPED_MAX: usize = 60;
 
 #[derive(Debug, Default)]
@@ -191,7 +191,10 @@ impl State {
         });
         match action {
             None => {
-                self.prompt = Prompt::Said(Row::of("That is not yours to do with it, or not now.", "look"))
+                self.prompt = Prompt::Said(Row::of(
+                    "Not available: the job belongs to another user, or its state does not allow this action.",
+                    "look",
+                ))
             }
             Some((change, action)) if action.question.is_empty() => self.change = Some(change),
             Some((change, action)) => {

@@ -107,7 +107,7 @@ fn of_job(job: &jobs::Row) -> Row {
     if job.bar.is_some() {
         row = row.bar(job.bar.as_ref(), 10).and(format!("{}  ", job.far), "");
     }
-    row = row.and(if job.never { "✕ never: " } else { "" }, "act").and(&job.why, "");
+    row = row.and(if job.never { "✕ cannot run: " } else { "" }, "act").and(&job.why, "");
     row.job = Some(job.id);
     row
 }
@@ -126,7 +126,7 @@ fn overview(page: &Overview, columns: usize) -> Sheet {
     let mut sheet = Sheet::of_health(&page.frame, &page.remarks, page.rebuild.as_ref());
     let amounts = page.amounts.iter().map(|one| {
         Row::default()
-            .cell(one.name, 10, "")
+            .cell(one.name, 11, "")
             .bar(Some(&one.bar), 30)
             .and(format!("{} free of {}", one.free, one.total), "")
     });
@@ -169,22 +169,22 @@ fn storage(page: &Storage) -> Sheet {
         Row::default().cell(number, 10, if *is_bad { "look" } else { "" }).and(what, "")
     });
     sheet.part("Stripes", stripes);
-    for (head, all) in [("Memory", &page.shares), ("Who has how much", &page.quotas)] {
+    for (head, all) in [("Memory tier by share", &page.shares), ("Usage and quotas", &page.quotas)] {
         sheet.part(
             head,
             all.iter().map(|one| cells([&one.name], 24).bar(one.bar().as_ref(), 20).and(one.text(), "")),
         );
     }
     let types = page.types.iter().map(|(name, states)| cells([name].into_iter().chain(states), 10));
-    sheet.part("Pages       free        used        pinned      dirty       shared      spilled", types);
+    sheet.part("Memory type Free        Used        Pinned      Dirty       Cached      Spilled", types);
     let calls = page.calls.iter().map(|one| cells([&one.name, &one.number, &one.half, &one.most], 12));
-    sheet.part("Calls         made          half within   99 of 100 within", calls);
+    sheet.part("Call          Count         Median        p99", calls);
     sheet.part("Slowest calls", page.slow.iter().map(|one| cells(one, 12)));
     sheet.part(
-        "Snapshots               holds                   it alone",
+        "Snapshot                Retained                Freed if deleted",
         page.held.iter().map(|one| cells(one, 22)),
     );
-    sheet.part("Copies of sealed files", page.copies.iter().map(|one| cells(one, 12)));
+    sheet.part("Cached copies Files         Size", page.copies.iter().map(|one| cells(one, 12)));
     sheet
 }
 
@@ -198,8 +198,8 @@ fn jobs(page: &Jobs) -> Sheet {
     let filter =
         if page.wanted.name.is_empty() { String::new() } else { format!("name: {}", page.wanted.name) };
     sheet.part("", [chips.and(filter, "head")]);
-    sheet.part("  Job     Name              User      Time    Why, or how far", page.rows.iter().map(of_job));
-    sheet.part("", page.rows.is_empty().then(|| Row::of("No such job.", "")));
+    sheet.part("  Job     Name              User      Time    Details", page.rows.iter().map(of_job));
+    sheet.part("", page.rows.is_empty().then(|| Row::of("No matching jobs.", "")));
     sheet.next = page.after.map(|after| View::Jobs(Wanted { after: Some(after), ..page.wanted.clone() }));
     sheet
 }
@@ -213,7 +213,10 @@ fn nodes(page: &Nodes) -> Sheet {
         let runs: Vec<_> = node.runs.iter().map(|(name, _)| name.as_str()).collect();
         row.and(runs.join(", "), "").and(format!(" {}", node.more_of_it), "soft")
     });
-    sheet.part("  Node        Load, of cores      Memory                        Tasks     Runs", nodes);
+    sheet.part(
+        "  Node        Load / cores        System memory                 Tasks     Running jobs",
+        nodes,
+    );
     let gpus = page.gpus.iter().map(|gpu| {
         full(cells([&gpu.node, &gpu.number], 10).cell(&gpu.model, 20, ""), gpu.memory.as_ref(), 20)
             .cell(&gpu.busy, 5, "")
@@ -228,13 +231,13 @@ fn sched(page: &Sched) -> Sheet {
     let mut sheet = Sheet::new(&page.frame, Row::of(&page.sentence, "head"));
     sheet.say([&page.more]);
     sheet.part(
-        "Jobs began within",
-        page.steps.iter().map(|step| cells([step.word, &step.number], 8).bar(Some(&step.bar), 30)),
+        "Jobs by queue time",
+        page.steps.iter().map(|step| cells([step.word, &step.number], 12).bar(Some(&step.bar), 30)),
     );
-    sheet.part("Who waits", page.waiting.iter().map(of_job));
-    sheet.part("On average", page.figures.iter().map(|(name, value)| cells([name], 24).and(value, "")));
+    sheet.part("Queued jobs", page.waiting.iter().map(of_job));
+    sheet.part("Statistics", page.figures.iter().map(|(name, value)| cells([name], 24).and(value, "")));
     sheet.part(
-        "User          tasks         core hours    GPU hours     GiB hours",
+        "User          Tasks         Core hours    GPU hours     GiB hours",
         page.usage.iter().map(|one| cells(one, 12)),
     );
     sheet
@@ -244,11 +247,11 @@ fn job(page: One) -> Sheet {
     let mut sheet =
         Sheet::new(&page.frame, Row::of(&page.name, "head").and(format!("  {}", page.id), "soft"));
     sheet.rows.push(Row::of(format!("{} ", page.sign), page.class).and(&page.life, ""));
-    sheet.say(
-        page.why.iter().chain(&page.address.as_ref().map(|address| format!("It answers at {address}."))),
-    );
+    sheet.say(page.why.iter().chain(
+        &page.address.as_ref().map(|address| format!("The service accepts connections at {address}.")),
+    ));
     let troubled = page.troubled.iter().map(|task| {
-        Row::of(format!("Task {}: {} on {} {}", task.index, task.state, task.node, task.reason), "")
+        Row::of(format!("Task #{}: {} on {} {}", task.index, task.state, task.node, task.reason), "")
     });
     sheet.part(
         "",
@@ -257,13 +260,13 @@ fn job(page: One) -> Sheet {
     if let Some((head, nodes)) = &page.places {
         sheet.part(head, nodes.iter().map(|(node, numbers)| cells([node], 14).and(numbers, "")));
     }
-    for (head, text) in [("Errors", &page.stderr), ("Output", &page.stdout)] {
+    for (head, text) in [("Standard error", &page.stderr), ("Standard output", &page.stdout)] {
         let lines = text.lines().skip(text.lines().count().saturating_sub(PRINTED_MAX));
         sheet.part(head, lines.map(|line| Row::of(line, "")));
     }
-    sheet.part("Used", page.used.iter().map(|one| cells([one.name], 14).and(&one.text, "")));
+    sheet.part("Resource usage", page.used.iter().map(|one| cells([one.name], 18).and(&one.text, "")));
     sheet.part(
-        "Result",
+        "Result files",
         page.results.iter().map(|(name, size)| Row::of(format!("{name}  "), "").and(size, "soft")),
     );
     Sheet { actions: page.commands, ..sheet }

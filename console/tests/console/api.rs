@@ -37,7 +37,7 @@ fn jobs_are_submitted_followed_and_removed() {
         (json!({ "command": "true", "name": "../mem/x" }), "slash"),
         (json!({ "command": "true", "name": "12" }), "number"),
         (json!({ "command": "true", "name": "x.tmp" }), "unfinished"),
-        (json!("true"), "no job in JSON"),
+        (json!("true"), "not a valid JSON job description"),
     ] {
         submit(job).is(400).says(why);
     }
@@ -137,6 +137,24 @@ fn events_come_as_they_happen_and_once() {
     let new = events.next().expect("an event");
     assert!(new["id"].as_u64() > mounted["id"].as_u64(), "{new}");
     assert_eq!(follow(&format!("Last-Event-ID: {}\r\n", mounted["id"])).next(), Some(new));
+}
+
+#[test]
+fn every_metric_family_has_a_help_line_and_is_in_the_manual() {
+    let node = Node::start();
+    node.sh("root", "echo words > mem/a");
+    let metrics = curl(&[], "/metrics").is(200).body;
+    let manual = fs::read_to_string(repository().join("docs/reference/metrics.md")).expect("the manual");
+    let samples = metrics.lines().filter(|line| !line.starts_with('#'));
+    let names: BTreeSet<_> = samples.filter_map(|line| line.split([' ', '{']).next()).collect();
+    assert!(names.len() > 50, "{metrics}");
+    for name in names {
+        let histogram = ["_bucket", "_sum", "_count"].iter().find_map(|suffix| name.strip_suffix(suffix));
+        let family = histogram.unwrap_or(name);
+        let help = metrics.lines().find_map(|line| line.strip_prefix(&format!("# HELP {family} ")));
+        assert!(help.is_some_and(|help| help.ends_with('.')), "{family} has no HELP sentence: {metrics}");
+        assert!(manual.contains(&format!("`{family}`")), "{family} is not in the manual");
+    }
 }
 
 #[test]

@@ -77,13 +77,13 @@ fn pages_are_small_with_64_nodes_and_1000_mounts() {
     let mut server = node.command("root", "kos").arg("serve").spawn().expect("kos");
     wait_for("a page", || curl(&[], "/").status != 0);
     for (path, words) in [
-        ("/", "All 64 nodes answer"),
-        ("/storage", "And 472 more"),
-        ("/jobs", "9,000 jobs run"),
+        ("/", "All 64 nodes are up"),
+        ("/storage", "472 more not shown"),
+        ("/jobs", "9,000 jobs running"),
         ("/nodes", "/nodes?from=32"),
         ("/nodes?from=32", "node-64"),
-        ("/nodes?from=18446744073709551615", "64 nodes answer"),
-        ("/sched", "Who had how much"),
+        ("/nodes?from=18446744073709551615", "64 nodes are up"),
+        ("/sched", "Usage by user"),
     ] {
         let bytes = curl(&[], path).is(200).says(words).body.len();
         println!("{path} {bytes}");

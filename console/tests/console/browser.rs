@@ -16,15 +16,15 @@ fn jobs_are_handled_by_clicks_by_keys_and_without_scripts() {
     let node = Node::start();
     let mut browser = Chromium::start(&node.path("profile"));
     browser.open(ADDRESS);
-    browser.shows("every stripe is whole");
+    browser.shows("all data is intact");
     browser.look("first-hour");
 
     let hers = node.job("ann", NASTY, "echo '<script>alert(2)</script>'; until [ -e \"$KOS_MOUNT/mem/go\" ]; do sleep 0.1; done; echo went on; exec sleep 600");
     let his = node.job("bob", "giant", "#KOS --cpus=4000\ntrue");
     // Nobody loads it anew.
-    browser.shows("will never run");
+    browser.shows("cannot run:");
     browser.open(&format!("{ADDRESS}/jobs/{hers}"));
-    browser.shows("log in: kos login");
+    browser.shows("log in with `kos login`");
     browser.look("no-rights");
 
     browser.open(node.kos("ann", &["login"]).trim_end());
@@ -45,7 +45,7 @@ fn jobs_are_handled_by_clicks_by_keys_and_without_scripts() {
     browser.until("location.pathname == '/jobs'");
     browser.press("j\n");
     browser.until(&format!("location.pathname == '/jobs/{his}' && !document.querySelector('main button')"));
-    browser.shows("Only its owner and root change it.");
+    browser.shows("Only the job's owner and root can control this job.");
     browser.press("/");
     browser.until("document.activeElement.name == 'name'");
     browser.press(&format!("{hers}\n"));
@@ -53,7 +53,10 @@ fn jobs_are_handled_by_clicks_by_keys_and_without_scripts() {
     browser.press("x");
     browser.shows("Run again");
     assert_eq!(node.state_of(hers), "cancelled");
-    assert_eq!(browser.questions.pop_front(), Some(format!("Cancel job {hers}? What it has written stays.")));
+    assert_eq!(
+        browser.questions.pop_front(),
+        Some(format!("Cancel job {hers}? Its output and results are kept."))
+    );
     browser.press("a");
     browser.until(&format!("location.pathname == '/jobs/{}'", his + 1));
     browser.press("t?");
@@ -90,8 +93,8 @@ fn pages_fit_each_screen_and_tell_what_is_wrong() {
     );
     let mut browser = Chromium::start(&node.path("profile"));
     browser.open(&format!("{ADDRESS}/jobs/{ranks}"));
-    browser.shows("Ranks");
-    browser.shows("Memory now");
+    browser.shows("Running ranks");
+    browser.shows("Current memory");
     browser.look("ranks");
     browser.open(&format!("{ADDRESS}/jobs/{service}"));
     browser.shows("2 of 2 copies are healthy");
@@ -114,7 +117,7 @@ fn pages_fit_each_screen_and_tell_what_is_wrong() {
     browser.open(ADDRESS);
     let status: Value = serde_json::from_str(&node.kos("root", &["status", "--json"])).expect("json");
     send(status["nodes"][2]["pid"].as_u64().expect("a pid") as u32, Signal::KILL);
-    browser.shows("node-3 does not answer. All files are still readable.");
+    browser.shows("node-3 is unreachable. No data loss has been detected.");
     browser.look("node-lost");
 
     node.kos("root", &["up"]);
@@ -128,6 +131,7 @@ fn pages_fit_each_screen_and_tell_what_is_wrong() {
 
     node.kos("root", &["down", "--wipe"]);
     expect(Command::new("umount").arg("-l").arg(node.path("state")));
-    browser.shows("s old");
+    browser.until("!document.querySelector('#late').hidden");
+    browser.shows("updated ");
     assert_eq!((&browser.faults, browser.questions.len()), (&Vec::new(), 0));
 }

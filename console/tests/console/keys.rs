@@ -67,7 +67,7 @@ fn a_token_does_what_its_user_can_and_no_more() {
     let lines: Vec<_> = audit.as_array().expect("entries").iter().map(line).collect();
     assert_eq!(lines.len(), 9, "{lines:#?}");
     assert_eq!(lines[0], r#"1001 "test" "submit" "secret" "done""#);
-    assert_eq!(lines[1], format!(r#"1002 "test" "cancel" "{open}" "You may not do that with job {open}.""#));
+    assert_eq!(lines[1], format!(r#"1002 "test" "cancel" "{open}" "Permission denied for job {open}.""#));
     assert_eq!(lines[6], format!(r#"0 "test" "cancel" "{open}" "done""#));
     let log = node.path("state/log/audit.log");
     assert!(!fs::read_to_string(&log).expect("the log").contains("kos_"));
@@ -110,7 +110,7 @@ fn keys_end_and_are_good_for_one_thing() {
 
     let listed = node.kos("ann", &["login", "--list"]);
     assert!(
-        listed.lines().count() == 2 && listed.contains("a browser") && listed.contains("token test"),
+        listed.lines().count() == 2 && listed.contains("browser login") && listed.contains("token test"),
         "{listed}"
     );
     node.kos("ann", &["logout"]);
@@ -153,7 +153,7 @@ fn a_users_own_node_shows_nothing_without_his_login() {
         curl(&[], path).is(401).says("kos login");
     }
     let token = node.token("ann");
-    by(&token, &[], "/").is(200).says("The node answers");
+    by(&token, &[], "/").is(200).says("The node is up");
     by(&token.replace("_1001_", "_0_"), &[], "/").is(401);
     by(&token, &["-d", r#"{"command": "true"}"#], "/api/jobs").is(201);
     node.kos("ann", &["down", "--wipe"]);

@@ -13,7 +13,7 @@ use crate::node::{ADDRESS, Node, OUTSIDE, by, curl, expect, run};
 fn it_comes_and_goes_with_its_node() {
     let node = Node::unstarted();
     assert!(node.kos("root", &["up"]).contains(&format!("its console is at {ADDRESS}/\n")));
-    curl(&[], "/").is(200).says("The node answers");
+    curl(&[], "/").is(200).says("The node is up");
     for user in ["root", "ann"] {
         assert!(node.kos(user, &["status"]).contains(&format!("\nweb      {ADDRESS}/")), "{user}");
     }
@@ -38,7 +38,7 @@ fn it_comes_and_goes_with_its_node() {
 
     node.kos("root", &["up", "--web", "off"]);
     assert!(!node.kos("root", &["status"]).contains("\nweb"));
-    assert!(run(node.command("root", "kos").arg("login")).2.contains("no console runs"));
+    assert!(run(node.command("root", "kos").arg("login")).2.contains("no console is running"));
     node.kos("root", &["up"]);
     curl(&[], "/").is(200);
     node.kos("root", &["down"]);
@@ -50,8 +50,8 @@ fn a_node_starts_whatever_happens_to_its_console() {
     let node = Node::unstarted();
     let _taken = TcpListener::bind("127.0.0.1:7670").expect("listens");
     for (web, why) in [
-        ("127.0.0.1:7670", "leave the port out"),
-        ("no address", "write an address"),
+        ("127.0.0.1:7670", "omit the port"),
+        ("no address", "invalid address"),
         ("10.77.0.9", "cannot listen"),
     ] {
         let (code, _, said) = run(node.command("root", "kos").args(["up", "--web", web]));

@@ -9,4 +9,5 @@ mod life;
 mod node;
 mod pages;
 mod prometheus;
+mod summaries;
 mod top;

@@ -108,7 +108,7 @@ fn pages_show_what_everybody_may_read_and_keep_text_as_it_is() {
     fs::rename(&private, console.node.mount().join("jobs/hidden")).expect("drops");
     let hidden = result + 1;
     [failed, array, result, hidden].into_iter().for_each(|id| console.await_end(id));
-    wait_for("a reason", || console.page("/jobs").contains("will never run"));
+    wait_for("a reason", || console.page("/jobs").contains("cannot run:"));
 
     let text = "&#60;script&#62;alert(1)&#60;b title=&#34;x&#34;&#62;&#38;&#39;";
     for path in PAGES.into_iter().chain(["/jobs?name=SCRIPT", &format!("/jobs/{failed}")]) {
@@ -121,10 +121,10 @@ fn pages_show_what_everybody_may_read_and_keep_text_as_it_is() {
     }
     let jobs = console.page("/jobs");
     assert!(jobs.contains(text) && jobs.contains("sweep") && jobs.contains("2 of 3"), "{jobs}");
-    assert!(jobs.contains("1 job waits, and none runs."), "{jobs}");
+    assert!(jobs.contains("0 jobs running, 1 queued."), "{jobs}");
     let only = console.page("/jobs?state=failed&user=root&name=swe");
     assert!(only.contains("sweep") && !only.contains("giant") && !only.contains(text), "{only}");
-    assert!(console.page("/jobs?user=nobody").contains("No such job"));
+    assert!(console.page("/jobs?user=nobody").contains("No matching jobs"));
 
     let page = console.page(&format!("/jobs/{failed}"));
     for part in [
@@ -137,7 +137,7 @@ fn pages_show_what_everybody_may_read_and_keep_text_as_it_is() {
     }
     assert!(!page.contains('\u{1b}'), "{page}");
     let page = console.page(&format!("/jobs/{array}"));
-    assert!(page.contains("2 of 3 are done, 0 run, 1 failed") && page.contains("Task 1: failed"), "{page}");
+    assert!(page.contains("2 of 3 done, 0 running, 1 failed") && page.contains("Task #1: failed"), "{page}");
     assert!(console.page(&format!("/jobs/{result}")).contains("&#60;u&#62;.txt"));
     assert!(console.page(&format!("/jobs/{never}")).contains("no node is large enough"));
     assert_eq!(console.get(&format!("/jobs/{hidden}")).status, 403);
@@ -194,7 +194,7 @@ fn only_this_machines_names_are_answered_and_nothing_is_changed() {
         console.drop_job(&format!("{n}{}", "<&".repeat(100)), "#!/bin/sh\n#KOS --cpus=4000\ntrue\n");
     }
     // What was read a moment ago may be shown again.
-    wait_for("all jobs", || console.page("/jobs").contains("60 jobs wait"));
+    wait_for("all jobs", || console.page("/jobs").contains("running, 60 queued"));
     let first = console.page("/jobs");
     let next =
         first.split_once("href=\"/jobs?after=").and_then(|(_, rest)| rest.split('"').next()).expect("more");

@@ -58,17 +58,17 @@ fn it_shows_and_cancels_by_keys_and_gives_the_terminal_back() {
         node.programs().display()
     );
     terminal.tmux(&["new-session", "-d", "-x", "100", "-y", "30", &line]);
-    assert!(terminal.shows("✕ never: no node is large enough").contains("✓ The node answers"));
-    terminal.shows("Cores busy");
+    assert!(terminal.shows("✕ cannot run: no node is large enough").contains("✓ The node is up"));
+    terminal.shows("Busy cores");
     for (key, words) in
-        [("2", "Stripes"), ("4", "Tasks that run: 1"), ("5", "The policy is"), ("3", "long?[2J")]
+        [("2", "Stripes"), ("4", "Running tasks: 1"), ("5", "The scheduling policy is"), ("3", "long?[2J")]
     {
         terminal.press(key);
         terminal.shows(words);
     }
 
     terminal.press("j x");
-    terminal.shows("not yours");
+    terminal.shows("belongs to another user");
     terminal.press("/ l o n Enter");
     assert!(!terminal.shows("name: lon").contains("giant"));
     terminal.press("j x");
@@ -80,22 +80,22 @@ fn it_shows_and_cancels_by_keys_and_gives_the_terminal_back() {
     terminal.shows("a run again");
     assert_eq!([long, giant].map(|id| node.state_of(id)), ["cancelled", "ready"]);
     terminal.press("d y");
-    terminal.shows("No such job");
+    terminal.shows("No matching jobs");
 
     terminal.press("1");
     terminal.tmux(&["resize-window", "-x", "8", "-y", "2"]);
     terminal.shows(" j k mo\n");
     terminal.tmux(&["resize-window", "-x", "60", "-y", "12"]);
     terminal.shows("1 Over  2 Stor");
-    assert!(!terminal.shows("The node answers").contains("minutes"));
+    assert!(!terminal.shows("The node is up").contains("minutes"));
 
     let piped = expect(node.command("bob", "kos").arg("top").env("LC_ALL", "C"));
     assert!(
-        piped.starts_with("+ The node answers") && piped.contains("X never") && piped.is_ascii(),
+        piped.starts_with("+ The node is up") && piped.contains("X cannot run") && piped.is_ascii(),
         "{piped}"
     );
     node.kos("root", &["down"]);
-    terminal.shows("No node answers");
+    terminal.shows("kosfs is not running");
     assert_eq!(run(node.command("bob", "kos").arg("top")).0, Some(1));
     terminal.press("q");
     assert!(!terminal.shows("ended 0").contains("Over"));

@@ -1,0 +1,151 @@
+//! How pages summarize jobs, memory and health. Most tests write the control files by hand, so that the numbers are exact.
+
+use std::fs;
+use std::process::{Child, Command};
+
+use kos_tests::wait_for;
+use serde_json::{Value, json};
+
+use crate::node::{Node, curl, run};
+
+/// A console that reads plain files instead of a mount.
+struct Staged {
+    server: Child,
+    _node: Node,
+}
+
+impl Staged {
+    /// Serves the files of a healthy, idle cluster, with these fields of `sys/status` and these files replaced or added.
+    fn serve(status: &Value, files: &[(&str, &str)]) -> Self {
+        let node = Node::unstarted();
+        let mut fields = json!({
+            "health": "ok", "leader": 1, "under_replicated_stripes": 0, "under_spread_stripes": 0, "workers": [],
+            "nodes": [{ "id": 1, "addr": "127.0.0.1:7660", "host": "a", "state": "up" }],
+        });
+        for (key, value) in status.as_object().expect("an object") {
+            fields[key] = value.clone();
+        }
+        let status = fields.to_string();
+        let idle = [
+            ("sys/status", status.as_str()),
+            ("sys/usage", ""),
+            ("sys/events", ""),
+            ("sched/jobs", "id\n"),
+            ("jobs/none", ""),
+        ];
+        for (file, text) in idle.iter().chain(files) {
+            let path = node.path(&format!("kos/{file}"));
+            fs::create_dir_all(path.parent().expect("a directory")).expect("mkdir");
+            fs::write(path, text).expect("write");
+        }
+        let server = node.command("root", "kos").arg("serve").spawn().expect("kos serve");
+        let staged = Self { server, _node: node };
+        wait_for("the console", || curl(&[], "/").status != 0);
+        staged
+    }
+}
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        // The child is `timeout`, which forwards SIGTERM to the console but cannot forward SIGKILL.
+        run(Command::new("kill").arg(self.server.id().to_string()));
+        let _ = self.server.wait();
+    }
+}
+
+fn page(path: &str) -> String {
+    curl(&[], path).is(200).body
+}
+
+#[test]
+fn stripes_without_redundancy_are_not_called_lost() {
+    let status = json!({
+        "health": "degraded", "under_replicated_stripes": 146, "nodes_may_fail": 0,
+        "nodes": [{ "id": 3, "addr": "127.0.0.1:7660", "host": "c", "state": "down" }],
+    });
+    let _console = Staged::serve(&status, &[("sys/metrics", "kos_stripes_by_spare{shards=\"0\"} 146\n")]);
+    let storage = curl(&[], "/storage")
+        .says("node-3 is unreachable. No data loss has been detected.")
+        .says("Some data has no redundancy left.")
+        .says("<b>146</b></td><td>missing shards but still readable: no redundancy left");
+    assert!(!storage.body.contains("lost"), "{storage:?}");
+}
+
+#[test]
+fn unused_memory_types_and_shares_are_hidden() {
+    let types = "type\tused\tshared\n\"idle-type\"\t0\t0\n\"busy-type\"\t\"\"\t4096\n\"all\"\t0\t4096\n";
+    let shares = "share idle-share bytes_used 0 bytes_total 9\nshare busy-share bytes_used 1 bytes_total 9\n";
+    let _console = Staged::serve(&json!({}), &[("sys/memory", types), ("nodes/node-1/memory", shares)]);
+    let storage = curl(&[], "/storage").says("busy-type").says("busy-share").says("<code>all</code>");
+    assert!(!storage.body.contains("idle-"), "{storage:?}");
+}
+
+#[test]
+fn empty_history_is_explained() {
+    let _console = Staged::serve(&json!({}), &[("sys/history", "time\tcores\n")]);
+    curl(&[], "/").is(200).says("There are no samples yet.");
+}
+
+#[test]
+fn service_page_counts_replicas_and_has_no_time_left() {
+    let tasks = "task\tstate\tattempt\texit\tnode\tstarted\treason\n\
+                 0\trunning\t1\t-\tn1\t-\t\n1\trunning\t1\t-\tn1\t-\t\n2\trunning\t3\t-\tn2\t-\t\n";
+    let _console = Staged::serve(
+        &json!({}),
+        &[
+            ("jobs/1/status", "id = 1\nstate = \"running\"\ntasks = 3\ntasks_running = 3\n"),
+            ("jobs/1/spec", "#!/bin/sh\n#KOS --port=8000 --copies=3\ntrue\n"),
+            ("jobs/1/address", "127.0.0.1:8000\n"),
+            ("jobs/1/tasks", tasks),
+            ("sched/running", "id\tseconds_left\n1\t90\n"),
+        ],
+    );
+    let service = curl(&[], "/jobs/1")
+        .says("<dt>n1</dt><dd>2 replicas (#0, #1)</dd>")
+        .says("<dt>n2</dt><dd>1 replica (#2)</dd>")
+        .says("Restarted tasks include #2 (attempt 3).");
+    assert!(!service.body.contains("Time left"), "{service:?}");
+}
+
+#[test]
+fn time_left_is_hidden_once_a_job_has_outrun_its_estimate() {
+    let status = |id| format!("id = {id}\nstate = \"running\"\ntasks = 1\ntasks_running = 1\n");
+    let _console = Staged::serve(
+        &json!({}),
+        &[
+            ("jobs/1/status", &status(1)),
+            ("jobs/2/status", &status(2)),
+            ("sched/jobs", "id\tstate\n2\t\"running\"\n1\t\"running\"\n"),
+            ("sched/running", "id\tseconds_left\n1\t0\n2\t90\n"),
+        ],
+    );
+    let list = page("/jobs");
+    assert!(list.contains("about 1m30s left") && !list.contains("about 0s"), "{list}");
+    assert_eq!(["/jobs/1", "/jobs/2"].map(|path| page(path).contains("Time left")), [false, true]);
+}
+
+#[test]
+fn cancelled_jobs_are_not_counted_as_failed_and_restarts_are_reported() {
+    let node = Node::start();
+    let failed = node.job("ann", "broken", "exit 1");
+    let retried = node.job("ann", "flaky", "#KOS --retries=1\n[ \"$KOS_ATTEMPT\" = 2 ]");
+    let cancelled = node.job("ann", "unwanted", "#KOS --cpus=4000\ntrue");
+    node.kos("ann", &["cancel", &cancelled.to_string()]);
+    for (id, state) in [(failed, "failed"), (retried, "done"), (cancelled, "cancelled")] {
+        node.await_state(id, state);
+    }
+
+    wait_for("the job counts", || {
+        let overview = page("/");
+        ["failed", "cancelled", "done"].iter().all(|group| overview.contains(&format!(">1</strong> {group}")))
+    });
+    let listed = |path: &str| ["broken", "unwanted"].map(|name| page(path).contains(name));
+    assert_eq!(listed("/jobs?state=failed"), [true, false]);
+    assert_eq!(listed("/jobs?state=cancelled"), [false, true]);
+    assert_eq!(listed("/api/jobs?state=failed,lost"), [true, false]);
+    assert_eq!(listed("/api/jobs?state=failed"), [true, true], "the API selects the directory jobs/failed");
+
+    assert!(page("/jobs?state=done").contains("restarted (attempt 2)"));
+    assert!(page(&format!("/jobs/{retried}")).contains("This job was restarted 1 time."));
+    assert!(!page(&format!("/jobs/{failed}")).contains("restarted"));
+}
