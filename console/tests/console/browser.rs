@@ -49,6 +49,7 @@ fn jobs_are_handled_by_clicks_by_keys_and_without_scripts() {
     browser.press("/");
     browser.until("document.activeElement.name == 'name'");
     browser.press(&format!("{hers}\n"));
+    browser.until(&format!("location.pathname == '/jobs/{hers}'"));
     browser.shows("Cancel");
     browser.press("x");
     browser.shows("Run again");
