@@ -116,7 +116,9 @@ fn a_machine_is_forgotten_and_stays_outside_whoever_leads() {
     wait_for("all to be well", is_well);
     let (code, said) = machines[1].try_kos(&["forget", "node-1"]);
     assert!(code == Some(1) && said.contains("is the leader; run `kos down` on it"), "{said}");
-    for (name, why) in [("node-9", "no such node"), ("10.77.0.9", "10.77.0.5"), ("1.2.3", "no machine")] {
+    for (name, why) in
+        [("node-9", "no such node"), ("10.77.0.9", "10.77.0.5"), ("1.2.3", "no mount-only machine")]
+    {
         let (code, said) = machines[0].try_kos(&["forget", name]);
         assert!(code == Some(1) && said.contains(why), "{said}");
     }
