@@ -18,7 +18,7 @@ pub(crate) use output::*;
 pub(crate) use services::*;
 pub(crate) use values::parse_size;
 
-use crate::{drain, du, info, jobs, policy, quota, slurm, snap, warm};
+use crate::{doctor, drain, du, info, jobs, policy, quota, slurm, snap, warm};
 use clap::{Parser, Subcommand};
 
 pub(crate) const MOUNT_DEFAULT: &str = "/kos";
@@ -65,6 +65,13 @@ pub(crate) enum Command {
     Down(Down),
     /// Show health, mounts, nodes and free space
     Status(Status),
+    /// Check the machines for common problems and suggest fixes
+    ///
+    /// The command checks the kernel, FUSE, ports, clock, user and group IDs, disks and GPUs of each machine. It runs a
+    /// short job with the lowest priority on each worker for this purpose. A worker that is down, drained or busy for 20
+    /// seconds is reported as not checked. If kosfs is not running, only the kernel, FUSE and GPUs of this machine are
+    /// checked. Warnings do not change the exit code.
+    Doctor(doctor::Doctor),
     /// List, add or drain the disks of this machine
     ///
     /// Programs and jobs keep running while data moves between disks.

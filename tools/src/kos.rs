@@ -13,6 +13,7 @@ mod csi;
 mod daemon;
 mod disk;
 mod disks;
+mod doctor;
 mod down;
 mod drain;
 mod du;
@@ -97,6 +98,7 @@ fn run(args: Args) -> Outcome {
         Command::Info(args) => info::run(&args),
         Command::Du(args) => du::run(&args),
         Command::Quota(args) => quota::run(&args),
+        Command::Doctor(args) => doctor::run(&args),
         Command::Drain(args) => drain::drain(&args),
         Command::Undrain(args) => drain::undrain(&args),
         Command::History(args) => history::run(&args),

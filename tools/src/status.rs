@@ -1,6 +1,6 @@
 //! `kos status`: what the daemon last wrote about itself, checked against whether it lives and its mount answers.
 
-mod reading;
+pub(crate) mod reading;
 
 use self::reading::read_within;
 use crate::cli::{self, Exit, Failure, Outcome, say};

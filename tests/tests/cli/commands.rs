@@ -1,4 +1,4 @@
-//! The commands that wrap the files under a mount: snap, drain, set, info, warm, du, quota, submit --here and logs.
+//! The commands that wrap the files under a mount: snap, drain, set, info, warm, du, quota, doctor, submit and logs.
 
 use std::fs;
 use std::path::Path;
@@ -178,4 +178,33 @@ fn drain_returns_when_the_node_is_empty_and_undrain_reverses_it() {
     kos(place, "undrain node-4", 0);
     assert!(status().contains("\nstate up\n") && !status().contains("may_go"), "{}", status());
     place.expect(&["down"], 0);
+}
+
+fn has_finding(findings: &Value, check: &str, result: &str) -> bool {
+    let matches = |finding: &Value| finding["check"] == check && finding["result"] == result;
+    findings.as_array().expect("array").iter().any(matches)
+}
+
+#[test]
+fn doctor_checks_a_standalone_node_before_and_after_it_starts() {
+    let place = Place::new();
+    let said = kos_in(&place, place.root.path(), &["doctor"], 3);
+    assert!(said.contains("FUSE is available") && said.contains("kosfs is not mounted"), "{said}");
+
+    for (up, workers) in [(&["up"][..], 1), (&["up", "--agents", "2"][..], 2)] {
+        place.expect(up, 0);
+        kos_tests::wait_for("the workers", || {
+            let status = fs::read(place.mount().join("sys/status")).expect("status");
+            let status: Value = serde_json::from_slice(&status).expect("json");
+            let all = status["workers"].as_array().expect("workers");
+            all.len() == workers && all.iter().all(|worker| worker["state"] == "up")
+        });
+        let findings = kos_json(&place, "doctor");
+        for check in ["fuse", "health", "clock", "users"] {
+            assert!(has_finding(&findings, check, "ok"), "{check}: {findings:#}");
+        }
+        assert!(!findings.to_string().contains("not checked"), "{findings:#}");
+        assert_eq!(kos_json(&place, "ps -a"), json!([]), "the probe jobs are removed");
+        place.expect(&["down"], 0);
+    }
 }

@@ -2,7 +2,7 @@
 
 /// Headings and their commands, in the order of the help.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
-    ("Start and stop", &["up", "down", "status", "top", "sync"]),
+    ("Start and stop", &["up", "down", "status", "doctor", "top", "sync"]),
     ("Manage a cluster", &["init", "join", "drain", "undrain", "forget", "disk", "upgrade"]),
     ("Manage files", &["info", "set", "seal", "unseal", "warm", "near", "du", "quota"]),
     ("Back up and recover", &["snap", "history", "restore", "recover", "rescue"]),
@@ -37,6 +37,7 @@ pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("down", "Stop kosfs and keep the data", "sudo kos down"),
     ("status", "Check the health of the cluster", "kos status"),
     ("status", "Read one field in a script", "kos status --json | jq -r .health"),
+    ("doctor", "Check all machines", "kos doctor"),
     ("top", "Watch nodes and jobs", "kos top"),
     ("sync", "Make all completed writes durable", "kos sync"),
     ("init", "Start a cluster that two more machines can join", "sudo kos init --joins 2"),

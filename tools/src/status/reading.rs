@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 /// The contents, or `None` if the file cannot be read. Fails with `TimedOut` after `limit`.
-pub(super) fn read_within(path: &Path, limit: Duration) -> io::Result<Option<Vec<u8>>> {
+pub(crate) fn read_within(path: &Path, limit: Duration) -> io::Result<Option<Vec<u8>>> {
     let mut command = Command::new("cat");
     command.arg("--").arg(path).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn()?;

@@ -3,6 +3,7 @@
 mod administration;
 mod data;
 mod disks;
+mod doctor;
 mod firsts;
 mod handover;
 mod jobs;

@@ -1,0 +1,110 @@
+//! Runs `probe.sh` on this machine, and as a job on workers.
+
+use super::checks::Probe;
+use crate::cli::{Failure, Outcome};
+use crate::jobs::status::{Status, unix_seconds};
+use crate::jobs::submit::submit;
+use crate::jobs::tree::{Job, Tree};
+use serde_json::{Value, json};
+use std::fs;
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::process::{self, Command};
+use std::thread;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+const SHELL: &str = "/bin/sh";
+const SCRIPT: &str = include_str!("probe.sh");
+/// How long all probe jobs together may take.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
+const POLL: Duration = Duration::from_millis(50);
+
+/// Returns the shell's arguments for a probe that connects to these entries of `sys/status`.
+pub(super) fn arguments(nodes: &[Value]) -> Vec<String> {
+    let target = |node: &Value| {
+        // A standalone node has no address.
+        let address: SocketAddr = node["addr"].as_str()?.parse().ok()?;
+        let only_from = if address.ip().is_loopback() { node["host"].as_str()? } else { "" };
+        Some(format!("{},{},{only_from}", address.ip(), address.port()))
+    };
+    ["-c", SCRIPT, "probe"].map(str::to_owned).into_iter().chain(nodes.iter().filter_map(target)).collect()
+}
+
+pub(super) fn run_locally(arguments: &[String]) -> Outcome<Probe> {
+    let output = Command::new(SHELL).args(arguments).output();
+    let output = output.map_err(|error| Failure::at("run", Path::new(SHELL), &error))?;
+    Ok(Probe(String::from_utf8_lossy(&output.stdout).into_owned()))
+}
+
+/// A probe that was submitted as a job.
+pub(super) struct Submitted {
+    job: Job,
+    /// When the job was submitted, by this machine's clock.
+    submission: RangeInclusive<u64>,
+}
+
+pub(super) struct Finished {
+    pub(super) probe: Probe,
+    /// When the job was submitted, by this machine's clock.
+    pub(super) submission: RangeInclusive<u64>,
+    /// When the job was submitted, by the leader's clock.
+    pub(super) submitted: Option<u64>,
+    /// When the job ran, by the leader's clock.
+    pub(super) run: Option<RangeInclusive<u64>>,
+}
+
+impl Submitted {
+    /// `label` selects the machine of `worker`.
+    pub(super) fn new(tree: &Tree, worker: &str, label: &str, arguments: &[String]) -> Outcome<Self> {
+        // The lowest priority keeps the probe from preempting other jobs.
+        let spec = json!({
+            "command": [SHELL],
+            "args": arguments,
+            "on": [label],
+            "network": true,
+            "priority": 1,
+            "time": TIMEOUT.as_secs(),
+        });
+        let (name, before) = (format!("kos-doctor-{}-{worker}", process::id()), now());
+        let job = submit(tree, Path::new(&name), spec.to_string().as_bytes(), 0o600)?;
+        Ok(Self { job, submission: before..=now() })
+    }
+
+    /// Waits for the job and removes it, which also cancels an unfinished job.
+    pub(super) fn finish(self, deadline: Instant, mut on_poll: impl FnMut()) -> Outcome<Finished> {
+        let Self { job, submission } = self;
+        let mut status = job.status();
+        while status.as_ref().is_ok_and(|status| !status.has_ended()) && Instant::now() < deadline {
+            on_poll();
+            thread::sleep(POLL);
+            status = job.status();
+        }
+        let (stdout, why) = (job.read("stdout"), job.read("why"));
+        fs::remove_dir_all(&job.dir).map_err(|error| Failure::at("remove", &job.dir, &error))?;
+        let (status, unreadable) = (status?, |error| Failure::at("read the files in", &job.dir, &error));
+        if status.word("state") != "done" {
+            return Err(Failure::new(explain(&status, &why.map_err(unreadable)?)));
+        }
+        let time = |key| unix_seconds(&status.word(key));
+        Ok(Finished {
+            probe: Probe(stdout.map_err(unreadable)?),
+            submission,
+            submitted: time("submitted"),
+            run: time("started").zip(time("ended")).map(|(started, ended)| started..=ended),
+        })
+    }
+}
+
+fn explain(status: &Status, why: &str) -> String {
+    if status.has_ended() {
+        let [state, exit, reason] = ["state", "exit", "reason"].map(|key| status.word(key));
+        return format!("the probe job ended with state {state}, exit status {exit}, reason: {reason}");
+    }
+    let why = why.lines().next().map(|why| format!(" ({why})")).unwrap_or_default();
+    format!("the probe job did not finish within {} s{why}; try again when a core is free", TIMEOUT.as_secs())
+}
+
+fn now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
