@@ -3,8 +3,8 @@
 use crate::cli::{self, Exit, Failure, Outcome, complain, say};
 use crate::files::attribute;
 use crate::warm::{self, CACHED_BYTES_MIN};
+use std::io;
 use std::path::Path;
-use std::{io, slice};
 
 const COPIES: &str = "user.kos.copies";
 
@@ -97,10 +97,8 @@ fn show(path: &Path, caches: bool) -> Outcome<()> {
         )));
     }
     if caches {
-        files
-            .iter()
-            .filter(|file| file.size > 0)
-            .try_for_each(|file| warm::cache(slice::from_ref(file), &[]))?;
+        let nonempty: Vec<_> = files.iter().filter(|file| file.size > 0).cloned().collect();
+        warm::cache(&nonempty, &[])?;
     }
     for file in &files {
         say(format_args!("{}: {}", file.path.display(), Copies::of(&file.path)?.text()));

@@ -2,14 +2,16 @@
 //! is kept beside it.
 
 use crate::cli::{self, Exit, Failure, Outcome, say, shell_word};
+use crate::files::walk;
 use crate::past::{Past, is_gone};
+use crate::progress::{Progress, Unit};
 use crate::seal;
 use rustix::fs::{CWD, RenameFlags, getxattr, renameat_with};
 use rustix::io::Errno;
 use std::fs;
-use std::io;
+use std::io::{self, BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 /// How the name of what was replaced ends.
 const REPLACED: &str = "before-restore";
@@ -85,12 +87,37 @@ fn one(from: &Path, to: &Path) -> Outcome<Option<PathBuf>> {
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let dir = to.parent().unwrap_or_else(|| Path::new("/"));
     fs::metadata(dir)?;
-    let copied =
-        Command::new("cp").args(["--archive", "--no-target-directory", "--"]).arg(from).arg(to).status()?;
-    if !copied.success() {
+    let total = count(from);
+    let mut command = Command::new("cp");
+    command.args(["--archive", "--verbose", "--no-target-directory", "--"]).arg(from).arg(to);
+    let mut child = command.stdout(Stdio::piped()).spawn()?;
+    // cp prints one line for each file or directory.
+    let mut lines = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?).split(b'\n');
+    let (mut progress, mut done) = (Progress::new("restoring", Unit::Items("files")), 0);
+    while lines.next().transpose()?.is_some() {
+        done += 1;
+        progress.update(done, total);
+    }
+    drop(progress);
+    if !child.wait()?.success() {
         return Err(io::Error::other("cp failed; see its messages above"));
     }
     seal_as(from, to)
+}
+
+/// Counts the files and directories in a tree for the progress bar. Returns 0 if the number is unknown.
+fn count(top: &Path) -> u64 {
+    if !fs::symlink_metadata(top).is_ok_and(|metadata| metadata.is_dir()) {
+        return 1;
+    }
+    let (mut progress, mut total) = (Progress::new("listing", Unit::Items("files")), 0);
+    let walked = walk(top, |_, _| {
+        total += 1;
+        progress.update(total, 0);
+        Ok(())
+    });
+    // cp reports the directories that cannot be read.
+    walked.map_or(0, |()| total)
 }
 
 /// Copies are not sealed: what was is sealed again.

@@ -31,6 +31,7 @@ pub(crate) struct Warm {
     all: bool,
 }
 
+#[derive(Clone)]
 pub(crate) struct SealedFile {
     pub(crate) path: PathBuf,
     pub(crate) size: u64,
