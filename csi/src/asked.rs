@@ -20,7 +20,7 @@ const THEIRS: &str = "csi.storage.k8s.io/";
 pub(crate) fn socket(endpoint: &str) -> Result<&Path, String> {
     let path = endpoint.strip_prefix("unix://").unwrap_or(endpoint);
     if path.is_empty() || path.contains("://") {
-        return Err(format!("{endpoint:?} is no socket: say its path, or unix:///PATH"));
+        return Err(format!("invalid endpoint {endpoint:?}: use a socket path or unix:///PATH"));
     }
     Ok(Path::new(path))
 }
@@ -53,7 +53,7 @@ impl<'a> Id<'a> {
                 Ok(Self::Given(path))
             }
             _ => Err(Status::not_found(format!(
-                "{id:?} is no volume: a directory that is there is called /mem/… or /snap/…"
+                "invalid volume ID {id:?}: the ID of an existing directory starts with /mem/ or /snap/"
             ))),
         }
     }
@@ -86,7 +86,9 @@ impl Size {
         match (u64::try_from(least), u64::try_from(most)) {
             (Ok(least), Ok(0)) => Ok(Self { least, most: u64::MAX }),
             (Ok(least), Ok(most)) if least <= most => Ok(Self { least, most }),
-            _ => Err(Status::invalid_argument(format!("no size is from {least} to {most} bytes"))),
+            _ => {
+                Err(Status::invalid_argument(format!("invalid capacity range: from {least} to {most} bytes")))
+            }
         }
     }
 
@@ -101,7 +103,9 @@ impl Size {
 
     /// The quota of one that has this one now. None shrinks.
     pub(crate) fn grown(self, quota: u64) -> Result<u64> {
-        let smaller = || Status::out_of_range("the volume is larger than limit_bytes, and does not shrink");
+        let smaller = || {
+            Status::out_of_range("the volume is already larger than limit_bytes, and volumes cannot shrink")
+        };
         Some(quota.max(self.least)).filter(|&quota| self.admits(quota)).ok_or_else(smaller)
     }
 }
@@ -112,7 +116,9 @@ pub(crate) fn attributes(parameters: &BTreeMap<String, String>) -> Result<Vec<(S
     for (key, value) in parameters.iter().filter(|(key, _)| !key.starts_with(THEIRS)) {
         if !PARAMETERS.contains(&key.as_str()) {
             let known = PARAMETERS.join(", ");
-            return Err(Status::invalid_argument(format!("{key:?} is no parameter; there are {known}")));
+            return Err(Status::invalid_argument(format!(
+                "unknown parameter {key:?}; valid parameters: {known}"
+            )));
         }
         attributes.push((format!("user.kos.{key}"), value.as_str()));
     }
@@ -130,14 +136,14 @@ impl Access {
     pub(crate) fn of(capability: &VolumeCapability) -> Result<Self> {
         let refused = |why: String| Err(Status::invalid_argument(why));
         let Some(mount) = capability.mount.as_ref().filter(|_| capability.block.is_none()) else {
-            return refused("a volume is a directory: say volumeMode Filesystem".to_owned());
+            return refused("block volumes are not supported: set volumeMode to Filesystem".to_owned());
         };
         if !["", "kosfs"].contains(&mount.fs_type.as_str()) {
-            return refused(format!("a volume is no {:?}: leave fsType out", mount.fs_type));
+            return refused(format!("fsType {:?} is not supported: remove fsType", mount.fs_type));
         }
         let mode = capability.access_mode.as_ref().ok_or_else(|| missing("access_mode"))?.value;
         if !(SINGLE_NODE_WRITER..=MULTI_NODE_MULTI_WRITER).contains(&mode) {
-            return refused(format!("access mode {mode} is not taken: say ReadWriteMany"));
+            return refused(format!("access mode {mode} is not supported: use ReadWriteMany"));
         }
         let reads_only = [SINGLE_NODE_READER_ONLY, MULTI_NODE_READER_ONLY].contains(&mode);
         let mut access = Self { reads_only, no_exec: false };
@@ -149,7 +155,9 @@ impl Access {
                 // Not which one: options may hold secrets.
                 _ => {
                     return refused(
-                        "of mountOptions only ro, rw, noexec, nosuid and nodev are taken".to_owned(),
+                        "unsupported mount option: mountOptions accepts only ro, rw, noexec, \
+                         nosuid and nodev"
+                            .to_owned(),
                     );
                 }
             }

@@ -40,7 +40,10 @@ fn capacity(quota: u64) -> i64 {
 }
 
 fn not_its_own(path: &Path) -> Status {
-    Status::invalid_argument(format!("the driver has not made /{}, and leaves it as it is", path.display()))
+    Status::invalid_argument(format!(
+        "the driver did not create /{}, so it will not change or delete it",
+        path.display()
+    ))
 }
 
 impl Driver {
@@ -51,7 +54,9 @@ impl Driver {
     /// Who gave up waiting asks again while his first call goes on.
     fn alone<T>(&self, at: &str, call: impl FnOnce() -> Result<T>) -> Result<T> {
         if !lock(&self.busy).insert(at.to_owned()) {
-            return Err(Status::aborted(format!("another call is at {at}")));
+            return Err(Status::aborted(format!(
+                "another operation on {at} is in progress; try again later"
+            )));
         }
         let answer = call();
         lock(&self.busy).remove(at);
@@ -85,7 +90,9 @@ impl Driver {
         request.volume_capabilities.first().ok_or_else(|| missing("volume_capabilities"))?;
         Access::check(&request.volume_capabilities)?;
         if request.volume_content_source.is_some() {
-            return Err(Status::invalid_argument("a new volume is empty: leave dataSource out"));
+            return Err(Status::invalid_argument(
+                "dataSource is not supported, because new volumes are always empty: remove dataSource",
+            ));
         }
         let (size, attributes) =
             (Size::of(request.capacity_range.as_ref())?, asked::attributes(&request.parameters)?);

@@ -40,7 +40,7 @@ fn main() -> ExitCode {
 
 fn run(args: &Args) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
-        return Err("only root mounts and sets quotas: sudo kos csi".to_owned());
+        return Err("the driver needs root to mount volumes and set quotas; run `sudo kos csi`".to_owned());
     }
     let mount = std::path::absolute(&args.mount).map_err(|e| format!("{}: {e}", args.mount.display()))?;
     let socket = asked::socket(&args.endpoint)?;

@@ -31,7 +31,7 @@ fn look(path: &Path) -> Result<Found> {
     let found = fs::symlink_metadata(path).and_then(|found| Ok((statfs(path)?.f_type == FUSE, found)));
     match found {
         Ok((_, found)) if !found.is_dir() => {
-            Err(Status::failed_precondition(format!("{} is no directory", path.display())))
+            Err(Status::failed_precondition(format!("{} is not a directory", path.display())))
         }
         Ok((true, found)) => Ok(Found::Volume(found.dev(), found.ino())),
         Ok((false, _)) => Ok(Found::Directory),
@@ -42,7 +42,7 @@ fn look(path: &Path) -> Result<Found> {
 }
 
 fn found_as(volume: &File) -> Result<Found> {
-    let own = volume.metadata().map_err(|e| failed("the volume", e))?;
+    let own = volume.metadata().map_err(|e| failed("cannot stat the volume", e))?;
     Ok(Found::Volume(own.dev(), own.ino()))
 }
 
@@ -69,7 +69,7 @@ pub(crate) fn publish(volume: &File, target: &Path, asked: Access) -> Result<()>
             return Ok(());
         }
         Found::Volume(..) => {
-            let why = "has another volume, or this one with other options";
+            let why = "already has another volume mounted, or this volume with different options";
             return Err(Status::already_exists(format!("{} {why}", target.display())));
         }
     }

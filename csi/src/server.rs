@@ -67,7 +67,7 @@ pub(crate) async fn serve(listener: UnixListener, driver: Driver) -> io::Result<
                 http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service);
             // The kubelet hangs up after each call, in whatever way.
             if let Some(e) = served.await.err().filter(hyper::Error::is_parse) {
-                kos_types::log_line(format_args!("kos csi: a connection: {e}"));
+                kos_types::log_line(format_args!("kos csi: invalid request on a connection: {e}"));
             }
             drop(room);
         });
@@ -92,8 +92,10 @@ async fn route(server: Arc<Server>, request: hyper::Request<Incoming>) -> hyper:
         "Node/NodeUnpublishVolume" => answer(asked, Driver::unpublish).await,
         "Node/NodeGetVolumeStats" => answer(asked, Driver::stats).await,
         _ => {
-            answer(asked, |_, (): ()| Err::<(), _>(Status::unimplemented("the driver does not offer it")))
-                .await
+            answer(asked, |_, (): ()| {
+                Err::<(), _>(Status::unimplemented("the driver does not implement this method"))
+            })
+            .await
         }
     }
 }
@@ -125,13 +127,19 @@ impl<Asked: Send + 'static, Told: Send + 'static> UnaryService<Asked> for InThre
         let (server, call) = (Arc::clone(&self.server), self.call);
         Box::pin(async move {
             let room = Arc::clone(&server.calls).try_acquire_owned();
-            let room = room.map_err(|_| Status::unavailable(format!("{CALLS_MAX} calls wait for kosfs")))?;
+            let room = room.map_err(|_| {
+                Status::unavailable(format!(
+                    "{CALLS_MAX} calls are already waiting for kosfs; try again later"
+                ))
+            })?;
             let made = tokio::task::spawn_blocking(move || {
                 let _room = room;
                 call(&server.driver, request.into_inner())
             });
             let made = tokio::time::timeout(DEADLINE, made).await;
-            let made = made.map_err(|_| Status::deadline_exceeded("it goes on: ask again"))?;
+            let made = made.map_err(|_| {
+                Status::deadline_exceeded("the operation is still in progress; try again later")
+            })?;
             made.map_err(|e| Status::internal(e.to_string()))?.map(Response::new)
         })
     }

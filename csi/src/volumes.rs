@@ -71,7 +71,7 @@ impl Volumes {
             |root: &File| fstatfs(root).is_ok_and(|fs| fs.f_type == FUSE) && open_below(root, "mem").is_ok();
         let away = || {
             Status::unavailable(format!(
-                "kosfs does not answer at {}: kos status says why",
+                "kosfs is not responding at {}; run `kos status` to see why",
                 self.mount.display()
             ))
         };
@@ -89,7 +89,7 @@ impl Volumes {
         let foreign = || {
             let dir = self.mount.join(MADE);
             Status::failed_precondition(format!(
-                "{} is no directory that root alone writes: move it away",
+                "{} must be a directory that only root can write to; move it away",
                 dir.display()
             ))
         };
@@ -116,7 +116,7 @@ impl Volumes {
         };
         if !size.admits(bytes) || attributes.iter().map(is_so).collect::<Result<Vec<_>>>()?.contains(&false) {
             return Err(Status::already_exists(format!(
-                "{name} is there, with another size or other parameters"
+                "volume {name} already exists with a different size or different parameters"
             )));
         }
         all.sync_all().map_err(|e| failed(name, e))?;
@@ -157,7 +157,7 @@ fn make(all: &File, name: &str, bytes: u64, attributes: &[(String, &str)]) -> Re
         for (attribute, value) in attributes {
             fsetxattr(&volume, attribute, value.as_bytes(), XattrFlags::empty()).map_err(|e| match e {
                 Errno::INVAL => Status::invalid_argument(format!(
-                    "{attribute} is not {value:?}: sys/events says what it takes"
+                    "invalid value {value:?} for {attribute}; see sys/events on the mount for the valid values"
                 )),
                 e => failed(attribute, e),
             })?;

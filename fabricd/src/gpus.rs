@@ -25,7 +25,7 @@ pub fn find() -> Vec<Gpu> {
         return Vec::new();
     }
     let known = by_library().unwrap_or_else(|e| {
-        kos_types::log!("fabricd: GPUs: NVML: {e}; their memory is not known");
+        kos_types::log!("fabricd: cannot query the GPUs through NVML: {e}; their memory size is unknown");
         let files = names(ALL).into_iter().map(|bus| Path::new(ALL).join(bus).join("information"));
         files.filter_map(|file| Some((by_text(&fs::read_to_string(file).ok()?)?, false))).collect()
     });

@@ -87,7 +87,7 @@ impl Site {
     pub(crate) fn below<'a>(&self, path: &'a Path) -> io::Result<&'a Path> {
         path.strip_prefix(&self.mount).or_else(|_| path.strip_prefix(mounts::KOS)).map_err(|_| {
             let (path, mount) = (path.display(), self.mount.display());
-            io::Error::other(format!("{path}: reads, writes and image name what is below {mount}"))
+            io::Error::other(format!("{path}: paths in `reads`, `writes` and `image` must be under {mount}"))
         })
     }
 }
@@ -162,14 +162,16 @@ impl Means {
         if !missing.is_empty() {
             let missing = missing.join(", ");
             kos_types::log!(
-                "kos-kernels: no control groups for {missing}: jobs have the limits of processes instead"
+                "kos-kernels: no control groups for {missing}: jobs get per-process limits instead"
             );
         }
         if let Err(e) = &namespaces {
             kos_types::log!("kos-kernels: no namespaces ({e}): all jobs run in the light sandbox");
         }
         if let Err(e) = &landlock {
-            kos_types::log!("kos-kernels: no Landlock ({e}): jobs may open what their users may");
+            kos_types::log!(
+                "kos-kernels: no Landlock ({e}): jobs can open every file that their user can open"
+            );
         }
         let (has_namespaces, has_landlock) = (namespaces.is_ok(), landlock.is_ok());
         let kernel = kernel_program();
@@ -206,12 +208,12 @@ impl Means {
         }
         if task.image.is_some() {
             return Err(io::Error::other(
-                "an image takes the full sandbox, and this machine refuses namespaces",
+                "an image needs the full sandbox, but this machine does not allow namespaces",
             ));
         }
         if task.service.is_some() {
             return Err(io::Error::other(
-                "a service takes the full sandbox, and this machine refuses namespaces",
+                "a service needs the full sandbox, but this machine does not allow namespaces",
             ));
         }
         self.refresh_common(task)?;
@@ -326,7 +328,10 @@ impl Means {
             Cell::Light => Ok(program::run(task, self, false, &mut tell_why)),
             Cell::Full { group, network } => {
                 group.enter()?;
-                let door = step("its door", task.service.as_ref().map(door::open).transpose())?;
+                let door = step(
+                    "set up the service's port forwarding",
+                    task.service.as_ref().map(door::open).transpose(),
+                )?;
                 network.as_ref().map_or(Ok(()), |network| step("network", network.enter()))?;
                 // Before anything holds it back: it may have to be unpacked.
                 let image =
@@ -370,7 +375,7 @@ impl Means {
         let files = if self.has_landlock { Some(self.files(task, is_full)?) } else { None };
         if files.is_none() && task.is_narrowed() {
             return Err(io::Error::other(
-                "it names what it reads and writes, and this kernel cannot hold it to that: it has no Landlock",
+                "cannot enforce `reads` and `writes`: this machine's Linux kernel has no Landlock",
             ));
         }
         users::become_submitter(task)?;

@@ -201,7 +201,7 @@ impl Launcher {
             // These may be from before others were given the attempts.
             Order::Stop(_, Stop::Thaw | Stop::Ask) if has_lapsed => tell(ends, &News::Lapsed)?,
             Order::Start(_) if has_lapsed => {
-                return Err(io::Error::other("an attempt is given after the lease"));
+                return Err(io::Error::other("received an attempt after the agent's lease expired"));
             }
             Order::Start(mut task) => match self.start(&mut task) {
                 Ok(leader) => {

@@ -59,7 +59,7 @@ impl Native {
             report(Event::Gone);
         };
         let reader = thread::Builder::new().name("launcher".into()).spawn(reader);
-        let reader = Some(reader.map_err(|e| Error::io("launcher: thread", &e))?);
+        let reader = Some(reader.map_err(|e| Error::io("cannot start the launcher's reader thread", &e))?);
         Ok(Self { launcher, orders: Mutex::new(Some(orders)), reader, attempts })
     }
 
@@ -79,8 +79,9 @@ impl Native {
     }
 
     fn order(&self, order: &Order) -> Result<()> {
-        let mut line =
-            serde_json::to_vec(order).map_err(|e| Error::new(Kind::Invalid, format!("order: {e}")))?;
+        let mut line = serde_json::to_vec(order).map_err(|e| {
+            Error::new(Kind::Invalid, format!("cannot encode a request to the launcher: {e}"))
+        })?;
         line.push(b'\n');
         let mut orders = self.orders.lock().unwrap_or_else(PoisonError::into_inner);
         let pipe = orders.as_mut().ok_or_else(ended)?;
@@ -102,7 +103,7 @@ impl Native {
                 return Ok(status);
             }
             if began.elapsed() > END_DEADLINE {
-                eprintln!("kos-kernels: the launcher does not end within {END_DEADLINE:?}: killed");
+                eprintln!("kos-kernels: the launcher did not exit within {END_DEADLINE:?} and was killed");
                 self.launcher.kill()?;
                 return self.launcher.wait();
             }
@@ -112,7 +113,7 @@ impl Native {
 }
 
 fn ended() -> Error {
-    Error::new(Kind::Io, "launcher: it has ended")
+    Error::new(Kind::Io, "the launcher has exited")
 }
 
 fn read(ends: ChildStdout, attempts: &Attempts, report: &impl Fn(Event)) {

@@ -37,7 +37,7 @@ pub(crate) fn run(task: &Task, means: &Means, is_full: bool, tell_why: &mut File
     let interpreter = if is_missing { missing_interpreter(&means.program(program)) } else { None };
     let why = interpreter.map_or_else(
         || failed.to_string(),
-        |name| format!("its interpreter {name} is not there, or hidden from jobs"),
+        |name| format!("its interpreter {name} does not exist, or is hidden by the job's sandbox"),
     );
     // Nobody is left to be told that even this fails.
     let _ = write!(tell_why, "cannot start {program}: {why}");
@@ -67,7 +67,9 @@ fn become_job(task: &Task, means: &Means, is_full: bool) -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     rustix::process::umask(Mode::from_raw_mode(0o022));
     let begun = std::env::set_current_dir(&task.cwd);
-    begun.map_err(|e| io::Error::new(e.kind(), format!("in {}: {e}", task.cwd.display())))?;
+    begun.map_err(|e| {
+        io::Error::new(e.kind(), format!("cannot enter the directory {}: {e}", task.cwd.display()))
+    })?;
     rustix::stdio::dup2_stdout(append_to(&task.stdout)?)?;
     rustix::stdio::dup2_stderr(append_to(&task.stderr)?)?;
     // Of another machine's users.
@@ -108,7 +110,7 @@ fn append_to(path: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = rustix::fs::open(path, flags, Mode::empty())?;
     if FileType::from_raw_mode(rustix::fs::fstat(&file)?.st_mode) != FileType::RegularFile {
-        return Err(io::Error::other(format!("{} is no regular file", path.display())));
+        return Err(io::Error::other(format!("{} is not a regular file", path.display())));
     }
     rustix::fs::fcntl_setfl(&file, OFlags::APPEND)?;
     Ok(file)

@@ -98,11 +98,11 @@ fn pages_fit_each_screen_and_tell_what_is_wrong() {
     browser.shows("Current memory");
     browser.look("ranks");
     browser.open(&format!("{ADDRESS}/jobs/{service}"));
-    browser.shows("2 of 2 copies are healthy");
+    browser.shows("2 of 2 replicas are healthy");
     browser.shows(node.sh("ann", &format!("cat jobs/{service}/address")).trim_end());
     browser.look("service");
     browser.open(ADDRESS);
-    browser.shows("2 of 2 copies are healthy");
+    browser.shows("2 of 2 replicas are healthy");
     browser.until("document.querySelectorAll('.plot canvas').length >= 3");
 
     for (width, colours) in [(1280, "light"), (390, "dark")] {

@@ -100,7 +100,8 @@ fn of(device: &Device<'_>) -> Now {
     ];
     let numbers = numbers.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
     let is_divided = device.mig_mode().is_ok_and(|mode| mode.current != 0);
-    let divided = is_divided.then(|| "left_out it is in MIG mode: nvidia-smi -mig 0".to_owned());
+    let divided =
+        is_divided.then(|| "left_out it is in MIG mode; to use it, run nvidia-smi -mig 0".to_owned());
     let programs = device.running_compute_processes().unwrap_or_default().into_iter().map(|program| {
         let user = fs::metadata(format!("/proc/{}", program.pid)).map_or(0, |process| process.uid());
         let bytes = match program.used_gpu_memory {
@@ -120,7 +121,10 @@ pub fn drain(state: &Path, minor: u32, drains: bool) -> Result<()> {
     let failed = |e: io::Error| Error::io("GPU memory", &e);
     let socket = socket(state).map_err(failed)?;
     if !socket.exists() {
-        return Err(Error::new(Kind::NotFound, "GPU memory: nobody holds any here: kos up --tier-gpu"));
+        return Err(Error::new(
+            Kind::NotFound,
+            "this machine has no GPU memory tier; enable it with `kos up --tier-gpu`",
+        ));
     }
     let order = if drains { "drain" } else { "undrain" };
     gpu_memory::ask(&socket, &format!("{order} {minor}")).map_err(failed)

@@ -58,10 +58,13 @@ type Words = Outbox<Json<Answer>>;
 fn join(workers: &Workers, line: &Line, lease: Duration) -> Result<(u64, Words)> {
     let Json(about) = line.receive::<Json<About>>()?;
     if about.name.is_empty() || about.name.contains(['/', '\0']) {
-        return Err(Error::new(Kind::Invalid, format!("agent: {:?} is no name for a directory", about.name)));
+        return Err(Error::new(
+            Kind::Invalid,
+            format!("invalid agent name {:?}: it must be usable as a directory name", about.name),
+        ));
     }
     if lease.is_zero() {
-        return Err(Error::new(Kind::Busy, "another machine may lead"));
+        return Err(Error::new(Kind::Busy, "this node may no longer be the leader"));
     }
     let outbox = line.outbox()?;
     let (is_far, measures) = (line.is_remote(), about.measures);

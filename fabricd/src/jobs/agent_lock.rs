@@ -28,7 +28,7 @@ fn open(state: &Path, name: &str) -> Result<File> {
 fn try_lock(file: &File, how: FlockOperation) -> Result<bool> {
     match flock(file, how) {
         Err(Errno::WOULDBLOCK) => Ok(false),
-        other => other.map(|()| true).map_err(|e| Error::io("an agent's lock", &e.into())),
+        other => other.map(|()| true).map_err(|e| Error::io("cannot access an agent's lock file", &e.into())),
     }
 }
 
@@ -45,7 +45,8 @@ pub fn take(state: &Path, name: &str) -> Result<Option<File>> {
         }
         thread::sleep(POLL);
     }
-    fcntl_setfd(&file, FdFlags::empty()).map_err(|e| Error::io("an agent's lock", &e.into()))?;
+    fcntl_setfd(&file, FdFlags::empty())
+        .map_err(|e| Error::io("cannot access an agent's lock file", &e.into()))?;
     Ok(Some(file))
 }
 
@@ -58,7 +59,7 @@ pub fn await_end(state: &Path, name: &str) -> Result<()> {
     loop {
         match flock(&file, FlockOperation::LockExclusive) {
             Err(Errno::INTR) => {}
-            other => return other.map_err(|e| Error::io("an agent's lock", &e.into())),
+            other => return other.map_err(|e| Error::io("cannot access an agent's lock file", &e.into())),
         }
     }
 }

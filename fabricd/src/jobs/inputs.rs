@@ -101,7 +101,7 @@ impl Inputs {
         let (mut places, mut names) = (Vec::new(), 0);
         // Without any the job begins anywhere.
         let paths = finder.inputs(spec, &job.dropped).unwrap_or_else(|e| {
-            kos_types::log!("fabricd: jobs: what job {} reads: {e}", job.id.0);
+            kos_types::log!("fabricd: jobs: cannot find the inputs of job {}: {e}", job.id.0);
             Vec::new()
         });
         for path in paths {
@@ -127,7 +127,7 @@ impl Inputs {
             || {
                 // As if nothing were there.
                 let found = finder.sealed(&key.0).unwrap_or_else(|e| {
-                    kos_types::log!("fabricd: jobs: what lies at {}: {e}", key.0);
+                    kos_types::log!("fabricd: jobs: cannot list the sealed files at {}: {e}", key.0);
                     Default::default()
                 });
                 (Instant::now(), found.names, found.files.into())
@@ -205,7 +205,7 @@ impl Inputs {
         if node == NodeId::FIRST {
             files.for_each(|ino| self.node.copies.want(ino));
         } else if let Err(e) = self.node.near.want(&*self.node.db, files, node, Why::Opened) {
-            return kos_types::log!("fabricd: jobs: copies of what job {} reads: {e}", job.0);
+            return kos_types::log!("fabricd: jobs: cannot cache the inputs of job {}: {e}", job.0);
         }
         self.changed.set(Instant::now());
         let machine = self.machine(node);

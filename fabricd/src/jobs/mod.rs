@@ -91,7 +91,7 @@ impl Runner {
                 let began = Instant::now();
                 let (left, took) = (work.round(), began.elapsed());
                 let left = left.unwrap_or_else(|e| {
-                    kos_types::log!("fabricd: jobs: {e}; it goes on in {PERIOD:?}");
+                    kos_types::log!("fabricd: jobs: {e}; retrying in {PERIOD:?}");
                     thread::sleep(PERIOD);
                     PERIOD
                 });
@@ -104,7 +104,11 @@ impl Runner {
             work.finish();
         };
         let thread = thread::Builder::new().name("jobs".into()).spawn(run);
-        Ok(Self { node, stop, thread: Some(thread.map_err(|e| Error::io("jobs: thread", &e))?) })
+        Ok(Self {
+            node,
+            stop,
+            thread: Some(thread.map_err(|e| Error::io("cannot start the job runner thread", &e))?),
+        })
     }
 }
 
@@ -113,7 +117,7 @@ impl Drop for Runner {
         self.stop.store(true, Ordering::SeqCst);
         self.node.jobs_changed.increase();
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            kos_types::log!("fabricd: the jobs' runner panicked");
+            kos_types::log!("fabricd: the job runner panicked");
         }
     }
 }

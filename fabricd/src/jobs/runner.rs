@@ -218,14 +218,14 @@ impl Work {
     fn lose_awaited(&mut self, is_lost: impl Fn(&Awaited) -> bool) {
         let mut lost = BTreeMap::<String, usize>::new();
         for (_, Awaited { run, worker, .. }) in self.awaited.extract_if(.., |_, run| is_lost(run)) {
-            self.over.push_back(Outcome::Lost(attempt(&run), "its worker ended"));
+            self.over.push_back(Outcome::Lost(attempt(&run), "its worker was lost"));
             *lost.entry(worker).or_default() += 1;
         }
         lost.into_iter().for_each(|(name, count)| self.tell_of_loss(&name, count));
     }
 
     fn tell_of_loss(&self, name: &str, count: usize) {
-        self.node.events.add("worker", &format!("{name} is gone, and {count} attempts with it"));
+        self.node.events.add("worker", &format!("{name} is gone; running attempts lost: {count}"));
     }
 
     /// What it runs goes on until it is back, or has ended.
@@ -245,7 +245,7 @@ impl Work {
         let its = self.runs.values().filter(|given| given.worker == id).map(|given| attempt(&given.run));
         let its: Vec<_> = its.collect();
         self.tell_of_loss(&worker.about.name, its.len());
-        self.over.extend(its.into_iter().map(|attempt| Outcome::Lost(attempt, "its worker ended")));
+        self.over.extend(its.into_iter().map(|attempt| Outcome::Lost(attempt, "its worker was lost")));
     }
 
     /// Have services answer by their healthy copies, and end those that newer ones have replaced.
@@ -447,7 +447,8 @@ impl Work {
         for (job, index, worker) in &started {
             let attempt = Attempt { job: job.id.0, task: *index, number: job.attempt };
             if synced.is_err() {
-                self.over.push_back(Outcome::Lost(attempt, "its start could not be logged"));
+                self.over
+                    .push_back(Outcome::Lost(attempt, "its start could not be recorded in the metadata"));
             } else {
                 self.begin(job, attempt, worker);
             }
@@ -584,7 +585,7 @@ impl Work {
                 _ if is_lost && run.asked_ms.is_none() => (
                     EXIT_LOST,
                     Cause::Lost,
-                    "its machine's mount was given up, with what it wrote last".to_owned(),
+                    "the mount on its machine was fenced, so its last writes may be lost".to_owned(),
                 ),
                 Err(e) => (exit.max(1), Cause::Itself, format!("its files could not be flushed: {e}")),
                 // A cancelled one says so itself.
@@ -592,7 +593,9 @@ impl Work {
                     (exit, Cause::Time, "its time was over".to_owned())
                 }
                 // However it ended: one that saves what it has and exits with 0 is not done.
-                Ok(()) if run.gives_way => (exit, Cause::Preempted, "it gave way to others".to_owned()),
+                Ok(()) if run.gives_way => {
+                    (exit, Cause::Preempted, "it was preempted by other jobs".to_owned())
+                }
                 Ok(()) => {
                     let entry = self.active.jobs.get(&id(attempt).0);
                     let (cause, reason) = self.services.why_ended(attempt, entry, (exit, reason));

@@ -151,7 +151,7 @@ impl Schedule {
         let waits = |task: &ScheduledTask| task.request.job == job.id && task.state == State::Queued;
         let next = self.tasks.iter().position(waits).filter(|_| job.state == JobState::Running);
         let why = next.and_then(|at| self.why_at(at));
-        said.clone() + &why.map(|why| format!("\na copy waits: {why}")).unwrap_or_default()
+        said.clone() + &why.map(|why| format!("\na replica is waiting: {why}")).unwrap_or_default()
     }
 
     /// The same of a job that the last round knew.

@@ -215,19 +215,21 @@ impl Services {
     fn describe(&self, port: u16, line: &Line<'_>, workers: &[Worker], schedule: &mut Schedule) {
         let deaf = |worker: &Worker| {
             let (_, why) = worker.serving.as_ref()?.deaf.iter().find(|(own, _)| *own == port)?;
-            Some(format!("\nits address leads nowhere on {}: {why}", worker.about.name))
+            Some(format!("\nthe service address is unavailable on {}: {why}", worker.about.name))
         };
         let deaf: String = workers.iter().filter_map(deaf).collect();
         let ids = || line.iter().filter(|(entry, _)| !entry.job.cancel).map(|(entry, _)| entry.job.id);
         for (entry, copies) in line {
             let (id, version) = (entry.job.id, self.version(entry, copies, workers));
             let others = match (ids().next(), ids().next_back()) {
-                (_, Some(new)) if new > id => format!("; job {} is to take its place", new.0),
-                (Some(old), _) if old < id => format!("; it is to take the place of job {}", old.0),
+                (_, Some(new)) if new > id => format!("; job {} is replacing this job", new.0),
+                (Some(old), _) if old < id => format!("; this job is replacing job {}", old.0),
                 _ => String::new(),
             };
             let (healthy, wanted) = (version.count(Standing::Healthy), version.wanted);
-            schedule.services.insert(id, format!("\n{healthy} of {wanted} copies are healthy{others}{deaf}"));
+            schedule
+                .services
+                .insert(id, format!("\n{healthy} of {wanted} replicas are healthy{others}{deaf}"));
         }
     }
 
@@ -250,14 +252,17 @@ impl Services {
     ) -> (Cause, String) {
         let stays = entry.is_some_and(|entry| entry.port.is_some() && !entry.job.cancel);
         match self.ends(attempt) {
-            Some(End::Replaced) => (Cause::Preempted, "it left for a newer version".to_owned()),
-            Some(End::Unhealthy) => (Cause::Itself, "it was not healthy any more".to_owned()),
-            Some(End::NeverHealthy) => {
-                (Cause::Itself, format!("it was not healthy within {} minutes", STARTS_WITHIN.as_secs() / 60))
+            Some(End::Replaced) => {
+                (Cause::Preempted, "it was replaced by a newer version of the service".to_owned())
             }
+            Some(End::Unhealthy) => (Cause::Itself, "it stopped passing its health check".to_owned()),
+            Some(End::NeverHealthy) => (
+                Cause::Itself,
+                format!("it did not pass its health check within {} minutes", STARTS_WITHIN.as_secs() / 60),
+            ),
             // With a reason it has failed, and begins again.
             None if stays && exit == 0 && reason.is_empty() => {
-                (Cause::Itself, "it ended, and a service is to stay".to_owned())
+                (Cause::Itself, "the program exited, but a service must keep running".to_owned())
             }
             None => (Cause::Itself, reason),
         }

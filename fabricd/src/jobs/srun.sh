@@ -102,7 +102,7 @@ tasks=${SLURM_NTASKS:-1} cpus=1 nodes='' per_node='' only='' without_nodes='' re
 append='' label='' overcommit='' kills='' output='' error='' input='' mpi=none
 
 count() { # OPTION VALUE
-    [[ $2 =~ ^[1-9][0-9]{0,8}$ ]] || fail "--$1=$2: a number"
+    [[ $2 =~ ^[1-9][0-9]{0,8}$ ]] || fail "--$1=$2: expected a positive number"
     echo "$2"
 }
 
@@ -114,13 +114,13 @@ set_option() { # NAME VALUE
     nodes)
         nodes=${2%%-*}
         if ! [[ $2 =~ ^[1-9][0-9]{0,5}(-[0-9]+)?$ && $nodes -le ${#machines[@]} ]]; then
-            fail "--nodes=$2: the job runs on ${#machines[@]}"
+            fail "--nodes=$2: the job's node count is ${#machines[@]}"
         fi
         ;;
     nodelist) only=$2 ;;
     exclude) without_nodes=$2 ;;
     relative) relative=$2 ;;
-    jobid) [ "$2" = "$job" ] || fail "--jobid=$2: steps are of the job that calls srun, which is ${job:-none}" ;;
+    jobid) [ "$2" = "$job" ] || fail "--jobid=$2: srun can start steps only in the job that calls it (${job:-none})" ;;
     chdir) cd -- "$2" || exit ;;
     output) output=$2 ;;
     error) error=$2 ;;
@@ -135,7 +135,7 @@ set_option() { # NAME VALUE
         local words word
         IFS=, read -ra words <<<"$2"
         for word in "${words[@]}"; do
-            [[ $word = ALL || $word = ?*=* ]] || fail "--export=$word: ALL, or NAME=VALUE"
+            [[ $word = ALL || $word = ?*=* ]] || fail "--export=$word: expected ALL or NAME=VALUE"
             [ "$word" = ALL ] || export "${word?}"
         done
         ;;
@@ -154,10 +154,10 @@ while [ $# -gt 0 ]; do
     if [[ $word = --*=* ]]; then
         name=${name%%=*} value=${word#*=}
     fi
-    name=$(long "$name") || fail "$word: not taken here, as it might change the result"
+    name=$(long "$name") || fail "$word: this option is not supported, and ignoring it could change the result"
     if [[ " ${with_value//$'\n'/ } " = *" $name "* ]]; then
         if [[ -z $value && $word != --*=* ]]; then
-            [ $# -gt 0 ] || fail "$word wants a value"
+            [ $# -gt 0 ] || fail "$word needs a value"
             value=$1
             shift
         fi
@@ -169,10 +169,10 @@ while [ $# -gt 0 ]; do
     set_option "$name" "$value"
 done
 
-[ -n "$job" ] || fail "it starts the steps of a job: call it in a script, and submit that with kos submit"
-[ $# -gt 0 ] || fail "which program? srun [OPTION…] PROGRAM [ARG…]"
+[ -n "$job" ] || fail "srun works only inside a job: call it in a script, and submit the script with kos submit"
+[ $# -gt 0 ] || fail "no program was given; usage: srun [OPTION…] PROGRAM [ARG…]"
 type -P -- "$1" >/dev/null || { echo "srun: error: $1: no such program" >&2 && exit 127; }
-[[ $tasks = 1 || $mpi = none ]] || fail "--mpi=$mpi: it does not connect the processes of MPI: mpirun PROGRAM does"
+[[ $tasks = 1 || $mpi = none ]] || fail "--mpi=$mpi: srun cannot launch MPI programs: use mpirun PROGRAM"
 
 # Which machines it is for, and how many tasks each has: as many as another, or one more for the first ones.
 if [ "${KOS_STEP:-}" ]; then
@@ -185,7 +185,7 @@ else
         chosen+=("$at")
     done
     wanted=${nodes:-$((tasks < ${#chosen[@]} ? tasks : ${#chosen[@]}))}
-    ((wanted > 0 && wanted <= ${#chosen[@]})) || fail "the job has no such machines: it runs on ${machines[*]}"
+    ((wanted > 0 && wanted <= ${#chosen[@]})) || fail "the job does not have the requested machines: it runs on ${machines[*]}"
     chosen=("${chosen[@]:0:wanted}")
     [ -z "$per_node" ] || [ "$given" ] || tasks=$((per_node * wanted))
     ((tasks >= wanted)) || fail "$tasks tasks are too few for $wanted machines"
@@ -196,7 +196,7 @@ share() { # NODE: its tasks
 }
 most=$(share 0)
 ((most * cpus <= cores)) || [ "$overcommit" ] ||
-    fail "$most tasks of $cpus cores want more than the $cores of the job: #SBATCH --ntasks=$tasks --cpus-per-task=$cpus"
+    fail "$most tasks of $cpus cores need more than the job's $cores cores: add #SBATCH --ntasks=$tasks --cpus-per-task=$cpus"
 
 names=''
 for at in "${chosen[@]}"; do names+=${names:+,}${machines[at]}; done
@@ -226,7 +226,7 @@ file() { # PATTERN RANK
         x) value=${SLURM_JOB_NAME:-} ;;
         u) value=${USER:-} ;;
         %) value=% ;;
-        *) fail "${BASH_REMATCH[0]}: known are %t %j %J %A %a %n %s %N %x %u, or %% for a percent sign" ;;
+        *) fail "${BASH_REMATCH[0]}: unknown % pattern; use %t %j %J %A %a %n %s %N %x %u, or %% for a percent sign" ;;
         esac
         [[ -z ${BASH_REMATCH[2]} || ! $value =~ ^[0-9]+$ ]] || printf -v value "%0${BASH_REMATCH[2]}d" "$value"
         name+=${BASH_REMATCH[1]}$value rest=${BASH_REMATCH[4]}
@@ -298,7 +298,7 @@ far() { # NODE FIRST: the tasks of another machine
     until [ -e "$at.status" ]; do
         [ -e "$at.took" ] || ((SECONDS - began < 30)) || {
             kill -KILL "$lasts"
-            fail "${machines[chosen[$1]]} does not begin the step"
+            fail "${machines[chosen[$1]]} did not start the step"
         }
         pause
     done
@@ -347,7 +347,7 @@ if [[ $count != 1 || -z $own ]] && [ -z "${KOS_STEP:-}" ]; then
     step=0
     mkdir -p "$steps"
     until mkdir "$steps/$step" 2>/dev/null; do
-        ((++step < 100000)) || fail "$steps: a step cannot be written there"
+        ((++step < 100000)) || fail "cannot create the step's directory in $steps"
     done
     printf '%s\0' "${words[@]}" >"$steps/$step/words"
     env -0 >"$steps/$step/environment"

@@ -151,7 +151,7 @@ impl Workers {
         let drained = match fs::read_to_string(state.join(DRAINED)) {
             Ok(text) => text.lines().map(str::to_owned).collect(),
             Err(e) if e.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
-            Err(e) => return Err(Error::io("drained workers", &e)),
+            Err(e) => return Err(Error::io("cannot access the list of drained workers", &e)),
         };
         let table = Mutex::new(Table { drained, ..Table::default() });
         Ok(Self { jobs_changed, table, state, expected, resumes, has_kernels: AtomicBool::new(false) })
@@ -173,11 +173,14 @@ impl Workers {
         make: impl FnOnce() -> Arc<dyn Remote>,
     ) -> Result<u64> {
         if !self.resumes && !is_far && !about.running.is_empty() {
-            return Err(Error::new(Kind::Stale, "the mount of what it runs is gone"));
+            return Err(Error::new(Kind::Stale, "the mount that the agent's jobs were using is gone"));
         }
         let mut table = self.table();
         if table.present.contains_key(&about.name) || table.present.len() >= WORKERS_MAX {
-            let what = format!("worker {}: its name is in use, or {WORKERS_MAX} are there", about.name);
+            let what = format!(
+                "cannot register worker {}: the name is in use, or the limit of {WORKERS_MAX} workers has been reached",
+                about.name
+            );
             return Err(Error::new(Kind::Busy, what));
         }
         table.last += 1;
@@ -378,7 +381,7 @@ impl Workers {
         let new = file.with_extension("new");
         fs::write(&new, text)
             .and_then(|()| fs::rename(&new, &file))
-            .map_err(|e| Error::io("drained workers", &e))?;
+            .map_err(|e| Error::io("cannot access the list of drained workers", &e))?;
         table.drained = drained;
         drop(table);
         self.jobs_changed.increase();

@@ -95,17 +95,17 @@ impl Confined {
         regions: &[u8],
         keeps: bool,
     ) -> Result<()> {
-        let bad = || Error::new(Kind::Invalid, "confine: the numbers of regions");
+        let bad = || Error::new(Kind::Invalid, "confine: invalid process or list of inode numbers");
         let refused = |why: &str| Err(Error::new(Kind::NotPermitted, format!("confine: {why}")));
         if uid != 0 && uid != rustix::process::geteuid().as_raw() {
-            return refused("only for the mount's own jobs");
+            return refused("only root and the mount's owner may confine a job");
         }
         let text = std::str::from_utf8(regions).map_err(|_| bad())?;
         let own =
             text.split(' ').map(|ino| ino.parse().map(Ino).map_err(|_| bad())).collect::<Result<Vec<_>>>()?;
         let namespace = namespace(pid).filter(|_| own.len() <= REGIONS_MAX).ok_or_else(bad)?;
         if Some(namespace) == self::namespace(std::process::id()) {
-            return refused("not the machine's own processes");
+            return refused("the process is not in a job's namespace");
         }
         let _one_at_a_time = lock(&self.adding);
         let mut jobs = self.jobs();
@@ -117,7 +117,7 @@ impl Confined {
             }
         }
         if jobs.contains_key(&namespace) {
-            return refused("it is already");
+            return refused("the job is already confined");
         }
         let job = Job { first: pid, own };
         let (name, value) = (kept(namespace), job.to_text().into_bytes());
@@ -184,7 +184,7 @@ impl Confined {
         if at == ino && fabric.attr(ino)?.nlink == 0 {
             return Ok(());
         }
-        Err(Error::new(Kind::NotPermitted, "the job does not name this region in its writes"))
+        Err(Error::new(Kind::NotPermitted, "the job does not list this file in its `writes`"))
     }
 }
 

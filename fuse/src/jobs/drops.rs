@@ -76,7 +76,10 @@ impl Drops {
             idle.into_iter().filter(|&ino| is_gone(ino)).for_each(|ino| drop(self.take(ino)));
         }
         if self.count.load(Ordering::Relaxed) >= DROPS_MAX {
-            return Err(Error::new(Kind::Busy, "jobs: too many files are being dropped"));
+            return Err(Error::new(
+                Kind::Busy,
+                "jobs: too many job files are being submitted at once; try again later",
+            ));
         }
         Ok(())
     }

@@ -39,7 +39,7 @@ pub(crate) fn check_place(dir: Ino, kind: FileKind, mode: u32) -> Result<u32> {
         return Ok(mode);
     }
     if dir != JOBS || kind != FileKind::File || mode & SUID_SGID != 0 {
-        return Err(not_permitted("jobs: only plain files are dropped, into jobs/ itself"));
+        return Err(not_permitted("jobs: only regular files can be submitted, directly into jobs/"));
     }
     Ok(mode & !WRITABLE_BY_OTHERS)
 }
@@ -50,7 +50,10 @@ pub(crate) fn check_name(name: &[u8]) -> Result<()> {
         return Err(Error::new(Kind::NameTooLong, "jobs: the name is too long"));
     }
     if name.iter().all(u8::is_ascii_digit) {
-        return Err(Error::new(Kind::Invalid, "jobs: a number names a job's directory"));
+        return Err(Error::new(
+            Kind::Invalid,
+            "jobs: a number is reserved for a job ID; choose another name",
+        ));
     }
     Ok(())
 }
@@ -61,12 +64,12 @@ pub(crate) fn check_file(attr: &Attr, submitter: &Submitter) -> Result<()> {
         return Err(not_permitted("the file belongs to another user: copy it instead"));
     }
     if attr.kind != FileKind::File || attr.mode & SUID_SGID != 0 {
-        return Err(not_permitted("a job is a plain file without setuid and setgid bits"));
+        return Err(not_permitted("a job file must be a regular file without the setuid and setgid bits"));
     }
     // A group with its user's own number is his alone, as distributions make one for each user.
     let by_others = if attr.gid == attr.uid { 0o002 } else { WRITABLE_BY_OTHERS };
     if attr.mode & by_others != 0 {
-        return Err(not_permitted("others may write the file: chmod go-w"));
+        return Err(not_permitted("other users can write to the job file: run chmod go-w on it"));
     }
     Ok(())
 }

@@ -43,18 +43,19 @@ pub(crate) fn refused(file: &str, text: &str, has_warps: bool) -> Option<String>
     let words = Words::of(text)?;
     let has_shared = words.find(0..words.len(), "__shared__").is_some();
     let why = |at: usize| match words.get(at) {
-        "__constant__" if words.get(words.until(at..words.len(), &["=", "{", ";"])) == ";" => {
-            Some("it has no value, and no host program gives it one: write it here, or make it an argument")
-        }
+        "__constant__" if words.get(words.until(at..words.len(), &["=", "{", ";"])) == ";" => Some(
+            "the variable has no initializer, and no host program can set it: initialize it here, or make \
+             it an argument",
+        ),
         "extern" if words.get(at + 1) == "__shared__" => {
-            Some("no launch says how much shared memory: write the size here")
+            Some("dynamic shared memory is not supported: declare the array with a fixed size")
         }
         "volatile" if has_shared && !has_warps => Some(
-            "beside __shared__ it is how threads of a warp meet, and processors have no warps: say device = \"gpu\", \
-             or leave volatile out and put __syncthreads() between",
+            "together with __shared__, this relies on warps, and CPUs have no warps: set device = \"gpu\", \
+             or remove volatile and synchronize with __syncthreads()",
         ),
         word if !has_warps && OF_WARPS.iter().any(|of_warps| word.starts_with(of_warps)) => {
-            Some("processors have no warps: say device = \"gpu\"")
+            Some("CPUs have no warps: set device = \"gpu\"")
         }
         _ => None,
     };
@@ -78,7 +79,8 @@ mod tests {
         let constant = "// __constant__ float no;\n__constant__ float SOME[2] = {1, 2}, HALF{0.5f};\n__constant__ float c[3];\n";
         for has_warps in [false, true] {
             assert!(
-                said(constant, has_warps).starts_with("k.cu:3: error: __constant__: it has no value"),
+                said(constant, has_warps)
+                    .starts_with("k.cu:3: error: __constant__: the variable has no initializer"),
                 "{constant}"
             );
             assert!(said("/* a\n\n */ extern __shared__ float s[];", has_warps).starts_with("k.cu:3: "));
@@ -86,7 +88,9 @@ mod tests {
         let sum = "__shared__ float s[64];\n# 40 \"k.cu\"\nvoid sum(volatile float *s) { s[0] += s[32]; }";
         assert!(said(sum, false).starts_with("k.cu:40: error: volatile: "));
         assert_eq!(said(sum, true), "");
-        assert!(said("x = __shfl_down_sync(-1, x, 1);", false).contains("__shfl_down_sync: processors"));
+        assert!(
+            said("x = __shfl_down_sync(-1, x, 1);", false).contains("__shfl_down_sync: CPUs have no warps")
+        );
         assert_eq!(said("void wait(volatile int *x) { while (*x) {} }", false), "", "no shared memory");
     }
 

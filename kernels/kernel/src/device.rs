@@ -18,7 +18,7 @@ impl Wish {
             Some("auto") => Ok(Self::Auto),
             Some("cpu") => Ok(Self::Cpu),
             Some("gpu") => Ok(Self::Gpu),
-            _ => Err(Failed::new(format!("KOS_DEVICE={}: auto, cpu or gpu", word.display()))),
+            _ => Err(Failed::new(format!("KOS_DEVICE={}: expected auto, cpu or gpu", word.display()))),
         }
     }
 }
@@ -30,7 +30,7 @@ pub(super) fn is_gpu(wish: Wish, has_gpu: bool, has_cuda: bool) -> Result<bool, 
         Wish::Cpu => Ok(false),
         Wish::Gpu if has_cuda => Ok(true),
         Wish::Gpu => Err(Failed::new(
-            "device = \"gpu\", and this kernel has no source in CUDA C, so it runs on processors only: say device = \"auto\"",
+            "device = \"gpu\" needs CUDA C source, but this kernel runs only on CPUs: set device = \"auto\"",
         )),
     }
 }

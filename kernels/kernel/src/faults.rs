@@ -1,8 +1,8 @@
 //! A kernel that reaches outside of its regions ends by a signal; this says what the signal means.
 
 const SAID: &[u8] =
-    b"kernel: it touched memory outside of its regions (or wrote to one that is direction = \"in\"), \
-                      or divided by zero\n";
+    b"kernel: the kernel accessed memory outside its files, wrote to a file with direction = \"in\", or \
+     divided by zero\n";
 
 /// Say a line when the process is about to end by such a signal.
 pub(super) fn tell() {

@@ -75,7 +75,7 @@ impl Launch {
         let extents = |word: &str| {
             let all: Option<Vec<u32>> = word.split(',').map(|extent| extent.parse().ok()).collect();
             all.and_then(|all| all.try_into().ok())
-                .ok_or_else(|| Failed::new(format!("{word}: three numbers are wanted, as 4096,1,1")))
+                .ok_or_else(|| Failed::new(format!("{word}: expected three numbers, such as 4096,1,1")))
         };
         let grid = if grid == "-" { None } else { Some(extents(grid)?) };
         let number = |name| std::env::var(name).ok()?.parse().ok();
@@ -91,7 +91,7 @@ impl Launch {
             device::is_gpu(device::Wish::of_job()?, false, false)?;
             wasm::refuse_fuel()?;
             if self.part.is_some() {
-                return Err(Failed::new("built-in kernels run in one part: leave parts out"));
+                return Err(Failed::new("a built-in kernel cannot be split: remove `parts`"));
             }
             let values = Values::of(&kernel.parameters, &self.arguments)?;
             (kernel.run)(&values)?;
@@ -110,7 +110,8 @@ impl Launch {
         let share = self.part.map(|part| {
             let axis = kernel.manifest.split.ok_or_else(|| {
                 Failed::new(
-                    "it runs in one part: kernel.toml does not say that its blocks write apart along an axis, as split = \"x\"",
+                    "this kernel cannot be split: remove `parts`, or declare in kernel.toml an axis along \
+                     which blocks write to separate ranges, such as split = \"x\"",
                 )
             })?;
             Ok((part, axis))
@@ -119,7 +120,9 @@ impl Launch {
     }
 
     fn blocks(&self) -> Result<[u32; 3], Failed> {
-        self.grid.ok_or_else(|| Failed::new("how many blocks? Say grid = [BLOCKS] or threads = COUNT"))
+        self.grid.ok_or_else(|| {
+            Failed::new("the number of blocks is missing: set grid = [BLOCKS] or threads = COUNT")
+        })
     }
 }
 

@@ -114,19 +114,21 @@ impl Manifest {
                 && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
         };
         if !is_word(&manifest.entry) {
-            return Err(format!("entry = {:?}: the name of a function is wanted", manifest.entry));
+            return Err(format!("entry = {:?}: expected a function name", manifest.entry));
         }
         // Lines of checksums have them as they are.
         let is_name =
             |file: &str| !file.is_empty() && !file.contains(|c: char| c.is_control() || "/\\".contains(c));
         if let Some(file) = manifest.source.files().find(|file| !is_name(file)) {
-            return Err(format!("source {file:?}: the name of a file beside kernel.toml is wanted"));
+            return Err(format!(
+                "source {file:?}: expected the name of a file in the same directory as kernel.toml"
+            ));
         }
         for parameter in &manifest.arguments {
             let name = &parameter.name;
             if parameter.direction.is_none() && !parameter.shape.is_empty() {
                 return Err(format!(
-                    "{name} has a shape, so it is a region: say direction = \"in\", \"out\" or \"inout\""
+                    "{name} has a shape, so it is a file argument: set direction = \"in\", \"out\" or \"inout\""
                 ));
             }
             for extent in &parameter.shape {
@@ -136,7 +138,7 @@ impl Manifest {
                         && !matches!(other.kind, Number::F32 | Number::F64)
                 };
                 if matches!(extent, Extent::Name(_)) && !manifest.arguments.iter().any(is_count) {
-                    return Err(format!("shape of {name}: {extent:?} is no argument that is a whole number"));
+                    return Err(format!("shape of {name}: {extent:?} is not an integer argument"));
                 }
             }
         }

@@ -103,18 +103,18 @@ fn find(name: &str) -> Result<Kernel, Failed> {
     let is_version = version.bytes().all(|byte| byte.is_ascii_hexdigit()) && !name.ends_with('@');
     if own.starts_with('.') || own.contains('/') || own.is_empty() || !is_version {
         return Err(Failed::new(format!(
-            "{name:?}: the name of a kernel is one of /kos/kernels/, or NAME@VERSION"
+            "{name:?}: expected the name of a kernel in /kos/kernels/, or NAME@VERSION"
         )));
     }
     let mut kept = if version.is_empty() { Vec::new() } else { kept(name) };
     let place = kept.pop().unwrap_or_else(|| dir().join(own));
     if !kept.is_empty() {
-        return Err(Failed::new(format!("{name}: there are several such versions: say more digits")));
+        return Err(Failed::new(format!("{name}: several versions match: give more digits")));
     }
     let kernel = Kernel::read(own, place)?;
     if !kernel.version().starts_with(version) {
         let why = format!(
-            "{name}: you have launched no such version lately, and {own} is @{} now",
+            "{name}: this version is not among those that you ran recently; the current version of {own} is @{}",
             kernel.version()
         );
         return Err(Failed::new(why));
@@ -145,7 +145,10 @@ impl Kernel {
             found => found.map(Some).map_err(|e| said(file, &e)),
         };
         let Some(text) = read(MANIFEST)? else {
-            let why = format!("there is none, and {name} is none of those built in: {}", builtin::names());
+            let why = format!(
+                "the file does not exist, and {name} is not one of the built-in kernels: {}",
+                builtin::names()
+            );
             return Err(said(MANIFEST, &why));
         };
         let manifest =
@@ -153,7 +156,9 @@ impl Kernel {
         let sources: BTreeMap<_, _> = manifest
             .source
             .files()
-            .map(|file| Ok((file.to_owned(), read(file)?.ok_or_else(|| said(file, &"there is none"))?)))
+            .map(|file| {
+                Ok((file.to_owned(), read(file)?.ok_or_else(|| said(file, &"the file does not exist"))?))
+            })
             .collect::<Result<_, Failed>>()?;
         let files = [(MANIFEST.to_owned(), text)].into_iter().chain(sources).collect();
         let signature = read(SIGNATURE)?;

@@ -29,8 +29,8 @@ pub(crate) fn check(dir: &Path, checksums: &str, signature: Option<&[u8]>) -> Re
     judge(&keys, checksums, signature).map_err(|why| {
         let files: Vec<_> = checksums.lines().filter_map(|line| line.split("  ").nth(1)).collect();
         Failed::new(format!(
-            "{}: {why}, and {} lets no others run. To sign it: cd {0} && sha256sum {} | ssh-keygen -Y sign -n {NAMESPACE} -f \
-             ~/.ssh/id_ed25519 >kernel.sig",
+            "{}: {why}, and {} allows only kernels from trusted signers. To sign it: cd {0} && sha256sum \
+             {} | ssh-keygen -Y sign -n {NAMESPACE} -f ~/.ssh/id_ed25519 >kernel.sig",
             dir.display(),
             path.display(),
             files.join(" ")
@@ -49,17 +49,18 @@ fn keys(policy: &str) -> Result<Vec<PublicKey>, String> {
             _ => None,
         };
         // One that is passed over could be the one that was meant.
-        key.ok_or_else(|| format!("line {}: NAME ssh-ed25519 KEY is wanted", at + 1))
+        key.ok_or_else(|| format!("line {}: expected NAME ssh-ed25519 KEY", at + 1))
     };
     lines.map(key).collect()
 }
 
 fn judge(keys: &[PublicKey], checksums: &str, signature: Option<&[u8]>) -> Result<(), String> {
     let Some(signature) = signature else { return Err("it is not signed".into()) };
-    let signature = SshSig::from_pem(signature).map_err(|e| format!("kernel.sig is no signature ({e})"))?;
+    let signature =
+        SshSig::from_pem(signature).map_err(|e| format!("kernel.sig is not a valid signature ({e})"))?;
     let Some(key) = keys.iter().find(|key| key.key_data() == signature.public_key()) else {
         let key = signature.public_key().fingerprint(HashAlg::Sha256);
-        return Err(format!("it is signed by {key}, whom nobody named"));
+        return Err(format!("it is signed by the untrusted key {key}"));
     };
     key.verify(NAMESPACE, checksums.as_bytes(), &signature)
         .map_err(|_| "it has changed since it was signed, or was signed for something else".into())

@@ -69,7 +69,7 @@ impl Values {
             let names: Vec<_> = parameters.iter().map(|parameter| parameter.name.as_str()).collect();
             let (wanted, given) = (parameters.len(), words.len());
             return Err(Failed::new(format!(
-                "{wanted} arguments are wanted, not {given}: {}",
+                "expected {wanted} arguments, not {given}: {}",
                 names.join(", ")
             )));
         }
@@ -99,11 +99,14 @@ impl Values {
         let file = File::options().read(true).write(is_written).open(path).map_err(|e| said(&e))?;
         let found = file.metadata().map_err(|e| said(&e))?;
         if !found.is_file() {
-            return Err(said(&"a region is a file"));
+            return Err(said(&"not a regular file"));
         }
         let (id, length) = ((found.dev(), found.ino()), found.len());
         if length == 0 {
-            return Err(said(&format!("it is empty; truncate -s BYTES {} makes room", path.display())));
+            return Err(said(&format!(
+                "the file is empty; set its size with truncate -s BYTES {}",
+                path.display()
+            )));
         }
         let known = self
             .regions
@@ -146,11 +149,12 @@ impl Values {
         match self.shaped(parameters, at) {
             Some(wanted) if wanted <= length => Ok(()),
             Some(wanted) => Err(Failed::new(format!(
-                "{} = {word}: {wanted} bytes are wanted, and it has {length}; truncate -s {wanted} {word} makes room",
+                "{} = {word}: the kernel needs {wanted} bytes, but the file has {length}; extend it with \
+                 truncate -s {wanted} {word}",
                 parameter.name
             ))),
             None => {
-                Err(Failed::new(format!("{}: its shape is no size that a region can have", parameter.name)))
+                Err(Failed::new(format!("{}: its shape does not give a valid file size", parameter.name)))
             }
         }
     }
@@ -210,10 +214,10 @@ impl Values {
             Value::Number(_) => None,
         };
         let Some(value @ &Value::Region(_, pointer, length)) = self.all.get(at) else {
-            return Err(Failed::new(format!("argument {at} is no region")));
+            return Err(Failed::new(format!("argument {at} is not a file")));
         };
         if self.all.iter().filter(|other| id(other) == id(value)).count() > 1 {
-            return Err(Failed::new("built-in kernels take each region once"));
+            return Err(Failed::new("a built-in kernel cannot use the same file for two arguments"));
         }
         Ok((pointer.cast(), length as usize / size_of::<T>()))
     }
@@ -250,7 +254,9 @@ impl Values {
     pub(super) fn sync(&self) -> Result<(), Failed> {
         self.regions.iter().try_for_each(|region| match &region.map {
             Map::Read(_) => Ok(()),
-            Map::Written(map) => map.flush().map_err(|e| Failed::new(format!("writing the regions: {e}"))),
+            Map::Written(map) => {
+                map.flush().map_err(|e| Failed::new(format!("cannot write the output files: {e}")))
+            }
         })
     }
 }
@@ -271,6 +277,6 @@ fn number(parameter: &Parameter, word: &str) -> Result<[u8; 8], Failed> {
         Number::F64 => bytes(word, f64::to_ne_bytes),
     };
     found.ok_or_else(|| {
-        Failed::new(format!("{} = {word}: a number of type {:?} is wanted", parameter.name, parameter.kind))
+        Failed::new(format!("{} = {word}: expected a number of type {:?}", parameter.name, parameter.kind))
     })
 }

@@ -343,7 +343,10 @@ fn claim(at: &Path) -> io::Result<(PathBuf, File)> {
             return Ok((path, held));
         }
     }
-    Err(io::Error::other(format!("{}: there are {NAMES_MAX} groups of other launchers", at.display())))
+    Err(io::Error::other(format!(
+        "cannot create a control group in {}: other launchers already have {NAMES_MAX} groups there",
+        at.display()
+    )))
 }
 
 /// None while another launcher has it.

@@ -92,7 +92,7 @@ fn have_unpacked(archive: &OwnedFd, dir: &Path, task: &Task, image: &crate::Imag
     match ended.and_then(|(_, status)| status.exit_status()) {
         Some(0) if said.is_empty() => Ok(()),
         Some(_) => Err(io::Error::other(said)),
-        None => Err(io::Error::other("unpacking it was ended by a signal, or took too much memory")),
+        None => Err(io::Error::other("unpacking was killed by a signal or ran out of memory")),
     }
 }
 
@@ -104,7 +104,9 @@ fn unpack_once(archive: &File, dir: &Path) -> io::Result<()> {
             Ok(()) => break,
             Err(TryLockError::WouldBlock) if began.elapsed() < UNPACKED_WITHIN => thread::sleep(LOCK_POLL),
             Err(TryLockError::WouldBlock) => {
-                return Err(io::Error::other(format!("others have had it locked for {UNPACKED_WITHIN:?}")));
+                return Err(io::Error::other(format!(
+                    "timed out after {UNPACKED_WITHIN:?} waiting for another job to release the image's lock"
+                )));
             }
             Err(TryLockError::Error(e)) => return Err(e),
         }

@@ -53,7 +53,7 @@ fn exchange(socket: &Path, order: &str, limit: Duration) -> io::Result<Packet> {
     connect(&connection, &SocketAddrUnix::new(short(&dir, socket))?)?;
     send(connection.as_fd(), order, &[])?;
     let answer = receive(connection.as_fd())?;
-    let answer = answer.ok_or_else(|| io::Error::other("the holder of GPU memory ended"))?;
+    let answer = answer.ok_or_else(|| io::Error::other("the GPU memory service has stopped"))?;
     match answer.text.strip_prefix("error ") {
         Some(why) => Err(io::Error::other(why.to_owned())),
         None => Ok(answer),
@@ -84,7 +84,7 @@ pub fn loads(state: &Path, mount: &Path) -> io::Result<SyncSender<Ino>> {
                 socket.map_or(Ok(()), |socket| ask(&socket, &format!("load {ino} {}", mount.display())));
             if let Err(e) = told {
                 kos_types::log!(
-                    "kos-kernels: GPU memory: inode {ino}: {e}; it is loaded when somebody takes it"
+                    "kos-kernels: GPU memory: inode {ino}: {e}; the file will be loaded on first use"
                 );
             }
         }
@@ -99,12 +99,17 @@ pub fn loads(state: &Path, mount: &Path) -> io::Result<SyncSender<Ino>> {
 /// When nobody answers within `limit`.
 pub fn status(socket: &Path, limit: Duration) -> io::Result<Vec<Status>> {
     let answer = exchange(socket, "status", limit)?;
-    let file = answer.files.into_iter().next().ok_or_else(|| io::Error::other("no status came"))?;
+    let file = answer
+        .files
+        .into_iter()
+        .next()
+        .ok_or_else(|| io::Error::other("the GPU memory service sent no status"))?;
     let mut text = String::new();
     let mut file = File::from(file);
     io::Seek::rewind(&mut file)?;
     file.read_to_string(&mut text)?;
-    parse(&text).ok_or_else(|| io::Error::other(format!("{text:?} is no status")))
+    parse(&text)
+        .ok_or_else(|| io::Error::other(format!("invalid status from the GPU memory service: {text:?}")))
 }
 
 fn parse(text: &str) -> Option<Vec<Status>> {

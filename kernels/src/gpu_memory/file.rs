@@ -46,7 +46,7 @@ impl Region {
         let known = statx(&file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?;
         let device = (known.stx_dev_major, known.stx_dev_minor);
         if !is_own(&fs::read_to_string(MOUNTS)?, device, rustix::process::geteuid().as_raw()) {
-            return Err(io::Error::other("it is no file of kosfs"));
+            return Err(io::Error::other("the file is not on kosfs"));
         }
         Self::look(file.into(), device)
     }
@@ -98,8 +98,8 @@ pub(super) fn seal(reader: File, device: (u32, u32)) -> io::Result<Region> {
         match fsetxattr(&reader, SEAL, b"1", XattrFlags::empty()) {
             Err(Errno::BUSY) if began.elapsed() < CLOSE_LIMIT => thread::sleep(POLL),
             Err(Errno::BUSY) => {
-                let what =
-                    "it cannot be sealed while a program has it open for writing: close it once it is sent";
+                let what = "the file cannot be sealed while a program has it open for writing: close it \
+                    after sending its descriptor";
                 return Err(io::Error::other(what));
             }
             sealed => {
@@ -148,6 +148,6 @@ mod tests {
     fn other_files_have_no_gpu_memory() {
         let file = |path: &str| OwnedFd::from(File::open(path).expect("opens"));
         let why = |writes| Region::of(file("/proc/self/exe"), writes).expect_err("refused").to_string();
-        assert!(why(false).contains("no file of kosfs") && why(true).contains("open for writing"));
+        assert!(why(false).contains("not on kosfs") && why(true).contains("open for writing"));
     }
 }

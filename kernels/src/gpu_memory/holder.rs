@@ -70,10 +70,10 @@ impl Holder {
     pub(super) fn answer(&self, client: Client, Packet { text, files }: Packet) -> io::Result<Answer> {
         let words: Vec<_> = text.split(' ').collect();
         let mut files = files.into_iter();
-        let mut file = || files.next().ok_or_else(|| wrong("a descriptor is missing"));
+        let mut file = || files.next().ok_or_else(|| wrong("the request lacks a file descriptor"));
         let size = |word: &str| match word.parse() {
             Ok(size) if size > 0 => Ok(size),
-            _ => Err(wrong(format!("{word:?} is no number of bytes"))),
+            _ => Err(wrong(format!("{word:?} is not a positive number of bytes"))),
         };
         match words[..] {
             ["take", gpu] => self.take(client, self.gpu(gpu)?, file()?, false),
@@ -94,7 +94,7 @@ impl Holder {
                 self.decide(|table| table.drain(gpu, order == "drain"));
                 Ok(("done".to_owned(), None))
             }
-            _ => Err(wrong(format!("{text:?} is no order"))),
+            _ => Err(wrong(format!("{text:?} is not a valid request"))),
         }
     }
 
@@ -119,7 +119,7 @@ impl Holder {
         if client.user == 0 || client.user == self.user {
             Ok(())
         } else {
-            Err(wrong("only the node may order that"))
+            Err(wrong("only the node may send this request"))
         }
     }
 
@@ -127,7 +127,7 @@ impl Holder {
     fn region(client: Client, file: OwnedFd, writes: bool) -> io::Result<Region> {
         let region = Region::of(file, writes)?;
         if client.user != 0 && client.user != region.owner {
-            return Err(wrong("only the file's owner and root may have its GPU memory"));
+            return Err(wrong("only the file's owner and root may access its GPU memory"));
         }
         Ok(region)
     }
@@ -141,21 +141,26 @@ impl Holder {
             }
             return self.copy(client.id, gpu, &region);
         }
-        let (at, wanted) = self
-            .decide(|table| table.buffer(region.id))
-            .ok_or_else(|| wrong("it is not sealed: its bytes may change; type: kos seal"))?;
+        let (at, wanted) = self.decide(|table| table.buffer(region.id)).ok_or_else(|| {
+            wrong("the file is not sealed, so its contents could change; run `kos seal` on it")
+        })?;
         if at != gpu {
-            return Err(wrong(format!("programs write it on {}", self.devices[at].gpu.uuid)));
+            return Err(wrong(format!(
+                "the file is being written on another GPU, {}",
+                self.devices[at].gpu.uuid
+            )));
         }
-        let gone = || Arc::new(OnceLock::from(Err("the buffer has made way for others".to_owned())));
-        self.memory((client.id, gpu), &wanted, gone, || Err(io::Error::other("it is not there")))
+        let gone = || {
+            Arc::new(OnceLock::from(Err("the buffer was evicted to make room for other files".to_owned())))
+        };
+        self.memory((client.id, gpu), &wanted, gone, || Err(io::Error::other("the buffer no longer exists")))
     }
 
     /// Memory with the bytes of a sealed file, which is loaded if need be.
     fn copy(&self, client: ClientId, gpu: usize, region: &Region) -> io::Result<Answer> {
-        let version = region.sealed.ok_or_else(|| wrong("it is not sealed any more"))?;
+        let version = region.sealed.ok_or_else(|| wrong("the file is no longer sealed"))?;
         if version.size == 0 {
-            return Err(wrong("it is empty"));
+            return Err(wrong("the file is empty"));
         }
         let load = || {
             let memory = self.devices[gpu].make(&Order::Load(&region.file, version.size))?;
@@ -163,7 +168,7 @@ impl Holder {
             if region.again()?.sealed == Some(version) {
                 Ok(memory)
             } else {
-                Err(io::Error::other("it changed while it was loaded; try again"))
+                Err(io::Error::other("the file changed while it was being loaded; try again"))
             }
         };
         self.memory((client, gpu), &region.wanted(Some(version), version.size), Slot::default, load)
@@ -201,11 +206,11 @@ impl Holder {
     fn create(&self, client: Client, gpu: usize, file: OwnedFd, size: u64) -> io::Result<Answer> {
         let region = Self::region(client, file, true)?;
         if region.size > 0 || region.sealed.is_some() {
-            return Err(wrong("it is no new file: it has bytes, or is sealed"));
+            return Err(wrong("the file must be empty and not sealed"));
         }
         let wanted = region.wanted(None, size);
         let taken = self.decide(|table| match table.buffer(region.id) {
-            Some(_) => Err(wrong("it has GPU memory already: take it")),
+            Some(_) => Err(wrong("the file already has GPU memory: use a `take` request")),
             None => {
                 table.take((client.id, gpu), &wanted, Slot::default).map_err(|why| wrong(why.to_string()))
             }
@@ -226,7 +231,7 @@ impl Holder {
     ) -> io::Result<()> {
         let region = Self::region(client, file, true)?;
         if region.size > 0 || region.sealed.is_some() {
-            return Err(wrong("it is no new file: it has bytes, or is sealed"));
+            return Err(wrong("the file must be empty and not sealed"));
         }
         let (reader, id) = (region.reader()?, region.id);
         let memory = self.devices[gpu].save(&region.file, memory, size)?;
@@ -234,7 +239,8 @@ impl Holder {
         drop(region);
         let region = seal(reader, id.device)?;
         let version = region.sealed.filter(|version| version.size == size);
-        let version = version.ok_or_else(|| io::Error::other("somebody else wrote the file meanwhile"))?;
+        let version =
+            version.ok_or_else(|| io::Error::other("another process wrote to the file in the meantime"))?;
         let wanted = region.wanted(Some(version), size);
         self.decide(|table| {
             table.remove_file(id);

@@ -112,7 +112,7 @@ impl Device {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return Err(io::Error::other(
-                    "the GPU does not answer: what was begun there last does not end",
+                    "the GPU is not responding: the previous operation has not finished",
                 ));
             }
             busy = self.free.wait_timeout(busy, left).unwrap_or_else(PoisonError::into_inner).0;
@@ -166,7 +166,7 @@ fn answer(socket: &OwnedFd, limit: Duration) -> io::Result<(String, Option<Owned
         match poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&left)) {
             Err(Errno::INTR) => {}
             Ok(0) => {
-                let what = format!("the GPU does not answer within {} s", limit.as_secs());
+                let what = format!("the GPU did not respond within {} s", limit.as_secs());
                 return Err(io::Error::new(io::ErrorKind::TimedOut, what));
             }
             Ok(_) => break,
@@ -186,7 +186,7 @@ fn end(mut mover: Child, limit: Duration, turn: Turn) {
         if began.elapsed() >= limit {
             // One that the driver holds ends when that lets go.
             if let Err(e) = mover.kill().and_then(|()| mover.wait()) {
-                kos_types::log!("kos-kernels: GPU memory: end {KERNEL}: {e}");
+                kos_types::log!("kos-kernels: GPU memory: cannot stop {KERNEL}: {e}");
             }
             break;
         }

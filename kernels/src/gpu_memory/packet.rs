@@ -39,7 +39,7 @@ pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<Option<Packet>> {
     });
     let files: Vec<_> = rights.flatten().collect();
     if received.flags.intersects(ReturnFlags::TRUNC | ReturnFlags::CTRUNC) {
-        let what = format!("a message has at most {BYTES_MAX} bytes and {FILES_MAX} descriptors");
+        let what = format!("a message can have at most {BYTES_MAX} bytes and {FILES_MAX} descriptors");
         return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
     }
     if received.bytes == 0 {

@@ -70,7 +70,7 @@ impl Seat {
         let mut all = lock(users);
         let (count, own) = (all.values().sum::<usize>(), all.entry(user).or_default());
         if count >= CLIENTS_MAX || (user != 0 && *own >= CLIENTS_OF_ONE_MAX) {
-            let what = format!("there are {count} connections, {own} of them yours: close some");
+            let what = format!("too many connections ({count} in total, {own} of them yours): close some");
             return Err(io::Error::other(what));
         }
         *own += 1;
@@ -130,7 +130,7 @@ type Shared<'a> = (&'a Arc<Holder>, &'a Users, &'a SyncSender<Handle>);
 fn begin(connection: OwnedFd, id: ClientId, (holder, users, loads): Shared<'_>) {
     let user = match socket_peercred(&connection) {
         Ok(peer) => peer.uid.as_raw(),
-        Err(e) => return kos_types::log!("kos-kernels: GPU memory: who connects: {e}"),
+        Err(e) => return kos_types::log!("kos-kernels: GPU memory: cannot identify the client: {e}"),
     };
     let seat = match Seat::take(users, user) {
         Ok(seat) => seat,
@@ -145,7 +145,7 @@ fn begin(connection: OwnedFd, id: ClientId, (holder, users, loads): Shared<'_>) 
     };
     let thread = thread::Builder::new().name(format!("client {}", id.0)).stack_size(STACK_BYTES).spawn(serve);
     if let Err(e) = thread {
-        kos_types::log!("kos-kernels: GPU memory: thread: {e}");
+        kos_types::log!("kos-kernels: GPU memory: cannot start a thread: {e}");
     }
 }
 
@@ -186,7 +186,9 @@ fn answer(
 ) -> io::Result<(String, Option<OwnedFd>)> {
     let Some(load) = packet.text.strip_prefix("load ") else { return holder.answer(client, packet) };
     holder.check_order(client)?;
-    loads.try_send(load.parse()?).map_err(|_| io::Error::other(format!("{LOADS_MAX} files wait already")))?;
+    loads
+        .try_send(load.parse()?)
+        .map_err(|_| io::Error::other(format!("{LOADS_MAX} files are already waiting to be loaded")))?;
     Ok(("done".to_owned(), None))
 }
 

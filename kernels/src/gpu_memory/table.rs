@@ -59,15 +59,28 @@ impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mib = |bytes: u64| bytes >> 20;
         match *self {
-            Self::Drained => f.write_str("this GPU takes nothing until somebody writes undrain-gpu to ctl"),
+            Self::Drained => {
+                f.write_str("this GPU is drained; write undrain-gpu to the node's ctl file to use it again")
+            }
             Self::TooLarge { wanted, budget } => {
-                write!(f, "it needs {} MiB, and the tier has {}: kos up --tier-gpu", mib(wanted), mib(budget))
+                write!(
+                    f,
+                    "the file needs {} MiB, but the GPU memory tier has only {} MiB: enlarge it with `kos \
+                     up --tier-gpu`",
+                    mib(wanted),
+                    mib(budget)
+                )
             }
             Self::InUse { wanted, free } => {
                 let (wanted, free) = (mib(wanted), mib(free));
-                write!(f, "it needs {wanted} MiB, and programs leave {free} of the tier")
+                write!(
+                    f,
+                    "the file needs {wanted} MiB, but only {free} MiB of the GPU memory tier is not in use by programs"
+                )
             }
-            Self::TooMany => f.write_str("programs have as many files in GPU memory as can be there at once"),
+            Self::TooMany => {
+                f.write_str("the limit on files in GPU memory has been reached, and all of them are in use")
+            }
         }
     }
 }

@@ -107,19 +107,23 @@ impl<'a> Archive<'a> {
         let mut begin = [0; 4];
         let read = file.read_at(&mut begin, 0)?;
         if [GZIP, ZSTD].iter().any(|magic| begin[..read].starts_with(magic)) {
-            return Err(io::Error::other("a compressed archive: unpack that first, by gunzip or unzstd"));
+            return Err(io::Error::other(
+                "the archive is compressed: decompress it first with gunzip or unzstd",
+            ));
         }
         let mut archive = Self { file, parts: HashMap::new(), layers: Vec::new(), config: None };
         let whole = (0, file.metadata()?.len());
         let mut links = Vec::new();
         for entry in tar::Archive::new(archive.window(whole)).entries_with_seek()? {
-            let entry = entry.map_err(|e| io::Error::other(format!("no archive of an image: {e}")))?;
+            let entry = entry.map_err(|e| io::Error::other(format!("not a valid image archive: {e}")))?;
             let name = String::from_utf8_lossy(&entry.path_bytes()).trim_start_matches("./").to_owned();
             if !is_part(&name) {
                 continue;
             }
             if archive.parts.len() + links.len() >= PARTS_MAX {
-                return Err(io::Error::other(format!("more than {PARTS_MAX} layers and texts")));
+                return Err(io::Error::other(format!(
+                    "the archive has more than {PARTS_MAX} layers and metadata files"
+                )));
             }
             match entry.link_name_bytes() {
                 // A layer that is there twice.
@@ -144,7 +148,7 @@ impl<'a> Archive<'a> {
 
     fn part(&self, name: &str) -> io::Result<Part> {
         let part = self.parts.get(name).copied();
-        part.ok_or_else(|| io::Error::other(format!("the archive has no {name}, which it names")))
+        part.ok_or_else(|| io::Error::other(format!("the archive refers to {name} but does not contain it")))
     }
 
     fn json<T: DeserializeOwned>(&self, name: &str) -> io::Result<T> {
@@ -156,7 +160,9 @@ impl<'a> Archive<'a> {
         let saved: Vec<Saved> = self.json("manifest.json")?;
         let [Saved { config, layers }] = &saved[..] else {
             let count = saved.len();
-            return Err(io::Error::other(format!("the archive has {count} images: save one by itself")));
+            return Err(io::Error::other(format!(
+                "the archive has {count} images: save only one image in it"
+            )));
         };
         self.config = Some(self.part(config)?);
         self.layers = layers.iter().map(|name| self.part(name)).collect::<io::Result<_>>()?;
@@ -179,13 +185,17 @@ impl<'a> Archive<'a> {
             let mut ours = manifests.iter().filter(is_ours);
             name = match (ours.next(), ours.next()) {
                 (Some(one), None) => one.name(),
-                (None, _) => return Err(io::Error::other(format!("no image for {} in it", machine()))),
+                (None, _) => {
+                    return Err(io::Error::other(format!("the archive has no image for {}", machine())));
+                }
                 (Some(_), Some(_)) => {
-                    return Err(io::Error::other("the archive has several images: save one by itself"));
+                    return Err(io::Error::other(
+                        "the archive has several images: save only one image in it",
+                    ));
                 }
             };
         }
-        Err(io::Error::other("its indices lead to no image"))
+        Err(io::Error::other("the archive's indexes do not refer to an image"))
     }
 
     /// From below.
@@ -210,7 +220,8 @@ impl<'a> Archive<'a> {
         match &begin[..read] {
             begin if begin.starts_with(GZIP) => Ok(Box::new(MultiGzDecoder::new(raw))),
             begin if begin.starts_with(ZSTD) => Err(io::Error::other(
-                "a layer is compressed by zstd: save the image by docker save, or skopeo copy to docker-archive",
+                "zstd-compressed layers are not supported: save the image with docker save, or with skopeo \
+                 copy to docker-archive",
             )),
             _ => Ok(Box::new(raw)),
         }

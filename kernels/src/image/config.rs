@@ -61,7 +61,7 @@ impl Config {
             serde_json::from_slice(&super::text(from)?).map_err(wrong)?;
         if !["", machine()].contains(&&*architecture) {
             return Err(io::Error::other(format!(
-                "it is for {architecture}, and this machine is {}",
+                "the image is for {architecture}, but this machine is {}",
                 machine()
             )));
         }
@@ -86,7 +86,9 @@ impl Config {
             let own = self.entrypoint.iter().chain(self.cmd.iter().filter(|_| !has_args)).cloned();
             let own: Vec<_> = own.collect();
             if own.is_empty() && !has_args {
-                return Err(io::Error::other("the image names no program: say one with command"));
+                return Err(io::Error::other(
+                    "the image has no entrypoint or default command: set `command`",
+                ));
             }
             task.argv.splice(at..at, own);
         } else if let Some(starter) = &self.starter {

@@ -44,10 +44,13 @@ impl Room {
     pub(super) fn take_bytes(&mut self, bytes: u64) -> io::Result<()> {
         self.bytes = self.bytes.saturating_add(bytes);
         if self.bytes > BYTES_MAX {
-            return Err(io::Error::other(format!("its files have more than {} GiB", BYTES_MAX >> 30)));
+            return Err(io::Error::other(format!(
+                "the image's files exceed the limit of {} GiB",
+                BYTES_MAX >> 30
+            )));
         }
         if self.names > NAMES_MAX {
-            return Err(io::Error::other(format!("it has more than {NAMES_MAX} files")));
+            return Err(io::Error::other(format!("the image has more than {NAMES_MAX} files")));
         }
         Ok(())
     }
@@ -115,7 +118,9 @@ fn inside(name: &[u8]) -> io::Result<PathBuf> {
             Component::RootDir | Component::CurDir => {}
             Component::ParentDir | Component::Prefix(_) => {
                 let name = String::from_utf8_lossy(name);
-                return Err(io::Error::other(format!("{name}: a name with .. in it leads out of the image")));
+                return Err(io::Error::other(format!(
+                    "{name}: a path that contains .. could point outside the image"
+                )));
             }
         }
     }
@@ -164,7 +169,7 @@ impl Layer {
         if let Some(gone) = name.as_bytes().strip_prefix(WHITEOUT) {
             let gone = OsStr::from_bytes(gone);
             if gone.is_empty() || [".", ".."].iter().any(|dots| gone == *dots) {
-                return Err(io::Error::other("it takes away what has no name"));
+                return Err(io::Error::other("a layer has a whiteout entry with an invalid name"));
             }
             // It has another one in its place.
             let is_own = self.own.contains(&at.join(gone));
@@ -243,7 +248,7 @@ impl Layer {
     /// Take away what layers below have in a directory.
     fn clear(&mut self, path: &Path, depth: usize) -> io::Result<()> {
         if depth > DEPTH_MAX {
-            return Err(io::Error::other("too many directories in each other"));
+            return Err(io::Error::other("directories are nested too deeply"));
         }
         self.last = None;
         let dir = self.open(path, OFlags::RDONLY | OFlags::DIRECTORY);

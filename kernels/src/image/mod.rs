@@ -47,7 +47,10 @@ pub(crate) fn unpack(archive: &File, dir: &Path) -> io::Result<()> {
 fn text(from: impl io::Read) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
     if from.take(TEXT_BYTES_MAX + 1).read_to_end(&mut text)? as u64 > TEXT_BYTES_MAX {
-        return Err(io::Error::other(format!("it says more than {} MiB of itself", TEXT_BYTES_MAX >> 20)));
+        return Err(io::Error::other(format!(
+            "a metadata file of the image is larger than {} MiB",
+            TEXT_BYTES_MAX >> 20
+        )));
     }
     Ok(text)
 }

@@ -31,7 +31,7 @@ pub(super) fn root(file: &File) -> io::Result<Option<u64>> {
         return Ok(None);
     }
     if let Some((_, its)) = MACHINES.iter().find(|(code, its)| *code == &head[45..47] && *its != machine()) {
-        return Err(io::Error::other(format!("it is for {its}, and this machine is {}", machine())));
+        return Err(io::Error::other(format!("the image is for {its}, but this machine is {}", machine())));
     }
     let (count, first) = (number(&head[88..96]), number(&head[96..104]));
     for at in 0..count.min(PARTS_MAX) {
@@ -43,6 +43,7 @@ pub(super) fn root(file: &File) -> io::Result<Option<u64>> {
         }
     }
     Err(io::Error::other(
-        "its root is encrypted, or no SquashFS: apptainer build --sandbox DIR FILE makes a directory",
+        "the image's root filesystem is encrypted or is not SquashFS: convert it with apptainer build \
+         --sandbox DIR FILE",
     ))
 }

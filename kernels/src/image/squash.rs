@@ -91,11 +91,12 @@ pub(super) fn lay(file: &File, begin: u64, root: &Path, room: &mut Room) -> io::
         || number(&head[28..30]) != 4
         || !(1..=BLOCK_BYTES_MAX).contains(&block_bytes)
     {
-        return Err(damaged("it does not begin as one"));
+        return Err(damaged("the superblock is invalid"));
     }
     if number(&head[20..22]) != GZIP {
-        let instead = "build it without --mksquashfs-args, or by apptainer build --sandbox DIR FILE";
-        return Err(io::Error::other(format!("it is not compressed by gzip: {instead}")));
+        let instead =
+            "build it without --mksquashfs-args, or convert it with apptainer build --sandbox DIR FILE";
+        return Err(io::Error::other(format!("the image is not compressed with gzip: {instead}")));
     }
     let [top, inodes, dirs, fragments] = [32, 64, 72, 80].map(|at| number(&head[at..at + 8]));
     let squash = Squash { file, begin, block_bytes, inodes, dirs, fragments };
@@ -138,7 +139,7 @@ impl Walk<'_> {
                     numbers(&mut table, [4, 4, 4, 6, 2]).map(|[_, len, block, _, at]| [block, len, at])?
                 };
                 if !self.dirs.insert(inode) {
-                    return Err(damaged("a directory is there twice"));
+                    return Err(damaged("a directory appears twice"));
                 }
                 self.layer.make(path, new(EntryType::Directory, None), io::empty())?;
                 // It counts three bytes for . and ..
@@ -177,7 +178,7 @@ impl Walk<'_> {
                 let [at, _, len] = numbers(&mut listing, [2, 4, 2])?;
                 let name = name(&mut listing, len + 1)?;
                 if name.contains(&b'/') || matches!(&name[..], b"." | b"..") {
-                    return Err(damaged("a name leads out of its directory"));
+                    return Err(damaged("a name points outside its directory"));
                 }
                 self.room.take(0)?;
                 entries.push((dir.join(OsStr::from_bytes(&name)), block << 16 | at));
@@ -265,7 +266,7 @@ impl Read for Data<'_> {
             let len = self.left.min(self.sizes.of.block_bytes) as usize;
             let mut block = self.more(len)?;
             if block.len() < len {
-                return Err(damaged("a file ends early"));
+                return Err(damaged("a file is truncated"));
             }
             block.truncate(len);
             (self.block, self.left) = (Cursor::new(block), self.left - len as u64);

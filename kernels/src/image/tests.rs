@@ -144,10 +144,10 @@ fn nothing_is_written_outside() {
     }
     for name in ["../x", "a/../../x"] {
         let refused = place.refused(&saved(&[tar(&[(FILE, name, "x")])], "{}"));
-        assert!(refused.contains("leads out of the image"), "{refused}");
+        assert!(refused.contains("could point outside the image"), "{refused}");
     }
     let refused = place.refused(&saved(&[tar(&[(EntryType::Link, "x", "/etc/../../passwd")])], "{}"));
-    assert!(refused.contains("leads out of the image"), "{refused}");
+    assert!(refused.contains("could point outside the image"), "{refused}");
     assert!(place.unpacked(&saved(&[tar(&[(EntryType::Link, "x", "/etc/passwd")])], "{}")).is_err());
     assert!(place.unpacked(&saved(&[tar(&[(FILE, ".wh...", "")])], "{}")).is_err());
 }
@@ -158,12 +158,18 @@ fn what_is_no_image_says_so() {
     for (archive, why) in [
         (gzip(&tar(&[])), "gunzip"),
         (b"\x28\xb5\x2f\xfd and more".to_vec(), "unzstd"),
-        (vec![b'x'; 2000], "no archive"),
+        (vec![b'x'; 2000], "not a valid image archive"),
         (saved(&[b"\x28\xb5\x2f\xfd and more".to_vec()], "{}"), "zstd"),
         (tar(&[(FILE, "manifest.json", "[]")]), "0 images"),
         (tar(&[(FILE, "manifest.json", "[{")]), "manifest.json"),
-        (tar(&[(FILE, "manifest.json", r#"[{"Config":"c","Layers":[]}]"#)]), "has no c"),
-        (tar(&[(FILE, "index.json", r#"{"manifests":[{"digest":"../index.json"}]}"#)]), "has no"),
+        (
+            tar(&[(FILE, "manifest.json", r#"[{"Config":"c","Layers":[]}]"#)]),
+            "refers to c but does not contain it",
+        ),
+        (
+            tar(&[(FILE, "index.json", r#"{"manifests":[{"digest":"../index.json"}]}"#)]),
+            "does not contain it",
+        ),
         (tar(&[(FILE, "index.json", r#"{"manifests":[]}"#)]), "no image for"),
     ] {
         let refused = place.refused(&archive);
@@ -210,10 +216,10 @@ fn a_program_is_the_images_or_the_tasks() {
     let bundle = r#"{"process":{"args":["sh"],"env":["C=3"],"cwd":"/"}}"#;
     assert_eq!(complete(bundle, &image(Some(0), true), &["-l"]).expect("complete").argv, ["sh", "-l"]);
     let none = complete("{}", &image(Some(0), true), &[]).expect_err("no program");
-    assert!(none.contains("say one with command"), "{none}");
+    assert!(none.contains("set `command`"), "{none}");
     let other =
         complete(r#"{"architecture":"s390x"}"#, &image(None, true), &[]).expect_err("another machine");
-    assert!(other.contains("it is for s390x"), "{other}");
+    assert!(other.contains("the image is for s390x"), "{other}");
     assert!(complete("[", &image(None, true), &[]).is_err());
 }
 
@@ -318,5 +324,5 @@ fn a_damaged_image_of_apptainer_is_refused_or_unpacked() {
     place.refused(&whole[..tables]);
     let mut other = whole.clone();
     other[45..47].copy_from_slice(b"06");
-    assert!(place.refused(&other).contains("it is for ppc64le"));
+    assert!(place.refused(&other).contains("the image is for ppc64le"));
 }

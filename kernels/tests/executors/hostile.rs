@@ -86,7 +86,7 @@ pub(crate) fn regions_are_of_the_mount_and_of_who_may_reach_them(room: &Room) {
         let mut task = room.script("true");
         (task.sandbox, task.uid, task.writes) = (sandbox, 0, vec!["/".into()]);
         let ended = room.run(&task);
-        assert!(ended.reason.contains("what is below"), "{ended:?}");
+        assert!(ended.reason.contains("must be under"), "{ended:?}");
     }
 }
 

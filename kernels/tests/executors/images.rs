@@ -102,7 +102,7 @@ pub(crate) fn an_image_is_its_submitters(room: &Room) {
     };
     refused(at, "ermission denied");
     refused(room.region("none"), "No such file");
-    refused("/usr".into(), "name what is below");
+    refused("/usr".into(), "must be under");
     fs::write(room.region("text"), "x".repeat(2000)).expect("write");
-    refused(room.region("text"), "no archive of an image");
+    refused(room.region("text"), "not a valid image archive");
 }

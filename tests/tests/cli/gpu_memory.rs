@@ -248,13 +248,13 @@ fn only_the_owner_and_root_get_memory_and_only_of_sealed_files_here() {
     machine.place.write("changes", b"words");
     assert!(machine.program().refused(&machine.open("changes")).contains("kos seal"));
     let other = File::open("/proc/self/exe").expect("open");
-    assert!(machine.program().refused(&other).contains("no file of kosfs"));
+    assert!(machine.program().refused(&other).contains("not on kosfs"));
     // The next orders are answered all the same.
     let program = machine.program();
     for (order, why) in [
-        ("take 0", "a descriptor is missing"),
-        ("take GPU-7 x", "is no order"),
-        ("create 0 -1", "no number of bytes"),
+        ("take 0", "lacks a file descriptor"),
+        ("take GPU-7 x", "is not a valid request"),
+        ("create 0 -1", "not a positive number of bytes"),
         ("", ""),
     ] {
         if !order.is_empty() {
@@ -276,7 +276,7 @@ fn what_no_program_has_makes_way() {
     let (one, other) = (machine.program(), machine.program());
     let kept = number(&one.take(&a));
     other.take(&b);
-    assert!(machine.program().refused(&c).contains("programs leave 0 of the tier"));
+    assert!(machine.program().refused(&c).contains("only 0 MiB of the GPU memory tier"));
     drop(other);
     wait_for("its end to be seen", || {
         machine.program().ask(&format!("take {GPU}"), &[c.as_fd()]).1.is_some()

@@ -201,7 +201,7 @@ fn jobs_that_have_ended_are_removed_and_others_stay() {
         assert_eq!(kos(&place, &["submit", "--wait", "lines"], 0), id);
     }
     let said = kos(&place, &["submit", "--cpus=4000", "--", "/bin/true"], 0);
-    assert!(said.starts_with("4\n") && said.contains("job 4 waits: no node is large enough"), "{said}");
+    assert!(said.starts_with("4\n") && said.contains("job 4 is waiting: no node is large enough"), "{said}");
     assert_eq!(kos(&place, &["logs", "-n", "2", "3"], 0), "8\n9\n");
     assert!(kos(&place, &["rm", "4", "1"], 1).contains("job 4: it has not finished; run `kos cancel 4`"));
     let jobs = || [1, 2, 3, 4].map(|id| place.mount().join(format!("jobs/{id}")).exists());

@@ -28,7 +28,11 @@ fn status_and_why_say_what_was_there_of_the_data() {
         let why = || jobs.read(name, "why");
         wait_for("its begin", || why().starts_with("it runs on "));
         assert_eq!(jobs.status(name, "data"), format!("{said:?}"), "{name}");
-        assert!(said.is_empty() || why().trim_end().ends_with(&format!(", which had {said}")), "{}", why());
+        assert!(
+            said.is_empty() || why().trim_end().ends_with(&format!(", which had cached {said}")),
+            "{}",
+            why()
+        );
         fs::write(jobs.by_name(name).join("ctl"), "kill").expect("ended");
     }
     daemon.stop();

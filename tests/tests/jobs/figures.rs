@@ -61,8 +61,11 @@ fn jobs_are_counted_and_found_with_the_kind_of_their_reason() {
         ] {
             assert_eq!(find(mount, filter, "id"), ids, "{filter}");
         }
-        assert_eq!(find(mount, "id=8", "why"), ["it begins after the end of 4"]);
-        assert_eq!(read(mount, "find/state=good"), "# \"state=good\" is no term: read help here\n");
+        assert_eq!(find(mount, "id=8", "why"), ["it begins after these jobs have finished: 4"]);
+        assert_eq!(
+            read(mount, "find/state=good"),
+            "# invalid filter term \"state=good\"; read the file `help` in this directory\n"
+        );
         assert!(read(mount, "find/help").contains("\nafter=ID "));
         assert_eq!(fs::read_dir(mount.join("sched/find")).expect("lists").count(), 1);
         assert!(fs::write(mount.join("sched/find/all"), "x").is_err() && !mount.join("sched/all").exists());

@@ -88,7 +88,7 @@ fn a_kernel_reads_sealed_regions_where_they_lie_in_the_gpus_memory() {
     );
     let [_, sum, why, failed] = &lines[..] else { panic!("{lines:?}") };
     assert_eq!([sum, failed], [" 11 22 33 44", "failed"]);
-    assert!(why.contains("its regions take 69 MiB"), "{why}");
+    assert!(why.contains("files need 69 MiB"), "{why}");
 }
 
 /// What `make gpu-bench` measures, with little of it.

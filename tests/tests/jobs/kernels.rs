@@ -84,7 +84,7 @@ fn kernels_wait_until_their_program_is_installed() {
         assert_eq!(jobs.wait("other"), "0\n");
         let spec = format!("kernel = \"fill_i32\"\nargs = [{region:?}, 1]\nsandbox = \"{sandbox}\"\n");
         fs::write(jobs.dir.join(sandbox), spec).expect("a job");
-        wait_for("a reason", || jobs.read(sandbox, "why").contains("no node has kos-kernel"));
+        wait_for("a reason", || jobs.read(sandbox, "why").contains("no node has the label kos-kernel"));
     }
     copy_binary("kos-kernel", &programs.path().join("kos-kernel"));
     for sandbox in ["full", "light"] {

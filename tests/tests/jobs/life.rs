@@ -166,7 +166,7 @@ fn what_cannot_be_started_says_so() {
     assert!(jobs.status("none", "reason").contains("cannot start no-such-program"));
     fs::write(jobs.dir.join("interpreter"), "#!/no/such/shell\n").expect("drop");
     assert_eq!(jobs.wait("interpreter"), "127\n");
-    assert!(jobs.status("interpreter", "reason").contains("interpreter /no/such/shell is not there"));
+    assert!(jobs.status("interpreter", "reason").contains("interpreter /no/such/shell does not exist"));
     fs::write(
         jobs.dir.join("memory"),
         "#!/bin/bash\n#KOS --mem=64M\nx=$(head -c 200M /dev/zero | tr '\\0' x)\n",
@@ -308,7 +308,7 @@ fn a_file_half_written_at_the_nodes_end_does_not_run() {
         (jobs.status("half", "state"), jobs.read("half", "stdout")),
         ("\"lost\"".into(), String::new())
     );
-    assert!(jobs.why_rejected("half").contains("drop it again"));
+    assert!(jobs.why_rejected("half").contains("file was closed"));
     assert_eq!(jobs.listed(), ["1"]);
     daemon.stop();
 }

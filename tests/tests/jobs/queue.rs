@@ -106,7 +106,7 @@ fn jobs_follow_others_and_say_why_they_wait() {
     for name in ["second", "third"] {
         wait_for("the close", || jobs.status(name, "state") == "\"waiting\"");
     }
-    assert_eq!(jobs.read("second", "why"), "it begins after the end of 1\n");
+    assert_eq!(jobs.read("second", "why"), "it begins after these jobs have finished: 1\n");
     // Until it has begun it is queued, too.
     wait_for("the first", || jobs.read("first", "why").starts_with("it runs on "));
     let mut queued = views(&jobs, "queued");
@@ -117,7 +117,7 @@ fn jobs_follow_others_and_say_why_they_wait() {
     assert_eq!((jobs.wait("third"), jobs.status("third", "state")), ("143\n".into(), "\"cancelled\"".into()));
     assert!(jobs.status("third", "reason").contains("job 1 is failed"));
     fs::write(jobs.dir.join("late"), "command = \"true\"\nafterok = \"first\"\n").expect("written");
-    assert!(jobs.why_rejected("late").contains("never begin"), "{}", jobs.why_rejected("late"));
+    assert!(jobs.why_rejected("late").contains("never start"), "{}", jobs.why_rejected("late"));
     daemon.stop();
 }
 
@@ -246,12 +246,12 @@ fn nobody_holds_more_than_his_quota() {
     drop_script(&jobs, "first", "", body);
     wait_for("its begin", || has_begun("first"));
     drop_script(&jobs, "second", "--type=AI_INFERENCE", body);
-    let why = "sched/quotas: user 0 may have 1 tasks at once; 1 are taken, and it needs 1";
+    let why = "sched/quotas: user 0 may use 1 tasks at once; 1 are in use, and this job needs 1";
     wait_for("a reason", || jobs.read("second", "why").contains(why));
     let third = sh("printf '#!/bin/sh\n' > ../mem/third && cp ../mem/third .", &jobs.dir);
     let said = String::from_utf8_lossy(&third.stderr).into_owned();
     assert!(!third.status.success() && said.contains("quota exceeded"), "{said}");
-    assert!(jobs.why_rejected("third").starts_with("user 0 has 1 jobs that wait"));
+    assert!(jobs.why_rejected("third").starts_with("user 0 has reached the limit of 1 waiting jobs"));
     // What stands still has its place.
     fs::write(jobs.by_name("first").join("ctl"), "suspend").expect("suspended");
     wait_for("a pause", || jobs.status("first", "state") == "\"suspended\"");

@@ -21,7 +21,7 @@ fn a_bad_specification_fails_the_close_and_says_why() {
     for (text, line) in [
         ("#!/bin/sh\n#KOS --color=red\n", "line 2: unknown key \"color\""),
         ("command = \"true\"\ncolour = \"x\"\n", "line 2: unknown key \"colour\""),
-        ("just words\n", "line 1: no TOML"),
+        ("just words\n", "line 1: the file is neither valid TOML"),
     ] {
         fs::write(source.path().join("bad"), text).expect("write");
         for how in ["cp", "mv"] {

@@ -73,7 +73,7 @@ fn copies_take_turns_at_one_address_and_are_replaced_when_they_end_or_are_not_he
     let job = drop_version(&jobs, USER, "a", "--copies=3");
     let address = jobs.read(&job, "address");
     assert!(address.starts_with("127.0.0.1:"), "{address}");
-    await_why(&jobs, &job, "3 of 3 copies are healthy");
+    await_why(&jobs, &job, "3 of 3 replicas are healthy");
     assert_eq!(jobs.read(&job, "nodes").lines().count(), 2);
     await_copies(&address, &["a-0-1", "a-1-1", "a-2-1"]);
 
@@ -96,10 +96,10 @@ fn copies_take_turns_at_one_address_and_are_replaced_when_they_end_or_are_not_he
     assert!(last_word(&open, "who\n").starts_with("a-"), "connections outlive the daemon");
     fs::write(daemon.mem().join("sick-a-1-1"), "").expect("write");
     await_copies(&address, &["a-0-1", "a-1-2", "a-2-1"]);
-    assert!(jobs.read(&job, "tasks").contains("it was not healthy any more"));
+    assert!(jobs.read(&job, "tasks").contains("it stopped passing its health check"));
     assert_eq!(last_word(&connect(&address).expect("connects"), "exit\n"), "");
-    wait_for("its end", || jobs.read(&job, "tasks").contains("a service is to stay"));
-    await_why(&jobs, &job, "3 of 3 copies are healthy");
+    wait_for("its end", || jobs.read(&job, "tasks").contains("a service must keep running"));
+    await_why(&jobs, &job, "3 of 3 replicas are healthy");
 
     fs::write(jobs.by_name(&job).join("ctl"), "kill").expect("ctl");
     assert_eq!(jobs.wait(&job), "143\n");
@@ -122,7 +122,7 @@ fn a_file_of_the_same_name_replaces_the_copies_and_no_request_fails() {
     let jobs = Jobs::of(&daemon);
     let old = drop_version(&jobs, USER, "a", "--copies=2");
     let address = jobs.read(&old, "address");
-    await_why(&jobs, &old, "2 of 2 copies are healthy");
+    await_why(&jobs, &old, "2 of 2 replicas are healthy");
     let is_over = AtomicBool::new(false);
     let ask = || {
         let mut heard = BTreeSet::new();
@@ -140,7 +140,7 @@ fn a_file_of_the_same_name_replaces_the_copies_and_no_request_fails() {
         await_why(
             &jobs,
             &old,
-            &format!("2 of 2 copies are healthy; job {} is to take its place", &broken[3..]),
+            &format!("2 of 2 replicas are healthy; job {} is replacing this job", &broken[3..]),
         );
         let of_other = drop_version(&jobs, USER + 1, "other", "");
         assert_ne!(jobs.read(&of_other, "address"), address);
@@ -149,14 +149,14 @@ fn a_file_of_the_same_name_replaces_the_copies_and_no_request_fails() {
         open.write_all(b"who\n").and_then(|()| open.read_exact(&mut [0; 5])).expect("an answer");
         let new = drop_version(&jobs, USER, "c", "--copies=2");
         assert_eq!(jobs.read(&new, "address"), address);
-        await_why(&jobs, &new, "2 of 2 copies are healthy");
+        await_why(&jobs, &new, "2 of 2 replicas are healthy");
         await_copies(&address, &["c-0-1", "c-1-1"]);
         assert!(last_word(&open, "who\n").starts_with("a-"), "an old copy stays for its connections");
         for job in [old.as_str(), &broken] {
             assert_eq!(jobs.wait(job), "143\n");
-            assert_eq!(jobs.status(job, "reason"), format!("\"job {} has taken its place\"", &new[3..]));
+            assert_eq!(jobs.status(job, "reason"), format!("\"replaced by job {}\"", &new[3..]));
         }
-        await_why(&jobs, &of_other, "1 of 1 copies are healthy");
+        await_why(&jobs, &of_other, "1 of 1 replicas are healthy");
         assert_eq!(who(&jobs.read(&of_other, "address")), "other-0-1");
         drop(ends);
         asks.join().expect("every request is answered")
@@ -172,9 +172,9 @@ fn old_copies_leave_first_where_that_makes_room_and_come_back_without_the_new_ve
     let cores = thread::available_parallelism().map_or(2, |cores| cores.get().max(2));
     let old = drop_version(&jobs, USER, "a", &format!("--copies=2 --cpus={}", cores / 2));
     let address = jobs.read(&old, "address");
-    await_why(&jobs, &old, "2 of 2 copies are healthy");
+    await_why(&jobs, &old, "2 of 2 replicas are healthy");
     let nowhere = drop_version(&jobs, USER, "b", "--on=node=nowhere");
-    await_why(&jobs, &nowhere, "no node has node=nowhere");
+    await_why(&jobs, &nowhere, "no node has the label node=nowhere");
     // Longer than one waits for room.
     thread::sleep(Duration::from_secs(5));
     await_copies(&address, &["a-0-1", "a-1-1"]);

@@ -81,7 +81,7 @@ fn srun_runs_the_steps_of_a_script() {
         assert_eq!(run(&jobs, sandbox, &format!("#KOS --sandbox={sandbox}\n{steps}")), "1\n");
         assert_eq!(jobs.read(sandbox, "stdout"), wanted, "{}", jobs.read(sandbox, "stderr"));
         let why = jobs.read(sandbox, "stderr");
-        assert!(why.contains("3 tasks of 1 cores") && why.contains("the 2 of the job"), "{why}");
+        assert!(why.contains("3 tasks of 1 cores") && why.contains("the job's 2 cores"), "{why}");
     }
     // It has what it names of the mount, and Slurm's programs.
     let narrow = format!("#SBATCH -n 1\n#KOS --reads={}\nsrun echo yes", daemon.mem().display());
@@ -157,7 +157,10 @@ fn the_submitters_environment_comes_along_as_export_says() {
     let dropped = sh(&format!("export SAMPLE=1; cat all > {}/written", jobs.dir.display()), source.path());
     assert!(dropped.status.success(), "{dropped:?}");
     jobs.wait("written");
-    assert!(jobs.read("written", "why").contains("--export=ALL: its submitter's environment is not known"));
+    assert!(
+        jobs.read("written", "why")
+            .contains("--export=ALL has no effect: the submitter's environment is unknown")
+    );
     // Of other jobs nothing comes along, and of no job is it to be read.
     fs::write(source.path().join("plain"), "#!/bin/sh\nenv\n").expect("script");
     let copy = Command::new("cp").arg("plain").arg(&jobs.dir).envs(env).current_dir(source.path()).status();

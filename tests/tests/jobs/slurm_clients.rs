@@ -216,6 +216,9 @@ fn the_commands_replace_no_others() {
     fs::remove_file(dir.path().join("sinfo")).expect("remove");
     let refused = make();
     let said = text(&refused.stderr);
-    assert!(!refused.status.success() && said.contains("squeue: there are others"), "{said}");
+    assert!(
+        !refused.status.success() && said.contains("squeue: other files with these names already exist"),
+        "{said}"
+    );
     assert!(!dir.path().join("sinfo").exists(), "all or none");
 }

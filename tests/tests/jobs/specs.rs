@@ -63,7 +63,7 @@ fn files_that_people_have_mean_what_their_authors_meant() {
     let file = format!("work/wordcount-{id}.out");
     assert_eq!(jobs.read("01-slurm-ordinary", &file), jobs.read("01-slurm-ordinary", "stdout"));
     let why = jobs.read("01-slurm-ordinary", "why");
-    assert_eq!(why, "it is done\nit means nothing here: partition, mail-type, mail-user\n");
+    assert_eq!(why, "it is done\nignored Slurm options: partition, mail-type, mail-user\n");
     daemon.stop();
 }
 

@@ -158,7 +158,7 @@ fn remark(job: &Job) {
     // One that is gone already has run.
     let why = job.read("why").unwrap_or_default();
     if let Some(why) = why.lines().next().filter(|line| is_nowhere(line)) {
-        complain(format_args!("job {} waits: {why}", job.id));
+        complain(format_args!("job {} is waiting: {why}", job.id));
     }
 }
 

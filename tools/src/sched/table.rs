@@ -30,7 +30,9 @@ pub(super) fn plain(text: &str) -> Result<Cow<'_, str>, String> {
     let text = if text.contains('\n') { Cow::Borrowed(text) } else { Cow::Owned(text.replace('\r', "\n")) };
     for (number, line) in (1..).zip(text.lines()) {
         if let Some(error) = ERRORS.into_iter().find(|error| line.starts_with(error)) {
-            return Err(format!("line {number}: {error} is a spreadsheet's error: write a number"));
+            return Err(format!(
+                "line {number}: {error} is a spreadsheet error value: replace it with a number"
+            ));
         }
     }
     Ok(text)
@@ -47,7 +49,7 @@ pub(super) fn read(text: &str) -> Result<(char, Vec<Row>), String> {
     if most > 0 && next == most {
         let line = rows.iter().find(|row| row.numbers() > 0).map_or(1, |row| row.line);
         return Err(format!(
-            "line {line}: are its cells separated by {separator:?} or by {other:?}? Keep one"
+            "line {line}: cannot tell whether the separator is {separator:?} or {other:?}: use only one of them"
         ));
     }
     Ok((separator, rows))

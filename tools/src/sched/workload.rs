@@ -51,7 +51,7 @@ fn order(text: &str, separator: char, titles: &[Row], first: usize) -> Result<Or
             continue;
         }
         if !is_whole(&found) {
-            return Err(format!("line {line}: it names only some columns: name them {LINE}"));
+            return Err(format!("line {line}: the header names only some of the columns: expected {LINE}"));
         }
         order = found;
     }
@@ -72,7 +72,7 @@ impl Workload {
             Self { loads: Vec::new(), nodes: (1..=nodes).map(node).collect(), owners: Vec::new() };
         let text = &*table::plain(text)?;
         let (separator, rows) = table::read(text)?;
-        let first = rows.iter().position(|row| row.numbers() > 0).ok_or("it has no jobs")?;
+        let first = rows.iter().position(|row| row.numbers() > 0).ok_or("the file contains no jobs")?;
         let (titles, rows) = rows.split_at(first);
         let order = order(text, separator, titles, rows[0].line)?;
         let mut tasks = 0;
@@ -90,11 +90,11 @@ impl Workload {
 
     fn load(&mut self, cells: &[String], order: &Order, cpus_max: u32) -> Result<Load, String> {
         if order[..NEEDED].iter().any(|at| at.is_none_or(|at| at >= cells.len())) {
-            return Err(format!("{LINE} is a line"));
+            return Err(format!("too few fields: expected {LINE}"));
         }
         let fields = cells.iter().rposition(|cell| !cell.is_empty()).map_or(0, |last| last + 1);
         if fields > COLUMNS.len() && order.iter().enumerate().all(|(usual, at)| *at == Some(usual)) {
-            return Err(format!("{fields} fields; the last ones are tasks and limit"));
+            return Err(format!("too many fields ({fields}): the last two columns are tasks and limit"));
         }
         let cell = |column: &str| {
             let at = COLUMNS.iter().position(|known| *known == column).and_then(|column| order[column]);
@@ -106,7 +106,7 @@ impl Workload {
             if table::is_ambiguous(text) {
                 let whole = text.replace(['.', ','], "");
                 return Err(format!(
-                    "{column} is {text:?}, which some read as {whole}: write {whole} or {text}0"
+                    "{column} is {text:?}, which is ambiguous because it could mean {whole}: write {whole} or {text}0"
                 ));
             }
             let found = table::thousandths(text);
@@ -153,19 +153,22 @@ mod tests {
     fn refusals_name_line_and_field() {
         for (text, word) in [
             ("", "no jobs"),
-            ("# a\n1,2,3\n", "line 2: submit,"),
+            ("# a\n1,2,3\n", "line 2: too few fields: expected submit,"),
             ("0,1,5,1,a,b", "line 1: cpus"),
             ("0,0,1,1,a,b", "line 1: run"),
             ("0,1,1,11,a,b", "line 1: priority"),
             ("0,1,1,1,a,b,0", "line 1: tasks"),
             ("0,1,1,1,a,b,1,x", "line 1: limit"),
-            ("0,1,1,1,a,b,1,1,1", "line 1: 9 fields"),
+            ("0,1,1,1,a,b,1,1,1", "line 1: too many fields (9)"),
             ("0,1,1,1,a,b,10000\n0,1,1,1,a,b", "line 2: more than"),
             ("x,1,1,1,a,b", "line 1: submit"),
-            ("0;1.000;1;1;a;b", "line 1: run is \"1.000\", which some read as 1000: write 1000 or 1.0000"),
+            (
+                "0;1.000;1;1;a;b",
+                "line 1: run is \"1.000\", which is ambiguous because it could mean 1000: write 1000 or 1.0000",
+            ),
             ("0,1,1.5,1,a,b", "line 1: cpus"),
             ("0,1,1,1,a,b\n#N/A,1,1,1,a,b", "line 2: #N/A"),
-            ("run,at,cores,level,who,what\n0,1,1,1,a,b", "line 1: it names only some columns"),
+            ("run,at,cores,level,who,what\n0,1,1,1,a,b", "line 1: the header names only some of the columns"),
         ] {
             let why = Workload::parse(text, 1, 4).err().unwrap_or_default();
             assert!(why.contains(word), "{text:?}: {why}");

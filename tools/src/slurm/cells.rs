@@ -62,5 +62,5 @@ pub(super) fn parts(format: &str) -> Result<Vec<Part<'_>>, String> {
 }
 
 pub(super) fn unknown(letter: char) -> String {
-    format!("error: %{letter} is not known here")
+    format!("error: the format field %{letter} is not supported")
 }

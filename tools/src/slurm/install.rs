@@ -16,12 +16,15 @@ pub(crate) struct Install {
 pub(crate) fn run(args: &Install) -> Outcome {
     let own = env::current_exe().map_err(|e| Failure::at("find", Path::new("kos"), &e))?;
     fs::create_dir_all(&args.dir).map_err(|e| Failure::at("make", &args.dir, &e))?;
-    let dir = fs::canonicalize(&args.dir).map_err(|e| Failure::at("look at", &args.dir, &e))?;
+    let dir = fs::canonicalize(&args.dir).map_err(|e| Failure::at("resolve", &args.dir, &e))?;
     // All or none.
     let others = NAMES.map(|name| dir.join(name)).into_iter().filter(|path| !is_ours(path, &own));
     let others: Vec<_> = others.map(|path| path.display().to_string()).collect();
     if !others.is_empty() {
-        let why = format!("{}: there are others already; name another directory", others.join(", "));
+        let why = format!(
+            "{}: other files with these names already exist; choose another directory",
+            others.join(", ")
+        );
         return Err(Failure::new(why));
     }
     for name in NAMES {
@@ -52,7 +55,10 @@ fn tell_path(dir: &Path) {
     let first = NAMES.into_iter().map(found).find(|found| !found.as_deref().is_some_and(is_here));
     let Some(first) = first else { return };
     if let Some(other) = first {
-        complain(format_args!("{} comes first in PATH", other.display()));
+        complain(format_args!(
+            "warning: {} comes first in PATH and hides the installed command",
+            other.display()
+        ));
     }
     say(format_args!("export PATH={}:\"$PATH\"", shell_word(dir.as_os_str())));
 }

@@ -105,7 +105,11 @@ fn with_options(script: &str, name: &str, typed: &Typed, mount: &Path) -> Said<S
     }
     for word in typed.words.iter().skip(1) {
         if word.contains(['"', '\n']) {
-            return Err(format!("error: {word:?}: write it into the script").into());
+            return Err(format!(
+                "error: script argument {word:?} contains a double quote or a newline: put \
+                it in the script instead"
+            )
+            .into());
         }
         lines.push(format!("#KOS \"--args={word}\""));
     }
@@ -139,7 +143,10 @@ fn printed(asked: &Spec) -> Vec<(&'static str, &str)> {
 fn line(option: &str, value: &str) -> Result<String, Why> {
     let quote = if value.contains('"') { '\'' } else { '"' };
     if value.contains('\n') || value.contains(quote) {
-        return Err(format!("error: --{option}{value}: no quotes and line ends").into());
+        return Err(format!(
+            "error: --{option}{value}: a value cannot contain a newline or both kinds of quotes"
+        )
+        .into());
     }
     Ok(format!("#SBATCH {quote}--{option}{value}{quote}"))
 }
@@ -209,7 +216,9 @@ mod tests {
     #[test]
     fn what_is_wrong_is_refused_with_the_reason() {
         assert!(text(SCRIPT, &["--nodelist=x", "x.sh"]).is_err_and(|why| why.contains("nodelist")));
-        assert!(text(SCRIPT, &["-J", "a\nb", "x.sh"]).is_err_and(|why| why.contains("line ends")));
+        assert!(
+            text(SCRIPT, &["-J", "a\nb", "x.sh"]).is_err_and(|why| why.contains("cannot contain a newline"))
+        );
         assert!(text(SCRIPT, &["x.sh", "\""]).is_err());
     }
 

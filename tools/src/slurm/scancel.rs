@@ -69,7 +69,10 @@ pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
     });
     let signal = typed.value("signal").map_or("TERM", |signal| signal.trim_start_matches("SIG"));
     if !["TERM", "KILL", "15", "9"].contains(&signal) {
-        return Err(format!("error: --signal={signal}: jobs can only be ended, by TERM and then KILL").into());
+        return Err(format!(
+            "error: --signal={signal} is not supported: scancel can only end jobs, with TERM and then KILL"
+        )
+        .into());
     }
     let mut told = Vec::new();
     for entry in &entries {

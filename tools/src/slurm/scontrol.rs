@@ -34,7 +34,8 @@ pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
         ["show", "config"] => say(format_args!("{CONFIG}\nClusterName             = {PARTITION}")),
         ["show", "hostnames"] => {
             let list = std::env::var("SLURM_JOB_NODELIST").or_else(|_unset| std::env::var("SLURM_NODELIST"));
-            let list = list.map_err(|_unset| "error: name the hosts, or call it in a job")?;
+            let list =
+                list.map_err(|_unset| "error: no host list was given, and SLURM_JOB_NODELIST is not set")?;
             hosts(&list)?.iter().for_each(say);
         }
         ["show", "hostnames", list] => hosts(list)?.iter().for_each(say),
@@ -47,7 +48,7 @@ pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
             };
             ids.iter().flat_map(|ids| ids.split(',')).try_for_each(|id| tell(tree, id, word))?;
         }
-        _ => return Err(format!("error: not known here: {}", words.join(" ")).into()),
+        _ => return Err(format!("error: unsupported command: {}", words.join(" ")).into()),
     }
     Ok(())
 }
@@ -73,7 +74,10 @@ fn tell(tree: &Tree, id: &str, word: &str) -> Said {
     let is_whole = id.parse() == Ok(job.count("id"));
     let word = match entry.task {
         Some(_) if !is_whole && word != "requeue" => {
-            return Err(Failure::new(format!("{id}: one task alone can only be requeued")).into());
+            return Err(Failure::new(format!(
+                "{id}: only requeue accepts a single task; name the whole job instead"
+            ))
+            .into());
         }
         Some(_) if !is_whole => format!("{word} {}", entry.number - job.count("first_task_id")),
         _ => word.to_owned(),

@@ -23,7 +23,7 @@ struct Group {
 pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
     let typed = options::parse(OPTIONS, words, false)?;
     if typed.value("Format").is_some() {
-        return Err("error: columns are chosen by -o, as %P".into());
+        return Err("error: --Format is not supported: choose columns with -o, such as -o %P".into());
     }
     let format = typed.value("format").unwrap_or(FORMAT);
     let groups = groups(tree)?;

@@ -55,7 +55,7 @@ pub(super) fn give<T: Tables>(txn: &mut Txn<'_, T>, job: &Job) -> Result<u16> {
         taken.push(port);
     }
     let full = || {
-        let why = format!("{SERVICES_MAX} services run, and no more may: cancel one");
+        let why = format!("the limit of {SERVICES_MAX} services has been reached; cancel a service first");
         Error::new(Kind::Invalid, why)
     };
     if taken.len() >= SERVICES_MAX {

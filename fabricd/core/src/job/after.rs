@@ -27,7 +27,7 @@ impl After {
     const fn wish(self) -> &'static str {
         match self {
             Self::End => "has ended",
-            Self::Done => "is done",
+            Self::Done => "has succeeded",
             Self::NotDone => "has failed",
         }
     }
@@ -43,11 +43,11 @@ pub(super) fn follow<T: Tables>(txn: &mut Txn<'_, T>, job: &mut Job, spec: &Spec
                 read::id_of(word.as_bytes()).map(|id| read::of_task(&txn.tables, id)).transpose()?;
             return refused(&of_task.flatten().map_or_else(
                 || "there is no such job".to_owned(),
-                |id| format!("that is a task of job {}, which can be followed as a whole", id.0),
+                |id| format!("this is a task of job {}; a dependency must name the whole job", id.0),
             ));
         };
         if id >= job.id {
-            return refused("it was submitted later, or is this one: only earlier jobs are followed");
+            return refused("a job can depend only on jobs that were submitted before it");
         }
         let other = read::job(&txn.tables, id)?;
         if !other.state.is_ended() {
@@ -56,7 +56,7 @@ pub(super) fn follow<T: Tables>(txn: &mut Txn<'_, T>, job: &mut Job, spec: &Spec
                 job.after.push(id);
             }
         } else if !how.allows(other.state) {
-            let why = format!("it is {}, so this one would never begin", other.state);
+            let why = format!("that job's state is {}, so this job would never start", other.state);
             return refused(&why);
         }
     }
@@ -102,7 +102,11 @@ pub(super) fn settle<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, end: JobState) 
             if how.allows(end) {
                 state::restate(&mut job);
             } else {
-                let why = format!("job {} is {end}, and this one was to begin when it {}", id.0, how.wish());
+                let why = format!(
+                    "dependency not met: job {} is {end}, but this job starts only if that job {}",
+                    id.0,
+                    how.wish()
+                );
                 leave(txn, &mut job);
                 state::ended(&mut job, JobState::Cancelled, state::EXIT_CANCELLED, &why, txn.now);
                 ends.push((waiter, JobState::Cancelled));

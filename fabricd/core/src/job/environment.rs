@@ -32,14 +32,15 @@ pub(super) fn keep<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spec, env:
         _ if env.len() > limits::JOB_ENV_BYTES_MAX => {
             let max = limits::JOB_ENV_BYTES_MAX >> 10;
             return invalid(format!(
-                "export: the environment has more than the {max} KiB that a job takes: say --export=NONE,NAME=VALUE"
+                "export: the environment exceeds the limit of {max} KiB; use --export=NONE,NAME=VALUE"
             ));
         }
         _ if env.is_empty() && is_kept => {}
         Export::Named(names) if env.is_empty() => {
             let name = &names[0];
             return invalid(format!(
-                "export={name}: its value is not known here: drop the file by cp or kos submit, or say {name}=VALUE"
+                "export={name}: the variable's value is unknown; submit the file with cp or `kos submit`, \
+                 or write {name}=VALUE"
             ));
         }
         Export::All if env.is_empty() => {}

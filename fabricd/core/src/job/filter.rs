@@ -28,7 +28,7 @@ pub struct Filter {
     pub name: String,
     /// Behind this one in the order.
     pub after: Option<JobId>,
-    /// The order; else the newest is first.
+    /// The order; oldest job first (default: newest first).
     pub oldest_first: bool,
     /// How many.
     pub max: usize,
@@ -37,14 +37,14 @@ pub struct Filter {
 impl Filter {
     /// What may be said.
     pub const HELP: &str = "\
-Read a file of this directory whose name says which jobs you want: all, or terms with commas between them.
+To list jobs, read a file in this directory whose name is the filter: all, or terms separated by commas.
 state=A+B     new, waiting, ready, running, suspended, done, failed, cancelled, lost
 why=A+B       never, quota, room, turn, data, retry, after, suspended, open
-uid=N, id=N   of this user; this job
-name=PART     a part of its name, in any case; %2C is a comma, %2F a slash, %25 a %
-after=ID      go on behind this job
-order=oldest  else the newest is first
-max=N         50; at most 1000
+uid=N, id=N   jobs of this user; the job with this ID
+name=PART     part of the name, ignoring case; %2C is a comma, %2F a slash, %25 a %
+after=ID      continue the list after this job
+order=oldest  oldest job first (default: newest first)
+max=N         number of jobs to list (default 50, at most 1000)
 ";
 
     /// # Errors
@@ -53,7 +53,12 @@ max=N         50; at most 1000
         let mut filter = Self { max: ROWS, ..Self::default() };
         for term in text.split(',').filter(|term| *term != "all") {
             let taken = term.split_once('=').and_then(|(key, value)| filter.take(key, value));
-            taken.ok_or_else(|| Error::new(Kind::Invalid, format!("{term:?} is no term: read help here")))?;
+            taken.ok_or_else(|| {
+                Error::new(
+                    Kind::Invalid,
+                    format!("invalid filter term {term:?}; read the file `help` in this directory"),
+                )
+            })?;
         }
         Ok(filter)
     }
@@ -113,7 +118,7 @@ mod tests {
             ["", "x", "state=", "why=x", "uid=ann", "name=%2", "name=%ff", "max=0", "max=1001", "order=up"]
         {
             let refused = Filter::parse(bad).expect_err(bad).to_string();
-            assert!(refused.contains(&format!("{bad:?} is no term")), "{refused}");
+            assert!(refused.contains(&format!("invalid filter term {bad:?}")), "{refused}");
         }
     }
 

@@ -35,7 +35,8 @@ pub fn lacks_image<T: Tables>(tables: &T, spec: &Spec, user: &Submitter) -> Resu
     }
     let dir = name.rsplit_once('/').map_or_else(String::new, |(dir, _)| format!("/{dir}"));
     Ok(Some(format!(
-        "its image {name} is not on the mount. To have it there: mkdir -p {IMAGES}{dir}; docker save {name} -o {IMAGES}/{name}"
+        "the image {name} is not on the mount. To add it, run: mkdir -p {IMAGES}{dir}; docker save {name} \
+         -o {IMAGES}/{name}"
     )))
 }
 
@@ -43,7 +44,10 @@ pub fn lacks_image<T: Tables>(tables: &T, spec: &Spec, user: &Submitter) -> Resu
 pub(super) fn check<T: Tables>(tables: &T, spec: &Spec, user: &Submitter) -> Result<()> {
     let has_program = spec.command.as_ref().is_none_or(|command| !command.is_empty());
     match lacks_image(tables, spec, user)?.filter(|_| !has_program) {
-        Some(why) => Err(Error::new(Kind::Invalid, format!("{why}. Or say the program with command"))),
+        Some(why) => Err(Error::new(
+            Kind::Invalid,
+            format!("{why}. Alternatively, set `command` to run a program without the image"),
+        )),
         None => Ok(()),
     }
 }

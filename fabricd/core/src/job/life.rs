@@ -275,8 +275,8 @@ pub(super) fn cancel<T: Tables>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> 
     }
     job.cancel = true;
     if job.tasks.running == 0 {
-        let why = if job.started.is_none() { "cancelled before it began" } else { "cancelled" };
-        let heir = address::heir(&txn.tables, id)?.map(|heir| format!("job {} has taken its place", heir.0));
+        let why = if job.started.is_none() { "cancelled before it started" } else { "cancelled" };
+        let heir = address::heir(&txn.tables, id)?.map(|heir| format!("replaced by job {}", heir.0));
         let why = heir.as_deref().unwrap_or(why);
         let spec = spec::parse(&read::text(&txn.tables, id)?).ok();
         let over = spec.and_then(|spec| whole::over(&spec, &job, txn.now));
@@ -292,13 +292,19 @@ pub(super) fn cancel<T: Tables>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> 
 pub(super) fn cancel_task<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, index: u32) -> Result<Job> {
     let mut job = read::job(&txn.tables, id)?;
     if index >= job.tasks.total {
-        return Err(Error::new(Kind::Invalid, format!("task {index}: the job has {}", job.tasks.total)));
+        return Err(Error::new(
+            Kind::Invalid,
+            format!("there is no task {index}: the job's task count is {}", job.tasks.total),
+        ));
     }
     if job.tasks.total == 1 {
         return cancel(txn, id);
     }
     if job.state == JobState::New {
-        return Err(Error::new(Kind::Busy, "its file is still open, and may ask for other tasks"));
+        return Err(Error::new(
+            Kind::Busy,
+            "the job file is still open, so its tasks are not known yet; try again after it is closed",
+        ));
     }
     if read::spec(&txn.tables, &job).is_ok_and(|spec| spec.ranks.is_some()) {
         return cancel(txn, id);
@@ -317,7 +323,7 @@ pub(super) fn cancel_task<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, index: u32
         }
         Some(_) => return Ok(job),
     };
-    let why = "cancelled before it began";
+    let why = "cancelled before it started";
     let (exit, reason) = (Some(EXIT_CANCELLED), why.to_owned());
     put_task(txn, id, &JobTask { state: JobState::Cancelled, cancel: true, exit, reason, ..task });
     pass_cancelled(txn, &mut job)?;
@@ -340,7 +346,10 @@ fn is_requeued(task: &JobTask) -> bool {
 pub(super) fn requeue<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, index: Option<u32>) -> Result<Job> {
     let job = read::job(&txn.tables, id)?;
     if job.tasks.running == 0 {
-        return Err(Error::new(Kind::Invalid, format!("requeue: the job is {}", job.state)));
+        return Err(Error::new(
+            Kind::Invalid,
+            format!("cannot requeue the job: no task is running, and the job is {}", job.state),
+        ));
     }
     let tasks = match index {
         Some(index) => read::task(&txn.tables, id, index)?.into_iter().collect(),
@@ -359,7 +368,7 @@ pub(super) fn recover<T: Tables>(txn: &mut Txn<'_, T>, mut job: Job, resumes: bo
         return Ok(());
     }
     if !resumes {
-        let why = "the node ended before the file was closed by its last writer: drop it again";
+        let why = "the node stopped before the job file was closed; submit the file again";
         ended(&mut job, JobState::Lost, EXIT_LOST, why, txn.now);
         return settle(txn, job).map(drop);
     }

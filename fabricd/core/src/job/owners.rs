@@ -42,7 +42,8 @@ pub(super) fn admit<T: Tables>(txn: &Txn<'_, T>, submitter: &Submitter) -> Resul
         if txn.tables.scan(&from, &to, most as usize)?.len() >= most as usize {
             let whose = if is_group { "group" } else { "user" };
             let why = format!(
-                "{whose} {id} has {most} jobs that wait, and may have no more (sched/quotas): try again when some have begun"
+                "{whose} {id} has reached the limit of {most} waiting jobs in sched/quotas; try again \
+                 after some have started"
             );
             return Err(Error::new(Kind::QuotaExceeded, why));
         }
@@ -59,6 +60,6 @@ pub(super) fn check_type<T: Tables>(txn: &Txn<'_, T>, spec: &Spec) -> Result<()>
     let types: Vec<_> = quotas.types().collect();
     Err(Error::new(
         Kind::Invalid,
-        format!("type {name}: there is none; sched/quotas has {}", types.join(", ")),
+        format!("unknown job type {name}; sched/quotas defines {}", types.join(", ")),
     ))
 }

@@ -9,7 +9,7 @@ use super::spec::{self, Spec};
 use crate::{Tables, keys, read};
 
 fn none(id: JobId) -> Error {
-    Error::new(Kind::NotFound, alloc::format!("job {}: none", id.0))
+    Error::new(Kind::NotFound, alloc::format!("job {} does not exist", id.0))
 }
 
 /// # Errors

@@ -16,7 +16,7 @@ use crate::{Tables, keys, namespace};
 pub(super) fn withdraw<T: Tables>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> {
     let job = job(&txn.tables, id)?;
     if job.state != JobState::New {
-        return Err(Error::new(Kind::Invalid, "job: it has begun"));
+        return Err(Error::new(Kind::Invalid, "cannot withdraw the job: it has already been queued"));
     }
     for file in [&b"stdout"[..], b"stderr", INBOX, HOSTS, ADDRESS] {
         take(txn, job.dir, file)?;
@@ -39,7 +39,10 @@ pub(crate) fn rmdir<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<Attr
 
 fn removed<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<()> {
     let Some(id) = read::id_of(name) else {
-        return Err(Error::new(Kind::NotPermitted, "rmdir: the jobs' tree needs it"));
+        return Err(Error::new(
+            Kind::NotPermitted,
+            "cannot remove this directory: it is a fixed part of jobs/",
+        ));
     };
     let mut job = job(&txn.tables, id)?;
     drop_link(txn, &job.dropped, Some(id))?;

@@ -45,7 +45,9 @@ pub(super) fn put<T: Tables>(txn: &mut Txn<'_, T>, job: Job) -> Result<Job> {
 pub(super) fn admit<T: Tables>(txn: &Txn<'_, T>, submitter: &Submitter) -> Result<()> {
     let Counters { kept, .. } = read::counters(&txn.tables)?;
     if kept >= limits::JOBS_MAX {
-        let what = format!("{kept} jobs are kept, ended ones too: remove some (rm -r jobs/ID)");
+        let what = format!(
+            "the limit of {kept} jobs, including finished jobs, has been reached; remove some with `kos rm`"
+        );
         return Err(Error::new(Kind::Busy, what));
     }
     owners::admit(txn, submitter)

@@ -19,7 +19,7 @@ pub fn over(spec: &Spec, job: &Job, now: Time) -> Option<&'static str> {
         return None;
     }
     match (&spec.ranks, &spec.kubernetes) {
-        (Some(_), _) => Some("one of its ranks failed: that ends all"),
+        (Some(_), _) => Some("one of its ranks failed, so all ranks were stopped"),
         (None, Some(_)) => Some("more of its tasks failed than its backoffLimit allows"),
         (None, None) => None,
     }

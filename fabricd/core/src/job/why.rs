@@ -14,7 +14,7 @@ use crate::Tables;
 const NAMED_MAX: usize = 8;
 
 /// Why a job waits that the scheduler has not seen yet.
-pub const JUST_CAME: &str = "it has just come";
+pub const JUST_CAME: &str = "it has just come in and has not been scheduled yet";
 /// Words for the reasons why jobs wait.
 pub const WHY_KINDS: [&str; 9] =
     ["never", "quota", "room", "turn", "data", "retry", "after", "suspended", "open"];
@@ -27,7 +27,7 @@ const BEGINNINGS: [(&str, &str); 8] = [
     ("suspended: ", "suspended"),
     ("its file is still open", "open"),
     ("it is to be started next", "turn"),
-    (JUST_CAME, "turn"),
+    ("it has just come", "turn"),
 ];
 
 /// The one of [`WHY_KINDS`] for the line that says why a job waits; none for that of a job that runs or has ended.
@@ -61,20 +61,26 @@ pub const fn state_kind(state: JobState) -> Option<&'static str> {
 pub fn why(job: &Job) -> Option<String> {
     let tasks = job.tasks;
     Some(match job.state {
-        JobState::New => "its file is still open: it begins when the last writer has closed it".to_owned(),
+        JobState::New => {
+            "its file is still open: the job is queued when the last writer closes the file".to_owned()
+        }
         JobState::Ready => return None,
         JobState::Waiting => {
             let mut after: Vec<_> = job.after.iter().take(NAMED_MAX).map(|id| id.0.to_string()).collect();
             if job.after.len() > NAMED_MAX {
                 after.push("…".to_owned());
             }
-            format!("it begins after the end of {}", after.join(", "))
+            format!("it begins after these jobs have finished: {}", after.join(", "))
         }
-        JobState::Suspended => format!("suspended: write resume to ctl, or type kos resume {}", job.id.0),
+        JobState::Suspended => {
+            format!("suspended: to continue, run `kos resume {}` or write resume to ctl", job.id.0)
+        }
         JobState::Running if tasks.total == 1 && job.data.is_empty() => format!("it runs on {}", job.node),
-        JobState::Running if tasks.total == 1 => format!("it runs on {}, which had {}", job.node, job.data),
+        JobState::Running if tasks.total == 1 => {
+            format!("it runs on {}, which had cached {}", job.node, job.data)
+        }
         JobState::Running => {
-            format!("{} of {} tasks run, {} are done", tasks.running, tasks.total, tasks.done)
+            format!("{} of {} tasks are running, {} are done", tasks.running, tasks.total, tasks.done)
         }
         JobState::Done | JobState::Failed | JobState::Cancelled | JobState::Lost if job.reason.is_empty() => {
             format!("it is {}", job.state)
@@ -90,18 +96,19 @@ pub fn why(job: &Job) -> Option<String> {
 /// # Errors
 /// `Io`.
 pub fn unmet<T: Tables>(tables: &T, id: JobId, text: &[u8]) -> Result<String> {
-    const ENVIRONMENT: &str = "\n--export=ALL: its submitter's environment is not known here. It comes along with kos submit and cp";
+    const ENVIRONMENT: &str = "\n--export=ALL has no effect: the submitter's environment is unknown; \
+        submit with `kos submit` or cp to pass it";
     // Another version may have accepted what this one cannot read.
     let Ok(spec) = spec::parse(text) else { return Ok(String::new()) };
     let unused = spec.slurm.as_ref().map(|slurm| slurm.unused.join(", ")).unwrap_or_default();
-    let mut unmet = if unused.is_empty() { unused } else { format!("\nit means nothing here: {unused}") };
+    let mut unmet = if unused.is_empty() { unused } else { format!("\nignored Slurm options: {unused}") };
     if environment(tables, id, &spec)?.is_none() {
         unmet += ENVIRONMENT;
     }
     if spec.kubernetes.is_some()
         && let Some(image) = lacks_image(tables, &spec, &read::job(tables, id)?.submitter)?
     {
-        unmet += &format!("\nit has the machine's files: {image}");
+        unmet += &format!("\nthe job uses the machine's files instead of an image: {image}");
     }
     Ok(unmet)
 }
@@ -115,12 +122,19 @@ mod tests {
         for (line, kind) in [
             ("it is next", Some("turn")),
             ("3 ahead of it; about 40 s", Some("turn")),
+            ("queued with 3 ahead of it; expected to start in about 40 s", Some("turn")),
+            ("frozen on n1, with 3 ahead of it; needs 4 cpus, 2 are free on n1", Some("room")),
+            ("it has just come", Some("turn")),
+            (JUST_CAME, Some("turn")),
             ("frozen on n1, it is next; needs 4 cpus, 2 are free on n1", Some("room")),
             ("no node is large enough; needs 9 cpus, 2 are free on n1", Some("never")),
             ("its 3 tasks start together, and the nodes are too small for that", Some("never")),
-            ("it waits for n1, which has its data, until 2026-01-01T00:00:00Z at the latest", Some("data")),
+            (
+                "it waits for n1, which has cached its input data, until 2026-01-01T00:00:00Z at the latest",
+                Some("data"),
+            ),
             ("it is failed: 3 ahead of it", None),
-            ("2 of 9 tasks run, 1 are done", None),
+            ("2 of 9 tasks are running, 1 are done", None),
             ("", None),
         ] {
             assert_eq!(why_kind(line), kind, "{line}");

@@ -143,7 +143,7 @@ fn a_job_of_kubernetes_has_the_image_that_lies_on_the_mount() {
     let mut fs = crate::job::start();
     let refused = crate::job::submit(&mut fs, "k", &job(""), None).expect_err("no program").to_string();
     let typed = "mkdir -p /kos/mem/images/acme; docker save acme/app:1 -o /kos/mem/images/acme/app:1";
-    assert!(refused.contains(typed) && refused.contains("with command"), "{refused}");
+    assert!(refused.contains(typed) && refused.contains("set `command`"), "{refused}");
     let id = crate::job::submit(&mut fs, "k", &job("        command: [x]\n"), None).expect("accepted").id;
     let unmet = |fs: &Fs| unmet(&fs.tables, id, &text(&fs.tables, id).expect("text")).expect("reads");
     assert!(unmet(&fs).contains(typed), "{}", unmet(&fs));

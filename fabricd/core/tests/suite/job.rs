@@ -312,7 +312,10 @@ fn jobs_follow_others() {
     assert_eq!((state(&fs, done.id), state(&fs, any)), (Ok(JobState::Ready), Ok(JobState::Waiting)));
     for id in [bad, follower] {
         let never = job(&fs.tables, id).expect("kept");
-        assert!(never.state == JobState::Cancelled && never.reason.contains("was to begin"), "{never:?}");
+        assert!(
+            never.state == JobState::Cancelled && never.reason.contains("dependency not met"),
+            "{never:?}"
+        );
     }
     run(&mut fs, JobOp::Cancel(done.id)).expect("cancelled");
     assert_eq!(state(&fs, any), Ok(JobState::Ready), "it does not ask how");
@@ -320,8 +323,8 @@ fn jobs_follow_others() {
         ("--after=99", "no such job"),
         ("--after=nobody", "no such job"),
         ("--after=w", "no such job"),
-        ("--afterok=z", "never begin"),
-        ("--afternotok=first", "never begin"),
+        ("--afterok=z", "never start"),
+        ("--afternotok=first", "never start"),
     ] {
         let refused = drop_job(&mut fs, "w", options).expect_err(options);
         assert!(refused.kind() == Kind::Invalid && refused.to_string().contains(why), "{refused}");
@@ -335,7 +338,7 @@ fn a_file_written_again_cannot_make_two_jobs_wait_for_each_other() {
     let second = drop_job(&mut fs, "b", "--after=a").expect("accepted").id;
     let circle = format!("#!/bin/sh\n#KOS --after={}\n", second.0);
     let refused = submit(&mut fs, "a", circle.as_bytes(), Some(first)).expect_err("a circle");
-    assert!(refused.to_string().contains("submitted later"), "{refused}");
+    assert!(refused.to_string().contains("submitted before it"), "{refused}");
     run(&mut fs, JobOp::Withdraw(first)).expect("withdrawn");
     assert_eq!(job(&fs.tables, second).map(|job| job.state), Ok(JobState::Ready));
 }
@@ -394,7 +397,7 @@ fn who_has_as_many_waiting_as_he_may_is_refused_one_more() {
     drop_job(&mut fs, "b", "").expect("second");
     let refused = drop_job(&mut fs, "c", "").expect_err("a third");
     assert_eq!(refused.kind(), Kind::QuotaExceeded);
-    assert!(refused.step().starts_with("user 7 has 2 jobs that wait"), "{refused}");
+    assert!(refused.step().starts_with("user 7 has reached the limit of 2 waiting jobs"), "{refused}");
     // What runs does not wait, what is to be started again does, and what is over is gone.
     begin(&mut fs, first.id).expect("begins");
     drop_job(&mut fs, "c", "").expect("another one waits");
@@ -405,7 +408,12 @@ fn who_has_as_many_waiting_as_he_may_is_refused_one_more() {
     rmdir(&mut fs, JobId(first.id.0 + 1)).expect("removed");
     drop_job(&mut fs, "d", "").expect("room for one");
     assert_eq!(quotas(&mut fs, "[users.7]\n[groups.'*']\nqueued = 1\n"), Ok(Reply::Done));
-    assert!(drop_job(&mut fs, "e", "").expect_err("his group's").step().starts_with("group 8 has 1"));
+    assert!(
+        drop_job(&mut fs, "e", "")
+            .expect_err("the group's")
+            .step()
+            .starts_with("group 8 has reached the limit of 1 ")
+    );
     assert_eq!(quotas(&mut fs, "[users.ann]").expect_err("a name").kind(), Kind::Invalid);
 }
 

@@ -20,17 +20,17 @@ fn dropped(fs: &mut Fs, name: &str) -> (Job, u16) {
 #[test]
 fn what_is_wrong_is_refused_with_its_line() {
     for (keys, said) in [
-        ("copies = 2", "line 2: health and copies are for a service"),
-        ("name = \"x\"\nhealth = \"/\"", "line 3: health and copies are for a service"),
+        ("copies = 2", "line 2: `health` and `copies` apply only to services"),
+        ("name = \"x\"\nhealth = \"/\"", "line 3: `health` and `copies` apply only to services"),
         ("port = 65536", "line 2: "),
         ("port = 0", "line 2: "),
         ("port = 80\ncopies = 65", "line 3: "),
-        ("port = 80\nhealth = \"ready\"", "line 3: health: the path of a URL"),
-        ("port = 80\nhealth = \"/a\\r\\nb\"", "line 3: health: the path of a URL"),
-        ("array = 2\nport = 80", "line 3: a service has no array"),
-        ("port = 80\nranks = 2", "line 2: a service has no array"),
-        ("port = 80\nsandbox = \"light\"", "line 2: port is for programs in the full sandbox"),
-        ("port = 80\nactor = \"/kos/mem/x\"", "line 2: port is for programs in the full sandbox"),
+        ("port = 80\nhealth = \"ready\"", "line 3: health: expected a URL path"),
+        ("port = 80\nhealth = \"/a\\r\\nb\"", "line 3: health: expected a URL path"),
+        ("array = 2\nport = 80", "line 3: a service cannot have `array`"),
+        ("port = 80\nranks = 2", "line 2: a service cannot have `array`"),
+        ("port = 80\nsandbox = \"light\"", "line 2: `port` needs a native program in the full sandbox"),
+        ("port = 80\nactor = \"/kos/mem/x\"", "line 2: `port` needs a native program in the full sandbox"),
     ] {
         let refused =
             spec::parse(format!("command = \"x\"\n{keys}\n").as_bytes()).expect_err(keys).to_string();
@@ -38,7 +38,7 @@ fn what_is_wrong_is_refused_with_its_line() {
     }
     let refused =
         spec::parse(b"#!/bin/sh\n#SBATCH -c 2\n#KOS --port=80\n").expect_err("of Slurm").to_string();
-    assert!(refused.contains("line 3: a service is no job of Slurm's"), "{refused}");
+    assert!(refused.contains("line 3: a service cannot use #SBATCH lines"), "{refused}");
     let script =
         spec::parse(b"#!/bin/sh\n#KOS --copies=3\n#KOS --port=8000 --health=/ready\n").expect("a script");
     assert_eq!(script.service, spec::parse(SERVICE).expect("a table").service);
@@ -59,7 +59,7 @@ fn versions_of_a_service_have_one_address_and_all_others_another() {
     assert_ne!(port(&fs.tables, of_other), Ok(Some(own)));
     run(&mut fs, JobOp::Withdraw(of_other)).expect("withdrawn");
     let replaced = run(&mut fs, JobOp::Cancel(first.id)).expect("cancelled");
-    assert_eq!(replaced.reason, format!("job {} has taken its place", second.id.0));
+    assert_eq!(replaced.reason, format!("replaced by job {}", second.id.0));
 
     let mut ports: Vec<_> =
         (1..SERVICES_MAX).map(|number| dropped(&mut fs, &format!("s{number}")).1).collect();
@@ -68,10 +68,10 @@ fn versions_of_a_service_have_one_address_and_all_others_another() {
     ports.dedup();
     assert_eq!(ports.len(), SERVICES_MAX);
     let refused = submit(&mut fs, "more", SERVICE, None).expect_err("too many").to_string();
-    assert!(refused.contains("cancel one"), "{refused}");
+    assert!(refused.contains("cancel a service"), "{refused}");
     assert_eq!(
         run(&mut fs, JobOp::Cancel(second.id)).expect("cancelled").reason,
-        "cancelled before it began"
+        "cancelled before it started"
     );
     dropped(&mut fs, "more");
     invariants::check(&fs.tables);

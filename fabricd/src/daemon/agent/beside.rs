@@ -44,7 +44,7 @@ impl Beside {
     /// # Errors
     /// `Stale` when it is gone, and with it the files of all that runs.
     pub(super) fn look_at_mount(&mut self, is_away: bool) -> Result<()> {
-        let failed = |e| Error::io("agent: ask the mount", &e);
+        let failed = |e| Error::io("agent: cannot check the mount", &e);
         if !is_away {
             self.asked = None;
         }
@@ -57,7 +57,7 @@ impl Beside {
         let Some(answer) = answer else { return Ok(()) };
         self.question = None;
         if is_away && (answer.is_dead() || matches!(answer, Answer::Other | Answer::Error(Errno::NOENT))) {
-            return Err(Error::new(Kind::Stale, "the mount is gone, and no daemon goes on with it"));
+            return Err(Error::new(Kind::Stale, "the mount is gone, and no daemon has taken it over"));
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ impl FromStr for Part {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Self, String> {
-        let wrong = || format!("{text:?}: K/N, with K from 1 to N");
+        let wrong = || format!("{text:?}: expected K/N, with K from 1 to N");
         let (number, of) = text.split_once('/').ok_or_else(wrong)?;
         let (number, of): (usize, usize) =
             (number.parse().map_err(|_| wrong())?, of.parse().map_err(|_| wrong())?);

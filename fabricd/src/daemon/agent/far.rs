@@ -38,7 +38,7 @@ pub(super) fn stay(state: &Path, work: impl FnOnce() -> Result<()>) -> Result<()
         runs(state);
         return Ok(());
     };
-    kos_types::log!("fabricd: agent: {why}; it begins anew");
+    kos_types::log!("fabricd: agent: {why}; restarting the agent");
     rests(state, &why);
     // Also one that came while that went wrong.
     while signals.pending().next().is_none() {
@@ -57,7 +57,7 @@ fn begin_anew() -> Error {
     if let Some(program) = installed() {
         kos_types::log!("fabricd: agent: {}: {}", program.display(), exec(&program));
     }
-    Error::io("agent: begin anew", &exec("/proc/self/exe".as_ref()))
+    Error::io("agent: cannot restart", &exec("/proc/self/exe".as_ref()))
 }
 
 fn installed() -> Option<PathBuf> {

@@ -62,7 +62,7 @@ pub(crate) fn keep(
             loop {
                 // One that an earlier daemon has started goes on.
                 if let Err(e) = agent_lock::await_end(&state, &name) {
-                    return kos_types::log!("fabricd: agent {name}: {e}; nobody keeps it");
+                    return kos_types::log!("fabricd: agent {name}: {e}; this agent will not be restarted");
                 }
                 if is_over.load(Ordering::SeqCst) {
                     return;
@@ -71,9 +71,9 @@ pub(crate) fn keep(
                 match start(&args).status() {
                     Ok(status) if status.success() || is_over.load(Ordering::SeqCst) => {}
                     Ok(status) => {
-                        kos_types::log!("fabricd: agent {name} ended, {status}; another is started")
+                        kos_types::log!("fabricd: agent {name} ended, {status}; starting a new agent")
                     }
-                    Err(e) => kos_types::log!("fabricd: agent {name} cannot be started: {e}; tried again"),
+                    Err(e) => kos_types::log!("fabricd: agent {name} cannot be started: {e}; retrying"),
                 }
                 let was_short = began.elapsed() < SHORT;
                 thread::sleep(if was_short { pause } else { Duration::ZERO });
@@ -81,7 +81,7 @@ pub(crate) fn keep(
             }
         };
         let thread = thread::Builder::new().name("agent".into()).spawn(keep);
-        thread.map_err(|e| Error::io("agents: thread", &e))?;
+        thread.map_err(|e| Error::io("cannot start the thread that supervises an agent", &e))?;
     }
     Ok(Keeper(is_over))
 }

@@ -213,7 +213,7 @@ fn work(args: Args) -> Result<()> {
             (server, Place::Far(Far { state, mount: MountProbe::new(args.mount.clone()) }))
         }
         // The arguments have one of both.
-        _ => return Err(Error::new(Kind::Invalid, "agent: no node to work for")),
+        _ => return Err(Error::new(Kind::Invalid, "agent: no node was specified")),
     };
     // First, so that all threads and programs get the same cores.
     let machine = discover::take(args.part)?;
@@ -298,13 +298,13 @@ impl Agent {
     fn work(&mut self, heard: &Receiver<News>) -> Result<()> {
         loop {
             if self.attempts.is_empty() && self.next.as_deref().is_some_and(Path::exists) {
-                return Err(Error::new(Kind::Stale, "it is to take another program"));
+                return Err(Error::new(Kind::Stale, "switching to a new version of fabricd"));
             }
             if self.link.is_none() {
                 self.connect()?;
             }
             if self.lapsed.is_some_and(|since| self.attempts.is_empty() || since.elapsed() > LAPSED_MAX) {
-                return Err(Error::new(Kind::TimedOut, "its lease is over"));
+                return Err(Error::new(Kind::TimedOut, "the agent's lease has expired"));
             }
             self.look_at_mount()?;
             let rest = RENEWAL.saturating_sub(self.renewed.elapsed());
@@ -335,13 +335,13 @@ impl Agent {
                     held.ended = Some(ended);
                 }
                 Ok(News::Launcher(Event::Lapsed)) => {
-                    kos_types::log!("fabricd: agent: its lease has lapsed: what it runs stands still");
+                    kos_types::log!("fabricd: agent: the lease has expired; this agent's jobs are paused");
                     self.attempts.values_mut().for_each(|held| held.told(Stop::Freeze));
                     self.lapsed.get_or_insert_with(Instant::now);
                 }
                 Ok(News::Launcher(Event::Gone)) => return Err(Error::new(Kind::Io, "the launcher ended")),
                 Ok(News::Signal) if self.is_far() => return Ok(()),
-                Ok(News::Signal) => return Err(Error::new(Kind::Io, "asked to end by a signal")),
+                Ok(News::Signal) => return Err(Error::new(Kind::Io, "stopped by a signal")),
                 // Not to one that owes an answer: it may stand still.
                 Ok(News::InUse(in_use))
                     if self.link.as_ref().is_some_and(|link| link.measures && link.waits.is_none()) =>

@@ -57,7 +57,7 @@ impl MountProbe {
     pub(super) fn ask(&mut self, limit: Duration) -> Result<()> {
         let began = Instant::now();
         loop {
-            let answer = self.hear().map_err(|e| Error::io("agent: ask the mount", &e))?;
+            let answer = self.hear().map_err(|e| Error::io("agent: cannot check the mount", &e))?;
             if self.note(answer)? || (answer.is_none() && began.elapsed() >= limit) {
                 return Ok(());
             }
@@ -95,7 +95,7 @@ impl MountProbe {
             self.ask(limit)?;
         }
         let other =
-            || Error::new(Kind::Io, format!("{} was mounted anew under its jobs", self.dir.display()));
+            || Error::new(Kind::Io, format!("{} was remounted while jobs were using it", self.dir.display()));
         (self.identity() == self.used).then_some(()).ok_or_else(other)
     }
 
@@ -141,7 +141,7 @@ impl MountProbe {
         if self.errors < ERRORS && !is_silent {
             return Ok(false);
         }
-        let what = format!("{} does not answer; start it: kos up", self.dir.display());
+        let what = format!("{} is not responding; start kosfs with `kos up`", self.dir.display());
         Err(Error::new(Kind::Io, what))
     }
 }
@@ -159,6 +159,6 @@ mod tests {
             [Ok(false), Ok(true), Ok(false)]
         );
         let why = probe.note(Some(Answer::Other)).expect_err("it is no mount of ours");
-        assert!(why.to_string().contains("/kos does not answer"), "{why}");
+        assert!(why.to_string().contains("/kos is not responding"), "{why}");
     }
 }

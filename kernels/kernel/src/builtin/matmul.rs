@@ -60,7 +60,7 @@ pub(super) fn matmul<T: Factor>() -> Kernel {
             // The shapes were checked: all products fit.
             let [m, k, n] = [3, 4, 5].map(|at| values.number::<u64>(at) as usize);
             if m == 0 || k == 0 || n == 0 {
-                return Err(Failed::new("m, k and n are to be above 0"));
+                return Err(Failed::new("m, k and n must be greater than 0"));
             }
             let (a, b, c) = (values.read::<T>(0)?, values.read::<T>(1)?, values.write::<T>(2)?);
             let rows = part(m);

@@ -90,7 +90,7 @@ pub(super) fn histogram<T: Element + Into<f64>>() -> Kernel {
             let (x, counts) = (values.read::<T>(0)?, values.write::<u64>(1)?);
             let (low, high) = (values.number::<f64>(2), values.number::<f64>(3));
             if !(high - low).is_finite() || low >= high {
-                return Err(Failed::new(format!("low = {low} is to be below high = {high}")));
+                return Err(Failed::new(format!("low = {low} must be less than high = {high}")));
             }
             let (bins, scale) = (counts.len(), counts.len() as f64 / (high - low));
             let parts = together(x.chunks(part(x.len())), |x| {
@@ -113,7 +113,7 @@ pub(super) fn histogram<T: Element + Into<f64>>() -> Kernel {
 /// The beginning of a region that another one measures.
 fn as_long<'a, T: Element>(name: &str, region: &'a mut [T], length: usize) -> Result<&'a mut [T], Failed> {
     let (bytes, given) = (length * size_of::<T>(), size_of_val(region));
-    region
-        .get_mut(..length)
-        .ok_or_else(|| Failed::new(format!("{name}: {bytes} bytes are wanted, and it has {given}")))
+    region.get_mut(..length).ok_or_else(|| {
+        Failed::new(format!("{name}: the kernel needs {bytes} bytes, but the file has {given}"))
+    })
 }

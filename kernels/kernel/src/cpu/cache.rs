@@ -92,7 +92,7 @@ pub(crate) fn own(dir: &Path) -> io::Result<()> {
     let found = fs::symlink_metadata(dir)?;
     let is_own = found.is_dir() && found.uid() == geteuid().as_raw() && found.mode() & 0o077 == 0;
     if !is_own {
-        return Err(io::Error::other("somebody else can write there"));
+        return Err(io::Error::other("the path is not a directory that only you can access"));
     }
     rustix::fs::access(dir, rustix::fs::Access::WRITE_OK)?;
     Ok(())

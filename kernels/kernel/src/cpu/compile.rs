@@ -38,7 +38,9 @@ pub(super) fn library(kernel: &Kernel, block: [u32; 3]) -> Result<File, Failed> 
         (Some(file), _) => (file, false),
         (None, Some(file)) => (file, true),
         (None, None) => {
-            return Err(Failed::new("kernel.toml names no source: source = { cuda = \"NAME.cu\" }, or c"));
+            return Err(Failed::new(
+                "kernel.toml has no source file: add source = { cuda = \"NAME.cu\" } or source = { c = \"NAME.c\" }",
+            ));
         }
     };
     let text = kernel.text(file)?;
@@ -56,8 +58,8 @@ pub(crate) fn built(
     key: &str,
     compile: impl FnOnce(&Path) -> io::Result<(Vec<u8>, bool)>,
 ) -> Result<File, Failed> {
-    let cache =
-        Cache::open().map_err(|e| Failed::new(format!("a directory for the compiled kernel: {e}")))?;
+    let cache = Cache::open()
+        .map_err(|e| Failed::new(format!("cannot open the cache directory for compiled kernels: {e}")))?;
     if let Some(library) = cache.find(key) {
         // An error of a text that was there before would mislead.
         if fs::metadata(dir.join(LOG)).is_ok_and(|log| log.len() > 0) {
@@ -65,14 +67,16 @@ pub(crate) fn built(
         }
         return Ok(library);
     }
-    let (said, built) = compile(&cache.scratch(key)).map_err(|e| Failed::new(format!("compiler: {e}")))?;
+    let (said, built) =
+        compile(&cache.scratch(key)).map_err(|e| Failed::new(format!("cannot run the compiler: {e}")))?;
     let logged = log(dir, &said);
     if built {
-        return cache.keep(key).map_err(|e| Failed::new(format!("the compiled kernel: {e}")));
+        return cache.keep(key).map_err(|e| Failed::new(format!("cannot store the compiled kernel: {e}")));
     }
     // Nothing can be done about a lost line here, and the job fails anyway.
     let _ = io::stderr().write_all(&said);
-    let place = if logged { format!("; see {}", dir.join(LOG).display()) } else { " as said above".into() };
+    let place =
+        if logged { format!("; see {}", dir.join(LOG).display()) } else { "; see the errors above".into() };
     Err(Failed::new(format!("{file} does not compile{place}")))
 }
 

@@ -29,7 +29,7 @@ template <class T> struct kos_region {
     void *at;
     template <class U> constexpr operator U *() const {
         static_assert(sizeof(U) == sizeof(T) && (U(0.5) != 0) == (T(0.5) != 0),
-                      "kernel.toml gives this argument another type than the kernel");
+                      "the type of this argument in kernel.toml does not match the kernel");
         return static_cast<U *>(at);
     }
 };

@@ -81,7 +81,7 @@ pub(super) fn run(blocks: Blocks, arguments: &[*mut c_void], grid: [u32; 3], sha
         for _ in 0..cores() {
             // Fewer threads do the same work.
             if let Err(e) = thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, work) {
-                eprintln!("kernel: a thread: {e}");
+                eprintln!("kernel: cannot start a thread: {e}");
             }
         }
     });

@@ -26,7 +26,7 @@ pub(super) fn run(launch: &Launch, kernel: &Kernel, values: &Values) -> Result<(
     // Who wrote it in C too means that for processors.
     if let (Some(file), None) = (&source.wasm, &source.c) {
         if launch.part.is_some() {
-            return Err(Failed::new("kernels in wasm run in one part: leave parts out"));
+            return Err(Failed::new("a WebAssembly kernel cannot be split: remove `parts`"));
         }
         let (path, module) = (kernel.dir.join(file), kernel.bytes(file));
         return wasm::run_kernel(&path, module, &kernel.manifest, values, launch.blocks()?);

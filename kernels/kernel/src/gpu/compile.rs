@@ -32,17 +32,18 @@ impl Compiler {
     /// Fails when what it makes does not run on this GPU, by this driver: code of a later major version is refused.
     pub(super) fn of(gpu: &Cuda) -> Result<Self, Failed> {
         let Some((major, minor)) = nvrtc::version()? else {
-            return Err(unusable("CUDA's compiler (libnvrtc.so) is missing, or ldconfig does not know it"));
+            return Err(unusable("the CUDA compiler (libnvrtc.so) is missing, or ldconfig cannot find it"));
         };
         let (known, architecture) = (gpu.version()?, gpu.architecture()?);
         if major > known {
             return Err(unusable(&format!(
-                "CUDA's compiler is of version {major}, and the driver takes code up to version {known}: install libnvrtc.so.{known}"
+                "the CUDA compiler has version {major}, but the driver supports only versions up to \
+                 {known}: install libnvrtc.so.{known}"
             )));
         }
         if !nvrtc::architectures()?.contains(&architecture) {
             return Err(unusable(&format!(
-                "CUDA's compiler {major}.{minor} makes no code for {} (sm_{architecture}): install another version",
+                "the CUDA compiler {major}.{minor} does not support {} (sm_{architecture}): install another version",
                 gpu.name()
             )));
         }
@@ -76,7 +77,9 @@ impl Compiler {
             Ok((said, compiled.is_some()))
         })?;
         let mut compiled = Vec::new();
-        library.read_to_end(&mut compiled).map_err(|e| Failed::new(format!("the compiled kernel: {e}")))?;
+        library
+            .read_to_end(&mut compiled)
+            .map_err(|e| Failed::new(format!("cannot read the compiled kernel: {e}")))?;
         Ok(compiled)
     }
 }
@@ -87,7 +90,7 @@ pub(super) fn check_part(kernel: &Kernel) -> Result<(), Failed> {
     let mut words = kernel.text(file)?.split("atomic").skip(1);
     if words.any(|rest| rest.starts_with(|first: char| first.is_ascii_uppercase())) {
         return Err(Failed::new(format!(
-            "on GPUs a kernel with atomic functions, as {file}, runs in one part"
+            "{file} uses atomic functions, so it cannot be split on GPUs: remove `parts`"
         )));
     }
     Ok(())
@@ -110,7 +113,7 @@ fn text(manifest: &Manifest, file: &str, text: &str) -> String {
     format!(
         "#line 1 \"{file}\"\n{text}\n#line 1 \"kernel.toml\"\n\
          static_assert(kos_takes<decltype(&{}), kos_list<{}>>::value, \
-         \"kernel.toml gives an argument another type than the kernel, or not as many arguments\");\n",
+         \"the number or types of the arguments in kernel.toml do not match the kernel\");\n",
         manifest.entry,
         kinds.join(", ")
     )

@@ -36,11 +36,11 @@ impl Cuda {
     pub(super) fn open() -> Result<Self, Failed> {
         // SAFETY: the library is opened and closed, whose code at that is the vendor's.
         if !unsafe { sys::is_culib_present() } {
-            return Err(unusable("NVIDIA's driver (libcuda.so.1) is missing, or ldconfig does not know it"));
+            return Err(unusable("the NVIDIA driver (libcuda.so.1) is missing, or ldconfig cannot find it"));
         }
         step("no GPU can be used here", result::init())?;
         if step("devices", result::device::get_count())? == 0 {
-            return Err(unusable("the driver shows none"));
+            return Err(unusable("the driver reports no GPUs"));
         }
         let device = step("device", result::device::get(0))?;
         let name = step("name", result::device::get_name(device))?;
@@ -55,7 +55,7 @@ impl Cuda {
 
     /// As `CUDA_VISIBLE_DEVICES` may name it.
     pub(super) fn uuid(&self) -> Result<String, Failed> {
-        let found = step("its name", result::device::get_uuid(self.device))?;
+        let found = step("read the device UUID", result::device::get_uuid(self.device))?;
         let mut name = "GPU".to_owned();
         for (at, byte) in found.bytes.into_iter().enumerate() {
             let dash = if [0, 4, 6, 8, 10].contains(&at) { "-" } else { "" };
@@ -140,7 +140,8 @@ impl Lane<'_> {
 
     pub(super) fn allocate(&self, bytes: usize) -> Result<Own, Failed> {
         // SAFETY: nothing reads it before something is copied there.
-        step(&format!("take {} MiB", bytes.div_ceil(1 << 20)), unsafe { result::malloc_sync(bytes) }).map(Own)
+        step(&format!("allocate {} MiB", bytes.div_ceil(1 << 20)), unsafe { result::malloc_sync(bytes) })
+            .map(Own)
     }
 
     pub(super) fn send(&self, from: &[u8], to: u64) -> Result<(), Failed> {
@@ -187,9 +188,11 @@ impl Lane<'_> {
     pub(super) fn set(&self, kernel: &Loaded, name: &CStr, value: &[[u32; 3]]) -> Result<(), Failed> {
         // SAFETY: the module is never unloaded.
         let found = unsafe { result::module::get_global(kernel.module, name.to_owned()) };
-        let (at, bytes) = step("a variable of the kernel", found)?;
+        let (at, bytes) = step("look up a variable of the kernel", found)?;
         if bytes != size_of_val(value) {
-            return Err(Failed::new(format!("a variable of the kernel has {bytes} bytes")));
+            return Err(Failed::new(format!(
+                "a variable of the kernel has an unexpected size of {bytes} bytes"
+            )));
         }
         let value: Vec<u8> = value.as_flattened().iter().flat_map(|number| number.to_ne_bytes()).collect();
         self.send(&value, at)

@@ -44,7 +44,7 @@ impl Holder {
         match opened.and_then(|socket| Ok(Self { socket, gpu: gpu.uuid().map_err(|why| why.0)? })) {
             Ok(holder) => Some(holder),
             Err(why) => {
-                eprintln!("kernel: {}: {why}; regions are copied", path.display());
+                eprintln!("kernel: {}: {why}; copying the files to the GPU instead", path.display());
                 None
             }
         }

@@ -25,7 +25,7 @@ impl Shared {
     pub(super) fn new(gpu: &Cuda, size: usize) -> Result<Self, Failed> {
         let (kind, bytes, mut handle) = (kind(gpu), whole(gpu, size)?, 0);
         // SAFETY: it reads one description, and writes one number.
-        call(&format!("take {} MiB of {}", bytes >> 20, gpu.name()), unsafe {
+        call(&format!("allocate {} MiB on {}", bytes >> 20, gpu.name()), unsafe {
             sys::cuMemCreate(&raw mut handle, bytes, &raw const kind, 0)
         })?;
         Self { handle, address: 0, bytes }.map(gpu, true)
@@ -41,7 +41,7 @@ impl Shared {
         let mut handle = 0;
         let descriptor = std::ptr::without_provenance_mut(memory.as_raw_fd() as usize);
         // SAFETY: it writes one number, and reads a descriptor that is open.
-        call("take memory of another program", unsafe {
+        call("import memory from another process", unsafe {
             sys::cuMemImportFromShareableHandle(&raw mut handle, descriptor, KIND)
         })?;
         Self { handle, address: 0, bytes }.map(gpu, is_written)
@@ -59,7 +59,9 @@ impl Shared {
         // SAFETY: the addresses were reserved for it.
         call("map memory", unsafe { sys::cuMemMap(self.address, self.bytes, 0, self.handle, 0) })?;
         // SAFETY: it reads one description.
-        call("use memory", unsafe { sys::cuMemSetAccess(self.address, self.bytes, &raw const access, 1) })?;
+        call("enable access to memory", unsafe {
+            sys::cuMemSetAccess(self.address, self.bytes, &raw const access, 1)
+        })?;
         Ok(self)
     }
 
@@ -67,7 +69,7 @@ impl Shared {
     pub(super) fn descriptor(&self) -> Result<OwnedFd, Failed> {
         let mut descriptor = -1;
         // SAFETY: for this kind of handle it writes one descriptor.
-        call("give memory away", unsafe {
+        call("export memory to another process", unsafe {
             sys::cuMemExportToShareableHandle((&raw mut descriptor).cast(), self.handle, KIND, 0)
         })?;
         // SAFETY: it was opened above, for this process alone.
@@ -94,10 +96,11 @@ pub(super) fn whole(gpu: &Cuda, size: usize) -> Result<usize, Failed> {
     let (kind, mut unit) = (kind(gpu), 0);
     let least = sys::CUmemAllocationGranularity_flags::CU_MEM_ALLOC_GRANULARITY_MINIMUM;
     // SAFETY: it reads one description, and writes one number.
-    call("units of memory", unsafe {
+    call("query the allocation granularity", unsafe {
         sys::cuMemGetAllocationGranularity(&raw mut unit, &raw const kind, least)
     })?;
-    size.checked_next_multiple_of(unit).ok_or_else(|| Failed::new(format!("no GPU has {size} bytes")))
+    size.checked_next_multiple_of(unit)
+        .ok_or_else(|| Failed::new(format!("{size} bytes is too large for any GPU")))
 }
 
 /// Memory of this GPU, as others can have it.

@@ -66,13 +66,15 @@ impl Blocks {
     fn check(&self, block: [u32; 3]) -> Result<(), Failed> {
         if self.own.iter().zip(GRID_MAX).any(|(&own, most)| own > most) {
             return Err(Failed::new(format!(
-                "grid = {:?}: a GPU takes at most {GRID_MAX:?} blocks: put the most in front, or say parts",
+                "grid = {:?}: a GPU supports at most {GRID_MAX:?} blocks: put the largest dimension first, \
+                 or set `parts`",
                 self.own
             )));
         }
         if block[2] > DEPTH_MAX {
             return Err(Failed::new(format!(
-                "block = {block:?}: a GPU takes at most {DEPTH_MAX} threads along the last one: put the most in front"
+                "block = {block:?}: a GPU supports at most {DEPTH_MAX} threads in the last dimension: put \
+                 the largest dimension first"
             )));
         }
         Ok(())
@@ -94,7 +96,7 @@ fn of_job(launch: &Launch, kernel: &Kernel) -> Result<Option<(Cuda, Compiler)>, 
     };
     match can.and_then(open) {
         Err(Failed(why)) if wish == Wish::Auto => {
-            eprintln!("kernel: {why}; it runs on processors");
+            eprintln!("kernel: {why}; running on the CPU instead");
             Ok(None)
         }
         opened => opened.map(Some),

@@ -18,7 +18,8 @@ const ORDER_DEADLINE: Duration = Duration::from_secs(10);
 
 /// What went wrong is in the answer; this fails when nobody can be answered.
 pub(crate) fn run() -> Result<(), Failed> {
-    let (input, alone) = (std::io::stdin(), |e| Failed::new(format!("whoever holds the GPU's memory: {e}")));
+    let (input, alone) =
+        (std::io::stdin(), |e| Failed::new(format!("cannot communicate with the GPU memory service: {e}")));
     packet::wait_at_most(input.as_fd(), ORDER_DEADLINE).map_err(alone)?;
     let (order, beside) = packet::receive(input.as_fd()).map_err(alone)?;
     let (answer, memory) = match Order::parse(&order, beside).and_then(Order::run) {
@@ -52,7 +53,8 @@ impl Order {
                 Ok(Self::Save { file: file.into(), memory, size })
             }
             _ => Err(Failed::new(format!(
-                "{text:?}: load SIZE with a file, make SIZE, or save SIZE with a file and memory"
+                "invalid request {text:?}: expected load SIZE with a file, make SIZE, or save SIZE with a \
+                 file and memory"
             ))),
         }
     }
@@ -79,10 +81,11 @@ impl Order {
                 Ok(Some((memory.bytes, memory.descriptor()?)))
             }
             Self::Save { file, memory, size } => {
-                let said = |e: std::io::Error| Failed::new(format!("the file: {e}"));
+                let said = |e: std::io::Error| Failed::new(format!("cannot access the file: {e}"));
                 if fcntl_getfl(&file).map_err(|e| said(e.into()))?.contains(OFlags::APPEND) {
                     return Err(Failed::new(
-                        "the file was opened to append: its parts are written in no order",
+                        "the file is open in append mode, but its parts are written out of order: open it \
+                         without O_APPEND",
                     ));
                 }
                 let memory = Shared::take(&gpu, memory.as_fd(), whole(&gpu, size)?, true)?;

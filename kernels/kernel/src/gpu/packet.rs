@@ -47,7 +47,7 @@ pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<(String, Vec<OwnedFd
         }
     }
     if read.flags.intersects(ReturnFlags::TRUNC | ReturnFlags::CTRUNC) {
-        return Err(io::Error::other("a message that is too long"));
+        return Err(io::Error::other("the message is too long"));
     }
     if read.bytes == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());

@@ -28,7 +28,8 @@ struct Buffer<'a> {
 impl<'a> Buffer<'a> {
     fn new(gpu: &'a Cuda, bytes: usize) -> Result<Self, Failed> {
         let memory = MmapMut::map_anon(bytes);
-        let mut memory = memory.map_err(|e| Failed::new(format!("{bytes} bytes of memory: {e}")))?;
+        let mut memory =
+            memory.map_err(|e| Failed::new(format!("cannot allocate {bytes} bytes of memory: {e}")))?;
         // Without it copies are slower.
         let is_registered = gpu.register(&mut memory);
         Ok(Self { gpu, memory, is_registered })
@@ -112,11 +113,11 @@ pub(super) fn each(
             match thread::Builder::new().spawn_scoped(scope, copy) {
                 Ok(thread) => threads.push(thread),
                 // Fewer threads do the same work.
-                Err(e) => eprintln!("kernel: a thread: {e}"),
+                Err(e) => eprintln!("kernel: cannot start a thread: {e}"),
             }
         }
         let own = copy();
-        let panicked = |_| Err(Failed::new("a thread that copies has panicked"));
+        let panicked = |_| Err(Failed::new("a copy thread panicked"));
         threads.into_iter().map(|thread| thread.join().unwrap_or_else(panicked)).fold(own, Result::and)
     })
 }

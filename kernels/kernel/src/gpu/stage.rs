@@ -86,7 +86,8 @@ impl<'a> Stage<'a> {
         let free = lane.free_bytes()?;
         if wanted > free {
             return Err(Failed::new(format!(
-                "its regions take {} MiB, and {} has {} MiB free; device = \"cpu\" needs none of that",
+                "the kernel's files need {} MiB, but {} has only {} MiB free; set device = \"cpu\" to run \
+                 without GPU memory",
                 wanted.div_ceil(1 << 20),
                 lane.gpu.name(),
                 free >> 20
@@ -175,7 +176,9 @@ fn held(
         match holder.take(lane.gpu, region.file, region.bytes) {
             Ok(memory) => held.extend(memory.map(|memory| (*id, memory))),
             Err(e) => {
-                eprintln!("kernel: who holds copies in the GPU's memory: {e}; regions are copied");
+                eprintln!(
+                    "kernel: cannot reach the GPU memory service: {e}; copying the files to the GPU instead"
+                );
                 break;
             }
         }

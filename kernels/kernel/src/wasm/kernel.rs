@@ -157,7 +157,9 @@ impl Kernel<'_> {
         let mut store = self.bounds.store(self.module.engine(), (), limit)?;
         if let Some(import) = self.module.imports().next() {
             let (from, name) = (import.module(), import.name());
-            return Err(self.said(format!("it imports {from}.{name}, and kernels are given nothing")));
+            return Err(
+                self.said(format!("the module imports {from}.{name}, but a kernel cannot have imports"))
+            );
         }
         let instance =
             Instance::new(&mut store, &self.module, &[]).map_err(|e| self.said(self.bounds.why(&e)))?;
@@ -165,7 +167,9 @@ impl Kernel<'_> {
         let is_64 = memory.is_some_and(|memory| memory.ty(&store).is_64());
         if !is_64 && self.blocks > u64::from(u32::MAX) {
             let blocks = self.blocks;
-            return Err(self.said(format!("{blocks} blocks are more than its addresses have numbers")));
+            return Err(
+                self.said(format!("{blocks} blocks are too many for a 32-bit module: compile it for wasm64"))
+            );
         }
         let first = if self.regions.is_empty() { 0 } else { self.show_regions(&mut store, memory)? };
         let base = memory.map_or(0, |memory| memory.data_ptr(&store).addr());
@@ -193,12 +197,13 @@ impl Kernel<'_> {
 
     /// Have the regions appear behind the module's own pages; where that is in this process.
     fn show_regions(&self, store: &mut Store<Data>, memory: Option<Memory>) -> Result<usize, Failed> {
-        let memory = memory.ok_or_else(|| self.said("it exports no \"memory\", where regions could lie"))?;
+        let memory = memory
+            .ok_or_else(|| self.said("the module must export \"memory\", into which its files are mapped"))?;
         let bytes = self.regions_bytes;
         let own = memory.grow(&mut *store, (bytes / PAGE) as u64).map_err(|_| {
             self.said(format!(
-                "{bytes} bytes of regions do not fit into its linear memory: that has 4 GiB at most, less if it was linked \
-                 so, and as much as is wanted when it is compiled for wasm64"
+                "{bytes} bytes of files do not fit into the module's linear memory, which is limited to 4 \
+                 GiB or to the maximum set at link time: raise that maximum, or compile for wasm64"
             ))
         })?;
         let first = memory.data_ptr(&*store).wrapping_add(own as usize * PAGE);
@@ -223,7 +228,7 @@ impl Kernel<'_> {
         let function = instance.get_func(&mut *store, entry).ok_or_else(|| {
             let exports = self.module.exports().filter(|export| export.ty().func().is_some());
             let names: Vec<_> = exports.map(|export| export.name().to_owned()).collect();
-            self.said(format!("it exports no function {entry}, but [{}]", names.join(", ")))
+            self.said(format!("the module exports no function {entry}; it exports [{}]", names.join(", ")))
         })?;
         let wanted = arguments.iter().map(|argument| argument.ty(&*store)).collect::<Result<Vec<_>, _>>();
         let wanted = signature(wanted.map_err(|e| self.said(e))?.into_iter(), [].into_iter());
@@ -231,7 +236,8 @@ impl Kernel<'_> {
         let found = signature(kind.params(), kind.results());
         if found != wanted {
             return Err(self.said(format!(
-                "{entry} is {found}, and by kernel.toml it is {wanted}: block, blocks, and the arguments, regions by their address"
+                "{entry} has the type {found}, but kernel.toml requires {wanted}: the block index, the \
+                 block count, and then the arguments, with files passed by address"
             )));
         }
         Ok(function)
@@ -244,7 +250,7 @@ impl Kernel<'_> {
         };
         match self.regions.iter().find(touched) {
             Some(region) if !region.is_written => {
-                self.said(format!("it writes to {}, which is direction = \"in\"", region.name))
+                self.said(format!("the kernel wrote to {}, which has direction = \"in\"", region.name))
             }
             _ => self.said(self.bounds.why(error)),
         }

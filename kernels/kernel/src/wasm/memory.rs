@@ -33,7 +33,7 @@ unsafe impl MemoryCreator for Room {
         let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
         // SAFETY: the kernel chooses a place where nothing is.
         let base = unsafe { mmap_anonymous(ptr::null_mut(), length, ProtFlags::empty(), flags) }
-            .map_err(|e| format!("{length} bytes of address space: {e}"))?;
+            .map_err(|e| format!("cannot reserve {length} bytes of address space: {e}"))?;
         let mut space = Space { base: base.expose_provenance(), length, capacity, size: 0 };
         space.grow_to(minimum).map_err(|e| e.to_string())?;
         Ok(Box::new(space))

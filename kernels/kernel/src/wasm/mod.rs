@@ -86,7 +86,9 @@ impl Bounds {
 /// Others than modules count no instructions.
 pub(super) fn refuse_fuel() -> Result<(), Failed> {
     match variable("KOS_FUEL")? {
-        Some(_) => Err(Failed::new("fuel is for kernels in wasm, and this is none: give it a time")),
+        Some(_) => {
+            Err(Failed::new("`fuel` applies only to WebAssembly kernels; use `time` to limit this kernel"))
+        }
         None => Ok(()),
     }
 }
@@ -105,7 +107,7 @@ fn module(engine: &Engine, path: &Path, bytes: &[u8]) -> Result<Module, Failed> 
     engine.precompile_compatibility_hash().hash(&mut environment);
     let mut key = blake3::Hasher::new();
     let key = key.update(&environment.finish().to_le_bytes()).update(bytes).finalize().to_hex();
-    let kept = |e| Failed::new(format!("a file for the compiled module: {e}"));
+    let kept = |e| Failed::new(format!("cannot cache the compiled module: {e}"));
     let cache = Cache::open().map_err(kept)?;
     let compiled = match cache.find(&key) {
         Some(compiled) => compiled,

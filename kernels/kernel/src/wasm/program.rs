@@ -24,7 +24,9 @@ const MODULE_BYTES_MAX: u64 = 64 << 20;
 pub(crate) fn run(words: &[String]) -> Result<ExitCode, Failed> {
     let options = words.iter().take_while(|word| word.starts_with("--")).count();
     let (named, command) = words.split_at(options);
-    let path = Path::new(command.first().ok_or_else(|| Failed::new("no module is named"))?);
+    let path = Path::new(
+        command.first().ok_or_else(|| Failed::new("the path of the WebAssembly module is missing"))?,
+    );
     let bounds = Bounds::of_job()?;
     let said = |e: &wasmtime::Error| Failed::new(format!("{}: {}", path.display(), bounds.why(e)));
     let engine = bounds.engine(None)?;
@@ -80,7 +82,7 @@ fn directories(named: &[String]) -> Result<BTreeMap<PathBuf, FsPerms>, Failed> {
         let (path, rights) = match option.split_once('=') {
             Some(("--reads", path)) => (Path::new(path), FsPerms::ReadOnly),
             Some(("--writes", path)) => (Path::new(path), FsPerms::ReadWrite),
-            _ => return Err(Failed::new(format!("{option}: --reads=PATH or --writes=PATH"))),
+            _ => return Err(Failed::new(format!("{option}: expected --reads=PATH or --writes=PATH"))),
         };
         // WASI passes no files on. The sandbox keeps the program from those beside this one.
         let dir = if path.is_dir() { path } else { path.parent().unwrap_or(path) };

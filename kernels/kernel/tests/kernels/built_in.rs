@@ -66,5 +66,5 @@ fn products_of_matrices() {
 fn a_region_is_given_once() {
     let place = Place::new();
     let x = place.region("x", &[1f32; 4]);
-    assert!(place.fails(&["axpy_f32", "-", "1,1,1", "2", &x, &x]).contains("once"));
+    assert!(place.fails(&["axpy_f32", "-", "1,1,1", "2", &x, &x]).contains("same file for two arguments"));
 }

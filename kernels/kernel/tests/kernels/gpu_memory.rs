@@ -113,11 +113,11 @@ fn what_cannot_be_moved_is_said_in_a_line() {
         ("", "save 10", &[file], "save SIZE with a file and memory"),
         ("", "fetch 10", &[file], "save SIZE with a file and memory"),
         ("", "load 11", &[file], "a file ends before byte 11"),
-        ("", "make 18446744073709551615", &[], "no GPU has 18446744073709551615 bytes"),
-        ("", "save 10", &[file, file], "take memory of another program: "),
-        ("", "save 10", &[append.as_fd(), memory], "opened to append"),
+        ("", "make 18446744073709551615", &[], "18446744073709551615 bytes is too large for any GPU"),
+        ("", "save 10", &[file, file], "import memory from another process: "),
+        ("", "save 10", &[append.as_fd(), memory], "open in append mode"),
         ("", "save 10", &[only_read.as_fd(), memory], "writing a file: "),
-        ("free=2097152", "make 3000000", &[], "take 4 MiB of a stand-in for tests, which is no GPU: "),
+        ("free=2097152", "make 3000000", &[], "allocate 4 MiB on a stand-in for tests, which is no GPU: "),
         (&*lost, "load 10", &[file], "CUDA_ERROR_NO_DEVICE"),
     ] {
         let (answer, none) = mover.order(wishes, order, beside);
@@ -153,7 +153,7 @@ fn what_cannot_be_moved_is_said_in_a_line() {
     }
     // Nobody is there to be answered.
     let output = mover.place.command(&["--gpu-memory"]).stdin(Stdio::null()).output().expect("the program");
-    assert!(said(&output).contains("whoever holds the GPU's memory: "), "{}", said(&output));
+    assert!(said(&output).contains("cannot communicate with the GPU memory service: "), "{}", said(&output));
     assert_eq!(output.status.code(), Some(1));
 }
 
@@ -206,8 +206,8 @@ fn a_region_that_is_held_is_used_in_place() {
         ("free=4", &copy, true, ""),
         ("", "error it is not sealed", false, ""),
         ("", &format!("memory {whole} {} sealed", bytes + 4), false, ""),
-        ("", "", false, "regions are copied"),
-        ("fail=cuMemImportFromShareableHandle", &copy, false, "regions are copied"),
+        ("", "", false, "copying the files to the GPU"),
+        ("fail=cuMemImportFromShareableHandle", &copy, false, "copying the files to the GPU"),
     ]
     .into_iter()
     .enumerate()
@@ -222,7 +222,7 @@ fn a_region_that_is_held_is_used_in_place() {
         assert!(said.contains(why) && said.is_empty() == why.is_empty(), "{answer}: {said}");
     }
     let (y, said) = run("", &place.path("nobody"));
-    assert!(y == [2.0] && said.contains("regions are copied"), "{said}");
+    assert!(y == [2.0] && said.contains("copying the files to the GPU"), "{said}");
 }
 
 /// The first step of `make gpu-test`.

@@ -69,7 +69,7 @@ fn what_several_count_in_is_for_processors() {
         let output = command.env("KOS_DEVICE", device).env("CUDA_VISIBLE_DEVICES", "0").output().expect("it");
         assert_eq!(output.status.success(), device == "auto");
         assert!(
-            said(&output).contains("with atomic functions, as count.cu, runs in one part"),
+            said(&output).contains("count.cu uses atomic functions, so it cannot be split"),
             "{}",
             said(&output)
         );

@@ -144,9 +144,9 @@ fn what_cannot_run_says_why_and_leaves_nothing_on_the_device() {
         );
     }
     for (wishes, why) in [
-        ("free=3145728", "its regions take 5 MiB, and a stand-in for tests, which is no GPU has 3 MiB free"),
-        ("version=12", "CUDA's compiler is of version 13, and the driver takes code up to version 12"),
-        ("architecture=70 makes=75", "makes no code for a stand-in for tests, which is no GPU (sm_70)"),
+        ("free=3145728", "files need 5 MiB, but a stand-in for tests, which is no GPU has only 3 MiB free"),
+        ("version=12", "the CUDA compiler has version 13, but the driver supports only versions up to 12"),
+        ("architecture=70 makes=75", "does not support a stand-in for tests, which is no GPU (sm_70)"),
     ] {
         let said = saxpy.fails(wishes, ["x", "y"], 1);
         assert!(said.contains(why), "{said}");
@@ -167,7 +167,7 @@ fn what_cannot_run_says_why_and_leaves_nothing_on_the_device() {
         .env("LD_LIBRARY_PATH", &saxpy.libraries);
     let output = auto.output().expect("the program");
     assert!(
-        output.status.success() && said(&output).ends_with("; it runs on processors\n"),
+        output.status.success() && said(&output).ends_with("; running on the CPU instead\n"),
         "{}",
         said(&output)
     );
@@ -178,8 +178,8 @@ fn what_cannot_run_says_why_and_leaves_nothing_on_the_device() {
 fn what_the_compiler_says_is_in_the_log() {
     for (source, expected) in [
         (SAXPY.replace("a * x", "a * z"), "saxpy.cu:4:"),
-        (SAXPY.replace("float a", "int a"), "kernel.toml gives an argument another type than the kernel"),
-        (SAXPY.replace(", int n", ", int n, int m"), "or not as many arguments"),
+        (SAXPY.replace("float a", "int a"), "types of the arguments in kernel.toml do not match the kernel"),
+        (SAXPY.replace(", int n", ", int n, int m"), "the number or types of the arguments"),
     ] {
         let saxpy = Saxpy::new("inout", &source);
         saxpy.place.region("x", &[1f32]);
@@ -255,7 +255,7 @@ fn kernels_compile_for_gpus() {
     }
     for (old, new, expected) in [
         ("a * x", "a * z", "saxpy.cu(4): error: identifier \"z\" is undefined"),
-        ("float a", "int a", "kernel.toml gives an argument another type than the kernel"),
+        ("float a", "int a", "types of the arguments in kernel.toml do not match the kernel"),
     ] {
         place.kernel("saxpy", &SAXPY_ARGUMENTS, &SAXPY.replace(old, new));
         let said = run(80, "1,1,1", "1", &["saxpy", "2", &a, &b, "1"]);
@@ -273,7 +273,7 @@ fn a_grid_that_no_gpu_takes_is_refused_by_its_numbers() {
         said(&command.env("LD_LIBRARY_PATH", &saxpy.libraries).output().expect("the program"))
     };
     let why = run("gpu", "1,65536,1", "1,1,1");
-    assert!(why.contains("grid = [1, 65536, 1]: a GPU takes at most [2147483647, 65535, 65535]"), "{why}");
+    assert!(why.contains("grid = [1, 65536, 1]: a GPU supports at most [2147483647, 65535, 65535]"), "{why}");
     assert!(run("gpu", "1,1,1", "1,1,65").contains("block = [1, 1, 65]"));
-    assert!(run("auto", "1,65536,1", "1,1,1").trim_end().ends_with("it runs on processors"));
+    assert!(run("auto", "1,65536,1", "1,1,1").trim_end().ends_with("running on the CPU instead"));
 }

@@ -22,12 +22,12 @@ fn arguments_are_held_against_the_signature() {
     let (a, b) = (place.region("a", &[1f32; 4]), place.region("b", &[1f32; 3]));
     let missing = place.path("c").to_string_lossy().into_owned();
     let add = |words: &[&str]| place.fails(&[&["add", "1,1,1", "4,1,1"], words].concat());
-    assert!(add(&[&a, &b]).contains("3 arguments are wanted, not 2: a, b, n"));
+    assert!(add(&[&a, &b]).contains("expected 3 arguments, not 2: a, b, n"));
     assert!(add(&[&a, &b, "many"]).contains("n = many"));
     assert!(add(&[&a, &missing, "3"]).contains("No such file"));
     let small = add(&[&a, &b, "4"]);
-    assert!(small.contains("16 bytes are wanted, and it has 12"), "{small}");
-    assert!(add(&[&a, &a, "-1"]).contains("bytes are wanted"));
+    assert!(small.contains("needs 16 bytes, but the file has 12"), "{small}");
+    assert!(add(&[&a, &a, "-1"]).contains("bytes, but the file has"));
     assert!(place.fails(&["add", "-", "4,1,1", &a, &b, "3"]).contains("grid"));
     assert!(place.fails(&["subtract", "-", "1,1,1"]).contains("axpy_f32"), "it names what is built in");
     assert!(place.fails(&["../add", "1,1,1", "1,1,1"]).contains("name"));
@@ -41,7 +41,7 @@ fn a_signature_is_held_against_the_source() {
     let (a, b) = (place.region("a", &[1f64; 4]), place.region("b", &[1f32; 4]));
     let words = ["add", "1,1,1", "4,1,1", &a, &b, "4"];
     let why = place.fails(&words);
-    assert!(why.contains("kernel.toml gives this argument another type than the kernel"), "{why}");
+    assert!(why.contains("the type of this argument in kernel.toml does not match the kernel"), "{why}");
     place.kernel("add", &["in f32 a m", "inout f32 b n", "i32 n"], ADD);
     assert!(place.fails(&words).contains("kernel.toml: shape of a"));
 }
@@ -90,7 +90,7 @@ fn a_kernel_that_leaves_its_regions_says_so() {
     let (a, b) = (place.region("a", &[1f32; 4]), place.region("b", &[1f32; 4]));
     let output = place.command(&["add", "1,1,1", "4,1,1", &a, &b, "4"]).output().expect("the program");
     assert!(output.status.signal().is_some(), "{:?}", output.status);
-    assert!(super::said(&output).contains("outside of its regions"));
+    assert!(super::said(&output).contains("outside its files"));
 }
 
 #[test]
@@ -128,9 +128,9 @@ fn without_a_gpu_it_says_so() {
     assert!(code == Some(1) && why.starts_with("kernel: no GPU can be used here: "), "{why}");
     assert_eq!(place.values::<f32>("b"), [1.0; 4]);
     let (code, said) = run("auto", "GPU-none", &add);
-    assert!(code == Some(0) && said.trim_end().ends_with("it runs on processors"), "{said}");
+    assert!(code == Some(0) && said.trim_end().ends_with("running on the CPU instead"), "{said}");
     assert_eq!(place.values::<f32>("b"), [2.0; 4]);
     assert_eq!(run("auto", "", &add), (Some(0), String::new()));
     let (code, why) = run("gpu", "", &["fill_f32", "-", "1,1,1", &b, "1"]);
-    assert!(code == Some(1) && why.contains("no source in CUDA C"), "{why}");
+    assert!(code == Some(1) && why.contains("needs CUDA C source"), "{why}");
 }

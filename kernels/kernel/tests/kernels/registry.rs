@@ -35,7 +35,7 @@ fn a_version_is_known_by_its_checksum_and_runs_again() {
     let listed = String::from_utf8(listed).expect("text");
     assert!(listed.contains(&format!("{version}\tkept\n")) && listed.contains("\tnow\n"), "{listed}");
     let why = place.fails(&["saxpy@0123", "1,1,1", "1,1,1", "2", &x, &y, "1"]);
-    assert!(why.contains("no such version"), "{why}");
+    assert!(why.contains("not among those that you ran recently"), "{why}");
     for n in 0..20 {
         place.kernel("saxpy", &SAXPY_ARGUMENTS, &format!("{SAXPY}// {n}"));
         run("saxpy");
@@ -76,7 +76,7 @@ fn where_there_are_signers_only_what_they_signed_runs() {
         shell(&place, "", &command.replace("~/.ssh/id_ed25519", &key));
     };
     sign("bob");
-    assert!(place.fails(&words).contains("whom nobody named"));
+    assert!(place.fails(&words).contains("untrusted key"));
     sign("ann");
     place.run(&words);
     place.kernel("saxpy", &SAXPY_ARGUMENTS, &SAXPY.replace("a * x[i] +", "a * x[i] -"));
@@ -122,5 +122,5 @@ fn parts_do_together_what_one_does_alone() {
         assert_eq!(place.values::<i32>("out"), (1..=240).collect::<Vec<_>>(), "{axis}");
     }
     let x = place.region("x", &some(8, 1));
-    assert!(super::said(&run("sort_f32", "-", "1,1,1", 0, &[&x])).contains("one part"));
+    assert!(super::said(&run("sort_f32", "-", "1,1,1", 0, &[&x])).contains("cannot be split"));
 }

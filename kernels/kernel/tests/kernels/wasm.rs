@@ -58,7 +58,7 @@ fn what_a_kernel_only_reads_stays_as_it_is() {
         fs::write(&manifest, text.replace("\"out\"", "\"in\"")).expect("kernel.toml");
         let (x, y) = (place.region("x", &[1i32; 9]), place.region("y", &[5i32; 9]));
         let why = place.fails(&["triple", "1,1,1", "1,1,1", &x, &y, "9"]);
-        assert!(why.contains("it writes to y, which is direction = \"in\""), "{kind}: {why}");
+        assert!(why.contains("the kernel wrote to y, which has direction = \"in\""), "{kind}: {why}");
         assert_eq!(place.values::<i32>("y"), [5; 9]);
     });
 }
@@ -101,7 +101,7 @@ fn regions_beyond_four_gibibytes_take_wide_addresses() {
             place.run(&words);
             assert_eq!(place.values::<i32>("y"), [21]);
         } else {
-            assert!(place.fails(&words).contains("compiled for wasm64"));
+            assert!(place.fails(&words).contains("raise that maximum, or compile for wasm64"));
         }
     });
 }
@@ -115,16 +115,16 @@ fn a_module_that_does_not_fit_says_why() {
         place.fails(&["k", "1,1,1", "1,1,1", &x, "1"])
     };
     let why = run(r#"(module (memory (export "memory") 1) (func (export "other")))"#);
-    assert!(why.contains("k.wasm: it exports no function k, but [other]"), "{why}");
+    assert!(why.contains("k.wasm: the module exports no function k; it exports [other]"), "{why}");
     let why = run(r#"(module (memory (export "memory") 1) (func (export "k") (param i32 f32)))"#);
     assert!(
-        why.contains("k is (i32, f32) -> (), and by kernel.toml it is (i32, i32, i32, f64) -> ()"),
+        why.contains("k has the type (i32, f32) -> (), but kernel.toml requires (i32, i32, i32, f64) -> ()"),
         "{why}"
     );
     let why = run(r#"(module (import "env" "print" (func)) (memory (export "memory") 1))"#);
-    assert!(why.contains("it imports env.print"), "{why}");
+    assert!(why.contains("the module imports env.print"), "{why}");
     let why = run("(module)");
-    assert!(why.contains("exports no \"memory\""), "{why}");
+    assert!(why.contains("must export \"memory\""), "{why}");
     fs::write(place.path("kernels/k/k.wasm"), b"\0asm\x01\0\0\0nonsense").expect("source");
     let why = place.fails(&["k", "1,1,1", "1,1,1", &x, "1"]);
     assert!(why.contains("k.wasm: ") && why.contains("offset"), "{why}");
@@ -158,7 +158,9 @@ fn memory_and_fuel_have_bounds() {
         super::said(&done)
     };
     assert!(fueled(&["endless", "9,1,1", "1,1,1"]).contains("used up its fuel of 1000000 instructions"));
-    assert!(fueled(&["fill_i32", "-", "1,1,1", &x, "1"]).contains("fuel is for kernels in wasm"));
+    assert!(
+        fueled(&["fill_i32", "-", "1,1,1", &x, "1"]).contains("`fuel` applies only to WebAssembly kernels")
+    );
 }
 
 /// As in the light sandbox, where `mem` bounds what a process maps.

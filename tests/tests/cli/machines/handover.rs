@@ -226,13 +226,13 @@ fn a_machine_whose_mount_was_killed_runs_no_jobs_until_it_has_another() {
     }
     // Those that it was given already may begin elsewhere at once.
     wait_for("the news of its agent", || {
-        first.expect(&["cat", "/kos/sys/events"]).contains("node-2 is gone, and ")
+        first.expect(&["cat", "/kos/sys/events"]).contains("node-2 is gone; running attempts lost: ")
     });
     let why = || first.run(&["cat", "/kos/jobs/by-name/job-4/why"]).1;
-    wait_for("the reason", || why().contains("no node has node=node-2"));
-    assert!(why().contains("kos status there may say why"), "{}", why());
+    wait_for("the reason", || why().contains("no node has the label node=node-2"));
+    assert!(why().contains("run `kos status` on its machine"), "{}", why());
     wait_for("the word of its agent", || {
-        second.try_kos(&["status"]).1.contains("it runs no jobs: /kos does not answer")
+        second.try_kos(&["status"]).1.contains("it runs no jobs: /kos is not responding")
     });
     second.kos(&["up"]);
     for number in 0..5 {

@@ -169,7 +169,7 @@ impl<'a> Accounts<'a> {
             let [most, holds, need] =
                 [account.most, account.holds, need].map(|sum| if at == 1 { sum[at] >> 20 } else { sum[at] });
             Some(format!(
-                "sched/quotas: {whose} may have {most} {unit} at once; {holds} are taken, and it needs {need}"
+                "sched/quotas: {whose} may use {most} {unit} at once; {holds} are in use, and this job needs {need}"
             ))
         })
     }

@@ -77,7 +77,7 @@ impl Order {
             "mlfq" => Self::Mlfq(Mlfq { levels: 3, quantum_ms: 1000, boost_ms: 60_000, aging_ms: 0 }),
             "priority" => Self::Priority(Priority { preemptive: true, aging_ms: 0 }),
             "fair" => Self::Fair(Fair { half_life_ms: 3_600_000, shares: BTreeMap::new() }),
-            _ => return Err(format!("policy: {name:?} is none of {ORDERS}")),
+            _ => return Err(format!("unknown policy {name:?}; use one of {ORDERS}")),
         })
     }
 
@@ -124,13 +124,16 @@ fn set(policy: &mut Policy, key: &str, value: &DeValue<'_>) -> Said<()> {
                 "spread" => Placement::Spread,
                 "pack" => Placement::Pack,
                 "best-fit" => Placement::BestFit,
-                other => return Err(format!("placement: {other:?} is none of spread, pack, best-fit")),
+                other => {
+                    return Err(format!("unknown placement {other:?}; use one of spread, pack, best-fit"));
+                }
             }
         }
         ("backfill", _) => policy.backfill = yes(key, value)?,
         ("gang_timeout", _) => policy.gang_timeout_ms = millis(key, value, 1)?,
         ("reservation", _) => {
-            let tables = value.as_array().ok_or("reservation: begins with [[reservation]]")?;
+            let tables =
+                value.as_array().ok_or("reservation: start each reservation with a [[reservation]] line")?;
             let tables = tables.iter().map(|value| Reservation::read(value.get_ref()));
             policy.reservations = tables.collect::<Said<_>>()?;
         }
@@ -143,13 +146,16 @@ fn set(policy: &mut Policy, key: &str, value: &DeValue<'_>) -> Said<()> {
         ("preemptive", Order::Priority(terms)) => terms.preemptive = yes(key, value)?,
         ("half_life", Order::Fair(terms)) => terms.half_life_ms = millis(key, value, 0)?,
         ("shares", Order::Fair(terms)) => {
-            let table = value.as_table().ok_or("shares: a table, [shares]")?;
+            let table =
+                value.as_table().ok_or("shares: expected a table that starts with a [shares] line")?;
             for (key, value) in table {
                 let shares = number(key.get_ref(), value.get_ref(), 1..=1_000_000)?;
                 terms.shares.insert(key.get_ref().to_string(), shares.into());
             }
         }
-        (_, order) => return Err(format!("{key:?} is no key of {}; keys: {KEYS}", order.name())),
+        (_, order) => {
+            return Err(format!("{key:?} is not a key of the policy {}; keys: {KEYS}", order.name()));
+        }
     }
     Ok(())
 }

@@ -31,7 +31,8 @@ pub struct Reservation {
 impl Reservation {
     /// A table of the policy's text.
     pub(super) fn read(value: &DeValue<'_>) -> Said<Self> {
-        let table = value.as_table().ok_or("reservation: begins with [[reservation]]")?;
+        let table =
+            value.as_table().ok_or("reservation: start each reservation with a [[reservation]] line")?;
         let mut read =
             Self { name: String::new(), node: None, cpus: None, from_ms: 0, until_ms: 0, uids: Vec::new() };
         for (key, value) in table {
@@ -43,7 +44,7 @@ impl Reservation {
                 key @ "from" => read.from_ms = moment(key, value)?,
                 key @ "until" => read.until_ms = moment(key, value)?,
                 key @ "uids" => {
-                    let uids = value.as_array().ok_or("uids: an array of numbers")?.iter();
+                    let uids = value.as_array().ok_or("uids: expected an array of numbers")?.iter();
                     read.uids =
                         uids.map(|uid| number(key, uid.get_ref(), 0..=u32::MAX)).collect::<Said<_>>()?;
                 }
@@ -55,10 +56,13 @@ impl Reservation {
             }
         }
         if read.node.is_none() && read.cpus.is_none() {
-            return Err(format!("reservation {:?}: names neither node nor cpus", read.name));
+            return Err(format!("reservation {:?}: set `node`, `cpus` or both", read.name));
         }
         if read.from_ms >= read.until_ms {
-            return Err(format!("reservation {:?}: until is missing, or not after from", read.name));
+            return Err(format!(
+                "reservation {:?}: `until` is required and must be later than `from`",
+                read.name
+            ));
         }
         Ok(read)
     }

@@ -43,8 +43,8 @@ pub fn why(
     reasons(policy, memory, now_ms, items, nodes).swap_remove(at)
 }
 
-/// For each item, as `3 ahead of it; needs 4 cpus, 2 are free on n1; about 40 s; then it runs for 5 s`. The estimates are there
-/// if it is known how long those ahead of it run, and itself. None for a task that runs.
+/// For each item, as `queued with 3 ahead of it; needs 4 cpus, 2 are free on n1; expected to start in about 40 s`.
+/// The estimates are there if it is known how long those ahead of it run, and itself. None for a task that runs.
 #[must_use]
 pub fn reasons(
     policy: &Policy,
@@ -78,7 +78,7 @@ pub fn reasons(
             limit
         } else if let Some((node, until_ms)) = memory.waits_for(item.request.job, now_ms) {
             let until = utc(i64::try_from(until_ms.div_ceil(1000)).unwrap_or(i64::MAX));
-            format!("it waits for {node}, which has its data, until {until}Z at the latest")
+            format!("it waits for {node}, which has cached its input data, until {until}Z at the latest")
         } else if let Some(best) = best {
             let lack = lack(item.missing(), room.free[best]);
             let starts_ms = starts_ms.filter(|starts| *starts > now_ms);
@@ -103,17 +103,17 @@ fn turn(
     let mut line = match (ahead, item.state) {
         (0, State::Frozen { .. }) => format!("frozen on {node}, it is next"),
         (0, _) => "it is next".into(),
-        (count, State::Frozen { .. }) => format!("frozen on {node}, {count} ahead of it"),
-        (count, _) => format!("{count} ahead of it"),
+        (count, State::Frozen { .. }) => format!("frozen on {node}, with {count} ahead of it"),
+        (count, _) => format!("queued with {count} ahead of it"),
     };
     if let Some(lack) = lack {
         line += &format!("; {lack} on {node}");
     }
     if let Some(starts_ms) = starts_ms {
-        line += &format!("; about {}", span(starts_ms));
+        line += &format!("; expected to start in about {}", span(starts_ms));
     }
     if let Some(runs_ms) = runs_ms {
-        line += &format!("; then it runs for {}", span(runs_ms));
+        line += &format!("; expected to run for {}", span(runs_ms));
     }
     line
 }
@@ -132,16 +132,21 @@ fn nowhere(item: &Item<'_>, nodes: &[NodeView]) -> String {
         let meant = meant(label, nodes);
         if meant.len() > 1 {
             let host = label.split_once('=').map_or("", |(_, host)| host);
-            return format!("no node alone has the name {host}: say {}", meant.join(" or "));
+            return format!("no node is uniquely identified by the name {host}: use {}", meant.join(" or "));
         }
-        let ask = if label.starts_with("node=") { ": kos status there may say why" } else { "" };
-        return format!("no node has {label}{ask}");
+        let ask = if label.starts_with("node=") {
+            "; if that node should be available, run `kos status` on its machine"
+        } else {
+            ""
+        };
+        return format!("no node has the label {label}{ask}");
     }
     match lack(need, largest.capacity.amount()) {
         Some(lack) if !nodes.iter().any(|node| need.fits(&node.capacity.amount())) => {
             format!("no node is large enough; {lack} on {}", largest.name)
         }
-        _ => "no node that is large enough takes it: they drain, or labels, reservations or jobs there stand against it"
+        _ => "no node that is large enough can accept it: each is draining, or is excluded by labels, \
+            reservations or `apart`"
             .into(),
     }
 }

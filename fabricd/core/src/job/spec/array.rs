@@ -74,11 +74,12 @@ pub(super) fn parse(value: &str) -> Result<Array, String> {
     let at_once = at_once.map_or(Some(u32::MAX), number).filter(|&n| n > 0);
     let found = ends.zip(number(step).filter(|&step| step > 0)).zip(at_once);
     let found = found.filter(|&(((first, last), _), _)| first <= last);
-    let (((first, last), step), at_once) = found
-        .ok_or_else(|| format!("{value}: a count, or FIRST-LAST[:STEP][%AT_ONCE], as 0-99 or 1-100:10%4"))?;
+    let (((first, last), step), at_once) = found.ok_or_else(|| {
+        format!("{value}: expected a count or FIRST-LAST[:STEP][%AT_ONCE], such as 0-99 or 1-100:10%4")
+    })?;
     let beyond_first = (last - first) / step;
     if beyond_first >= limits::JOB_TASKS_MAX {
-        return Err(format!("{value}: at most {} tasks", limits::JOB_TASKS_MAX));
+        return Err(format!("{value}: an array can have at most {} tasks", limits::JOB_TASKS_MAX));
     }
     Ok(Array { first, step, count: beyond_first + 1, at_once, ..Array::ONE })
 }
@@ -100,7 +101,7 @@ pub(super) fn parse_list(value: &str) -> Result<Array, String> {
         // Those that are named twice are counted twice, so that a short text takes no long time.
         count += array.count;
         if count > limits::JOB_TASKS_MAX {
-            return Err(format!("{value}: at most {} tasks", limits::JOB_TASKS_MAX));
+            return Err(format!("{value}: an array can have at most {} tasks", limits::JOB_TASKS_MAX));
         }
         numbers.extend((0..array.count).map(|index| array.number(index)));
         at_once = array.at_once;

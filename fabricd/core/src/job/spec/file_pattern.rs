@@ -27,10 +27,10 @@ pub struct Printer<'a> {
 /// Whether every pattern in it is known.
 pub(super) fn check(file: &str) -> Result<(), String> {
     if file.is_empty() || file.contains('\0') {
-        return Err(format!("{file:?}: the name of a file"));
+        return Err(format!("{file:?}: expected a file name"));
     }
     let nobody = Printer { job: 0, id: 0, task: None, name: "", user: "", node: "" };
-    fill(file, &nobody).map(drop).ok_or_else(|| format!("{file}: known are {PATTERNS}"))
+    fill(file, &nobody).map(drop).ok_or_else(|| format!("{file}: unknown % pattern; use {PATTERNS}"))
 }
 
 /// The name of the file for one task; none when a pattern is not known.

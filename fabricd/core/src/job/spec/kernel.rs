@@ -97,7 +97,9 @@ pub(super) fn take(table: &[(String, Item)]) -> Result<Option<Kernel>, Refused> 
     let find = |key: &str| table.iter().find(|(name, _)| name == key).map(|(_, item)| item);
     let Some(name) = find("kernel") else {
         return match KEYS.iter().find_map(|key| Some((key, find(key)?))) {
-            Some((key, item)) => Err(item.refused(format!("{key} is for kernels: say kernel = \"NAME\""))),
+            Some((key, item)) => {
+                Err(item.refused(format!("`{key}` applies only to kernel jobs: add kernel = \"NAME\"")))
+            }
             None => Ok(None),
         };
     };
@@ -105,15 +107,21 @@ pub(super) fn take(table: &[(String, Item)]) -> Result<Option<Kernel>, Refused> 
         return Err(command.refused("a job runs a kernel or a command, not both"));
     }
     if let Some(array) = find("array") {
-        return Err(array.refused("the tasks of a kernel are its parts: say parts = COUNT"));
+        return Err(
+            array.refused("a kernel job cannot have `array`: use parts = COUNT to split it into tasks")
+        );
     }
     let block = find("block").map_or(Ok(BLOCK), |item| {
         let block = extents(item)?;
         let threads: u64 = block.iter().map(|&extent| u64::from(extent)).product();
-        if threads > BLOCK_MAX { Err(item.refused("block: at most 1024 threads")) } else { Ok(block) }
+        if threads > BLOCK_MAX {
+            Err(item.refused("block: a block can have at most 1024 threads"))
+        } else {
+            Ok(block)
+        }
     })?;
     let grid = match (find("grid"), find("threads")) {
-        (Some(_), Some(threads)) => return Err(threads.refused("grid or threads, not both")),
+        (Some(_), Some(threads)) => return Err(threads.refused("set either `grid` or `threads`, not both")),
         (Some(grid), None) => Some(extents(grid)?),
         (None, Some(threads)) => {
             let [x, y, z] = extents(threads)?;
@@ -124,7 +132,7 @@ pub(super) fn take(table: &[(String, Item)]) -> Result<Option<Kernel>, Refused> 
     let device = find("device").map_or(Ok(Device::Auto), |item| {
         let word = item.as_text()?;
         let found = Device::ALL.into_iter().find(|device| device.name() == word);
-        found.ok_or_else(|| item.refused(format!("device={word}: auto, cpu or gpu")))
+        found.ok_or_else(|| item.refused(format!("device={word}: expected auto, cpu or gpu")))
     })?;
     let parts = find("parts").map_or(Ok(Some(1)), |item| match item.as_text() {
         Ok("auto") => Ok(None),
@@ -136,9 +144,9 @@ pub(super) fn take(table: &[(String, Item)]) -> Result<Option<Kernel>, Refused> 
 fn word(name: &Item) -> Result<String, Refused> {
     let word = name.as_text()?;
     if word.is_empty() || word.starts_with('.') || word.contains('/') {
-        return Err(
-            name.refused(format!("kernel={word}: the name of one in /kos/kernels, or of a built-in one"))
-        );
+        return Err(name.refused(format!(
+            "kernel={word}: expected the name of a kernel in /kos/kernels or of a built-in kernel"
+        )));
     }
     Ok(word.to_owned())
 }
@@ -148,7 +156,7 @@ fn extents(item: &Item) -> Result<[u32; 3], Refused> {
     let one = core::slice::from_ref(item);
     let list = if matches!(item.value, Value::List(_)) { item.as_list()? } else { one };
     if list.is_empty() || list.len() > 3 {
-        return Err(item.refused("one to three numbers are wanted, as [64, 64]"));
+        return Err(item.refused("expected one to three numbers, such as [64, 64]"));
     }
     let mut extents = [1; 3];
     for (extent, item) in extents.iter_mut().zip(list) {

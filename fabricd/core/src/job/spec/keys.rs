@@ -96,12 +96,12 @@ pub(super) fn set_all(spec: &mut Spec, table: &[(String, Item)]) -> Result<(), R
 /// Whether there is something to be run in batches, which that line asks for.
 pub(super) fn check_batch(spec: &Spec, line: usize) -> Result<(), Refused> {
     if spec.array.listed.is_some() {
-        return Err(refused(line, "batch is for an array of one range: say FIRST-LAST"));
+        return Err(refused(line, "`batch` needs an array with a single range: use array = \"FIRST-LAST\""));
     }
     if spec.kernel.is_none() && (Array { batch: 1, ..spec.array.clone() }) != Array::ONE {
         return Ok(());
     }
-    Err(refused(line, "batch is for the tasks of an array: say array = COUNT"))
+    Err(refused(line, "`batch` applies only to array jobs: add array = COUNT"))
 }
 
 /// Put one key in force. A script may repeat `args`, `env` and the lists.
@@ -126,7 +126,8 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
         "mem" => spec.mem_bytes = Some(units::bytes(item.as_word()?).map_err(said)?),
         "fuel" => {
             let fuel = units::digits(item.as_word()?).filter(|&fuel| fuel > 0);
-            spec.fuel = Some(fuel.ok_or_else(|| item.refused("fuel: a number of instructions"))?);
+            spec.fuel =
+                Some(fuel.ok_or_else(|| item.refused("fuel: expected a positive number of instructions"))?);
         }
         "gpus" => spec.gpus = item.as_number(0..=CPUS_MAX)?,
         // The range fits.
@@ -155,7 +156,9 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
                 "freeze" => Preempt::Freeze,
                 "requeue" => Preempt::Requeue,
                 "never" => Preempt::Never,
-                other => return Err(item.refused(format!("preempt={other}: freeze, requeue or never"))),
+                other => {
+                    return Err(item.refused(format!("preempt={other}: expected freeze, requeue or never")));
+                }
             }
         }
         "reads" => spec.reads.extend(paths(item)?),
@@ -166,7 +169,7 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
             spec.sandbox = match item.as_text()? {
                 "full" => Sandbox::Full,
                 "light" => Sandbox::Light,
-                other => return Err(item.refused(format!("sandbox={other}: full or light"))),
+                other => return Err(item.refused(format!("sandbox={other}: expected full or light"))),
             }
         }
         "on" => spec.on.extend(item.as_words()?),
@@ -175,7 +178,7 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
         _ if service::KEYS.contains(&key) => service::set(spec, key, item)?,
         _ if kernel::KEYS.contains(&key) => {
             return Err(item.refused(format!(
-                "{key}: a script is its own program; say it in a file of TOML, YAML or JSON"
+                "{key}: this key is not allowed in a script; use a TOML, YAML or JSON job file"
             )));
         }
         _ => return Err(item.refused(format!("unknown key {key:?}; keys: {KEYS}"))),
@@ -185,7 +188,8 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
 
 /// `SIGNAL:TIME`, or a table of `signal` and `every`.
 fn checkpoint(item: &Item) -> Result<Checkpoint, Refused> {
-    let wrong = "checkpoint: a signal and a time, as USR1:10m, or { signal = \"USR1\", every = \"10m\" }";
+    let wrong = "checkpoint: expected a signal and an interval, such as USR1:10m or { signal = \"USR1\", \
+        every = \"10m\" }";
     let (signal, every) = match &item.value {
         Value::Table(table) => match &table[..] {
             [(first, one), (second, other)] if first == "signal" && second == "every" => {
@@ -208,14 +212,15 @@ pub(super) fn signal(item: &Item, name: &str) -> Result<i32, Refused> {
     let is_it =
         |&&(own, number): &&(&str, i32)| own == name.trim_start_matches("SIG") || name.parse() == Ok(number);
     let found = SIGNALS.iter().find(is_it);
-    let found = found.ok_or_else(|| item.refused(format!("signal {name}: HUP, INT, USR1, USR2 or TERM")))?;
+    let found =
+        found.ok_or_else(|| item.refused(format!("signal {name}: expected HUP, INT, USR1, USR2 or TERM")))?;
     Ok(found.1)
 }
 
 fn follow(spec: &mut Spec, how: After, item: &Item) -> Result<(), Refused> {
     spec.after.extend(item.as_words()?.into_iter().map(|job| (how, job)));
     if spec.after.len() > limits::JOB_AFTER_MAX {
-        return Err(item.refused(format!("at most {} jobs to wait for", limits::JOB_AFTER_MAX)));
+        return Err(item.refused(format!("a job can depend on at most {} jobs", limits::JOB_AFTER_MAX)));
     }
     Ok(())
 }
@@ -233,7 +238,7 @@ fn path_of(item: &Item, path: &str) -> Result<String, Refused> {
     if path.starts_with('/') {
         return Ok(path.to_owned());
     }
-    Err(item.refused(format!("{path:?}: a whole path, as /kos/mem/data")))
+    Err(item.refused(format!("{path:?}: expected an absolute path, such as /kos/mem/data")))
 }
 
 /// A file that tasks print to, too.
@@ -249,14 +254,16 @@ fn url(item: &Item) -> Result<String, Refused> {
     if is_url && url.len() <= URL_BYTES_MAX && !url.contains(|c: char| c.is_control() || c.is_whitespace()) {
         return Ok(url.to_owned());
     }
-    Err(item.refused(format!("callback={url}: http:// or https://, {URL_BYTES_MAX} bytes at most")))
+    Err(item.refused(format!(
+        "callback={url}: expected an http:// or https:// URL of at most {URL_BYTES_MAX} bytes"
+    )))
 }
 
 fn name(item: &Item) -> Result<String, Refused> {
     let name = item.as_word()?;
     if name.is_empty() || name.len() > limits::NAME_BYTES_MAX || name.contains(char::is_control) {
         let max = limits::NAME_BYTES_MAX;
-        return Err(item.refused(format!("a name has 1 to {max} bytes without control characters")));
+        return Err(item.refused(format!("a name must have 1 to {max} bytes and no control characters")));
     }
     Ok(name.to_owned())
 }
@@ -268,7 +275,7 @@ fn command(item: &Item) -> Result<Vec<String>, Refused> {
     };
     match words.first() {
         Some(program) if !program.is_empty() => Ok(words),
-        _ => Err(item.refused("command: names no program")),
+        _ => Err(item.refused("command: the program name is empty")),
     }
 }
 
@@ -284,10 +291,10 @@ fn environment(spec: &mut Spec, item: &Item) -> Result<(), Refused> {
 
 pub(super) fn variable(spec: &mut Spec, name: &str, value: &Item) -> Result<(), Refused> {
     if name.is_empty() || name.contains(['=', '\0']) {
-        return Err(value.refused(format!("env: {name:?} names no variable")));
+        return Err(value.refused(format!("env: {name:?} is not a valid variable name")));
     }
     if name == "PATH" || name.starts_with("KOS_") {
-        return Err(value.refused(format!("env: {name} is set by kosfs")));
+        return Err(value.refused(format!("env: {name} is set by kosfs and cannot be overridden")));
     }
     spec.env.push((name.to_owned(), value.as_text()?.to_owned()));
     Ok(())

@@ -51,9 +51,9 @@ fn each(
 ) -> Result<(), Refused> {
     table.iter().filter(|(_, item)| !is_empty(item)).try_for_each(|(key, item)| match set(key, item)? {
         true => Ok(()),
-        false => {
-            Err(item.refused(format!("{place}{key}: not taken (docs/JOBS.md says what of Kubernetes is)")))
-        }
+        false => Err(item.refused(format!(
+            "{place}{key}: this Kubernetes field is not supported; see docs/guides/containers.md"
+        ))),
     })
 }
 
@@ -74,7 +74,9 @@ pub(super) fn set(spec: &mut Spec, job: &Table) -> Result<(), Refused> {
             "apiVersion" if item.as_text()? == "batch/v1" => (),
             "kind" if item.as_text()? == "Job" => (),
             "apiVersion" | "kind" => {
-                return Err(item.refused("of Kubernetes only a Job of batch/v1 is taken"));
+                return Err(
+                    item.refused("the only supported Kubernetes object is a Job with apiVersion batch/v1")
+                );
             }
             // The rest of it is the cluster's, as is the status.
             "metadata" => {
@@ -146,7 +148,7 @@ fn pod(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
             }
             "containers" => match item.as_list()? {
                 [one] => container(spec, one.as_table()?)?,
-                _ => return Err(item.refused("one container: a job is one program")),
+                _ => return Err(item.refused("a job must have exactly one container")),
             },
             _ if CLUSTERS.contains(&key) => (),
             _ => return Ok(false),
@@ -197,7 +199,7 @@ fn reference(item: &Item) -> Result<String, Refused> {
     if name.chars().all(is_known) && name.split('/').all(|part| !["", ".", ".."].contains(&part)) {
         return Ok(name.to_owned());
     }
-    Err(item.refused(format!("image: {name:?} names none, as python:3.12 does")))
+    Err(item.refused(format!("image: {name:?} is not a valid image name, such as python:3.12")))
 }
 
 fn environment(spec: &mut Spec, item: &Item) -> Result<(), Refused> {
@@ -207,7 +209,9 @@ fn environment(spec: &mut Spec, item: &Item) -> Result<(), Refused> {
             keys::variable(spec, what.as_text()?, is)
         }
         [(name, what)] if name == "name" => keys::variable(spec, what.as_text()?, &empty),
-        _ => Err(item.refused("env: a name and a value; what stands elsewhere is not fetched")),
+        _ => {
+            Err(item.refused("env: each entry needs a name and a literal value; valueFrom is not supported"))
+        }
     }
 }
 
@@ -241,7 +245,7 @@ fn resources(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
 fn cpus(item: &Item) -> Result<u32, Refused> {
     let cpus = quantity::thousandths(item)?.div_ceil(1000);
     if cpus > CPUS_MAX {
-        return Err(item.refused(format!("at most {CPUS_MAX} processors")));
+        return Err(item.refused(format!("a task can request at most {CPUS_MAX} CPUs")));
     }
     Ok(cpus as u32)
 }

@@ -56,8 +56,12 @@ pub fn plain(text: &[u8]) -> Result<Cow<'_, [u8]>> {
 pub fn parse(text: &[u8]) -> Result<Spec> {
     if text.len() > limits::JOB_SPEC_BYTES_MAX {
         let max = limits::JOB_SPEC_BYTES_MAX >> 20;
-        let instead = "copy the program to the mount, and drop its command: command = [\"/kos/mem/PROGRAM\"]";
-        return Err(Error::new(Kind::Invalid, format!("a job file has at most {max} MiB: {instead}")));
+        let instead =
+            "copy the program to the mount, and submit a job file with command = [\"/kos/mem/PROGRAM\"]";
+        return Err(Error::new(
+            Kind::Invalid,
+            format!("the job file exceeds the limit of {max} MiB: {instead}"),
+        ));
     }
     if program::is_program(text) {
         return program::parse(text);
@@ -71,24 +75,32 @@ pub fn parse(text: &[u8]) -> Result<Spec> {
     if spec.actor.is_some() && !(is_plain && spec.array == Array::ONE) {
         return Err(Error::new(
             Kind::Invalid,
-            "an actor is one task that runs a program: it has no array and no kernel, and is not in wasm",
+            "an actor must be a single task that runs a native program: it cannot use `array`, `kernel` or WebAssembly",
         ));
     }
     if spec.image.is_some() && !(is_plain && spec.actor.is_none() && spec.sandbox == Sandbox::Full) {
-        let why = "image is for programs in the full sandbox: no kernels, actors and programs in wasm";
+        let why = "`image` needs a native program in the full sandbox: it cannot be used with kernels, \
+            actors or WebAssembly";
         return Err(Error::new(Kind::Invalid, why));
     }
     ranks::settle(&mut spec)?;
     if spec.gang && spec.array.at_once < spec.array.batches() {
-        return Err(Error::new(Kind::Invalid, "a gang starts whole: leave %AT_ONCE out of array, or gang"));
+        return Err(Error::new(
+            Kind::Invalid,
+            "all tasks of a gang start together: remove %AT_ONCE from `array`, or remove `gang`",
+        ));
     }
     if spec.kernel.is_some() && (spec.output.is_some() || spec.error.is_some()) {
-        return Err(Error::new(Kind::Invalid, "output and error are for programs: a kernel prints nothing"));
+        return Err(Error::new(
+            Kind::Invalid,
+            "a kernel job cannot have `output` or `error`, because a kernel prints nothing",
+        ));
     }
     if spec.fuel.is_some() && is_plain {
         return Err(Error::new(
             Kind::Invalid,
-            "fuel is for programs and kernels in wasm (a path that ends with .wasm); for others there is time",
+            "`fuel` applies only to WebAssembly programs (paths that end in .wasm) and kernels; use `time` \
+             to limit other jobs",
         ));
     }
     Ok(spec)
@@ -98,7 +110,7 @@ pub fn parse(text: &[u8]) -> Result<Spec> {
 fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<(), Refused> {
     let text = core::str::from_utf8(text).map_err(|e| {
         let line = 1 + text[..e.valid_up_to()].iter().filter(|&&byte| byte == b'\n').count();
-        refused(line, "neither a script (#! in its first line) nor UTF-8: save the file as UTF-8")
+        refused(line, "the file is neither a script (#! in its first line) nor UTF-8 text: save it as UTF-8")
     })?;
     let tree = if is_yaml(text) { yaml::parse(text)? } else { toml::parse(text)? };
     let table = tree.as_table()?;
@@ -115,7 +127,8 @@ fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<(), Refused> {
     match (&spec.command, &spec.kernel) {
         (None, None) => Err(refused(
             1,
-            "command is missing: command = [\"PROGRAM\", \"ARG\", …] or a shell line; or kernel, or image",
+            "command is missing: set command = [\"PROGRAM\", \"ARG\", …] or a shell command line, or set \
+             `kernel` or `image`",
         )),
         _ => Ok(()),
     }

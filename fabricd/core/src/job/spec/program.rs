@@ -29,12 +29,14 @@ pub(super) fn parse(file: &[u8]) -> Result<Spec> {
     let word = |at: usize| file.get(at..at + 2).map(|word| u16::from_le_bytes([word[0], word[1]]));
     let machine = word(18).filter(|_| file.starts_with(EXECUTABLE));
     let Some((_, arch)) = MACHINES.into_iter().find(|&(number, _)| Some(number) == machine) else {
-        return refused("a program for another kind of machine: build it for x86_64 or aarch64 Linux");
+        return refused(
+            "the program was built for an unsupported platform: build it for x86_64 or aarch64 Linux",
+        );
     };
     // As it is loaded: at its own address or at any. Libraries are too, and begin nowhere.
     let begins = file.get(24..32).is_some_and(|entry| entry != [0; 8]);
     if !(matches!(word(16), Some(2 | 3)) && begins) {
-        return refused("a library, or a part of a program: drop the program that is linked from it");
+        return refused("the file is a library or an object file: submit a linked executable instead");
     }
     Ok(Spec { on: vec![format!("arch={arch}")], ..Spec::default() })
 }

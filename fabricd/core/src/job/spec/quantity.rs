@@ -12,7 +12,9 @@ const PLACES_MAX: usize = 9;
 pub(super) fn thousandths(item: &Item) -> Result<u64, Refused> {
     let word = item.as_word()?;
     let found = read(word).and_then(|found| u64::try_from(found).ok()).filter(|&found| found > 0);
-    found.ok_or_else(|| item.refused(format!("{word}: a quantity, as 2, 0.5, 500m, 500M or 512Mi")))
+    found.ok_or_else(|| {
+        item.refused(format!("{word}: expected a positive quantity, such as 2, 0.5, 500m, 500M or 512Mi"))
+    })
 }
 
 fn read(word: &str) -> Option<u128> {

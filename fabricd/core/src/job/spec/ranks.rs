@@ -33,14 +33,16 @@ pub(super) fn settle(spec: &mut Spec) -> Result<()> {
     let refused = |why| Err(Error::new(Kind::Invalid, why));
     if spec.kernel.is_some() || spec.is_wasm || spec.actor.is_some() || spec.sandbox != Sandbox::Full {
         return refused(
-            "ranks are for programs in the full sandbox: no kernels, actors and programs in wasm",
+            "`ranks` needs a native program in the full sandbox: it cannot be used with kernels, actors or WebAssembly",
         );
     }
     if spec.array != Array::ONE && has_steps {
-        return refused("array is for jobs of one machine: say nodes=1");
+        return refused("an array job cannot span several machines: set nodes=1");
     }
     if spec.array != Array::ONE {
-        return refused("ranks or array, not both: ranks begin and fail together, tasks of an array do not");
+        return refused(
+            "set either `ranks` or `array`, not both: ranks start and fail together, but array tasks are independent",
+        );
     }
     spec.array = Array { count, at_once: u32::MAX, ..Array::ONE };
     (spec.gang, spec.network) = (true, true);
@@ -60,7 +62,7 @@ pub(super) fn of_kubernetes(spec: &mut Spec, subdomain: &str) -> core::result::R
     let Array { count, at_once, .. } = spec.array;
     if at_once < count || count > RANKS_MAX {
         return Err(format!(
-            "subdomain: pods that know each other run at once: say parallelism: {count}, and {RANKS_MAX} at most"
+            "subdomain: all pods must run at the same time: set parallelism: {count} (the limit is {RANKS_MAX})"
         ));
     }
     spec.ranks = Some(Ranks { count, subdomain: Some(subdomain.into()), ..Ranks::default() });

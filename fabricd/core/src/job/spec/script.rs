@@ -15,10 +15,13 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), Refused> {
     let mut lines = (1..).zip(text.split(|&byte| byte == b'\n'));
     if let Some((number, first)) = lines.next() {
         if first.ends_with(b"\r") {
-            return Err(refused(number, "ends with a carriage return: give the file Unix line ends"));
+            return Err(refused(
+                number,
+                "the line ends with a carriage return: convert the file to Unix line endings",
+            ));
         }
         if !first[2..].trim_ascii_start().starts_with(b"/") {
-            return Err(refused(number, "#! needs the interpreter's whole path, as #!/bin/sh"));
+            return Err(refused(number, "#! needs the interpreter's absolute path, such as #!/bin/sh"));
         }
     }
     let (mut batch, mut serves, mut of_slurm) = (None, None, Vec::new());
@@ -31,7 +34,7 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), Refused> {
         let Some((options, is_slurm)) = ours.or_else(|| Some((line.strip_prefix(b"#SBATCH")?, true))) else {
             continue;
         };
-        let options = core::str::from_utf8(options).map_err(|_| refused(number, "not UTF-8"))?;
+        let options = core::str::from_utf8(options).map_err(|_| refused(number, "the line is not UTF-8"))?;
         let words = words(options, is_slurm).map_err(|why| refused(number, why))?;
         if is_slurm {
             slurm::set(spec, number, &words, &mut of_slurm);
@@ -52,7 +55,7 @@ fn ours_all(spec: &mut Spec, line: usize, words: &[String]) -> Result<(), Refuse
     words.iter().try_for_each(|word| {
         let option = word.strip_prefix("--").and_then(|option| option.split_once('='));
         let (key, value) = option
-            .ok_or_else(|| refused(line, format!("{word:?}: options are --key=value; keys: {KEYS}")))?;
+            .ok_or_else(|| refused(line, format!("{word:?}: write options as --key=value; keys: {KEYS}")))?;
         keys::set(spec, key, &Item::text(line, value))
     })
 }

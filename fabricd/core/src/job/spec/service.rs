@@ -39,7 +39,8 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
             let path = item.as_text()?;
             let is_path = path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
             if !is_path || path.len() > PATH_BYTES_MAX {
-                let why = format!("health: the path of a URL, as /ready, of {PATH_BYTES_MAX} bytes at most");
+                let why =
+                    format!("health: expected a URL path of at most {PATH_BYTES_MAX} bytes, such as /ready");
                 return Err(item.refused(why));
             }
             service.health = Some(path.into());
@@ -53,13 +54,13 @@ pub(super) fn settle(spec: &mut Spec, line: usize) -> Result<(), Refused> {
     let Some(Service { port, copies, .. }) = spec.service else { return Ok(()) };
     let is_program = spec.kernel.is_none() && !spec.names_wasm() && spec.actor.is_none();
     let why = if port == 0 {
-        "health and copies are for a service: say where its program listens, as port = 8000"
+        "`health` and `copies` apply only to services: add the port that the program listens on, such as port = 8000"
     } else if !is_program || spec.sandbox != Sandbox::Full {
-        "port is for programs in the full sandbox: no kernels, actors and programs in wasm"
+        "`port` needs a native program in the full sandbox: it cannot be used with kernels, actors or WebAssembly"
     } else if spec.array != Array::ONE || spec.ranks.is_some() || spec.gang {
-        "a service has no array, ranks or gang: say copies = COUNT"
+        "a service cannot have `array`, `ranks` or `gang`: use copies = COUNT to run several replicas"
     } else if spec.slurm.is_some() {
-        "a service is no job of Slurm's: say its options in #KOS lines"
+        "a service cannot use #SBATCH lines: write its options in #KOS lines"
     } else {
         spec.array = Array { count: copies, at_once: copies, ..Array::ONE };
         // One that stands still answers nobody.

@@ -101,7 +101,7 @@ pub(super) fn set(spec: &mut Spec, line: usize, words: &[String], all: &mut Vec<
                 Some((key, "")) => (key, None),
                 Some((key, value)) => (key, Some(value)),
                 None => {
-                    all.push(refused(line, format!("{word:?}: options begin with a dash")));
+                    all.push(refused(line, format!("{word:?}: an option must start with a dash")));
                     continue;
                 }
             },
@@ -116,7 +116,10 @@ pub(super) fn set(spec: &mut Spec, line: usize, words: &[String], all: &mut Vec<
             continue;
         }
         let Some(value) = value.or_else(|| words.next_if(|next| !next.starts_with("--"))) else {
-            all.push(refused(line, format!("{word} wants a value, or is not taken: leave it out")));
+            all.push(refused(
+                line,
+                format!("{word} needs a value or is not supported: add a value, or remove the option"),
+            ));
             continue;
         };
         if is_in(UNUSED) {
@@ -150,7 +153,7 @@ impl Slurm {
             "gres" => match value.strip_prefix("gpu") {
                 Some("") => spec.gpus = 1,
                 Some(of) if of.starts_with(':') => spec.gpus = self.gpus_of(key, &of[1..], line)?,
-                _ => return no("GPUs are all there is: gres=gpu:1"),
+                _ => return no("the only supported generic resource is gpu, such as gres=gpu:1"),
             },
             "gpus" | "G" => self.gpus = Some(self.gpus_of(key, value, line)?),
             "gpus-per-node" => spec.gpus = self.gpus_of(key, value, line)?,
@@ -171,7 +174,8 @@ impl Slurm {
                 return Err(refused(
                     line,
                     format!(
-                        "{key}: not taken, as it might change the result: leave it out (docs/JOBS.md has what is)"
+                        "{key}: this option is not supported, and ignoring it could change the result: \
+                         remove it (see docs/guides/slurm.md)"
                     ),
                 ));
             }
@@ -248,8 +252,9 @@ impl Slurm {
 fn warning(item: &Item, value: &str) -> Result<Warning, Refused> {
     let (to_script, signal) = value.strip_prefix("B:").map_or((false, value), |signal| (true, signal));
     let (signal, before) = signal.split_once('@').unwrap_or((signal, "60"));
-    let before =
-        digits(before).ok_or_else(|| item.refused(format!("signal={value}: as USR2@90, or B:USR2@90")))?;
+    let before = digits(before).ok_or_else(|| {
+        item.refused(format!("signal={value}: expected a signal and seconds, such as USR2@90 or B:USR2@90"))
+    })?;
     Ok(Warning { signal: keys::signal(item, signal)?, before_secs: before, to_script })
 }
 
@@ -286,7 +291,10 @@ fn dependency(spec: &mut Spec, line: usize, value: &str) -> Result<(), Refused> 
             Some("afterany") => "after",
             Some(how @ ("afterok" | "afternotok")) => how,
             _ => {
-                return Err(refused(line, format!("{one}: afterany, afterok or afternotok, as afterok:12")));
+                return Err(refused(
+                    line,
+                    format!("{one}: expected afterany, afterok or afternotok, such as afterok:12"),
+                ));
             }
         };
         parts.try_for_each(|job| keys::set(spec, how, &Item::text(line, job)))
@@ -311,9 +319,9 @@ fn seconds(value: &str) -> Result<Option<u64>, String> {
         }
         _ => None,
     };
-    secs.and_then(|secs| units::seconds(&secs.to_string()).ok())
-        .map(Some)
-        .ok_or_else(|| format!("{value}: minutes, or as 90:00, 2:00:00, 1-12:00:00; at most a year"))
+    secs.and_then(|secs| units::seconds(&secs.to_string()).ok()).map(Some).ok_or_else(|| {
+        format!("{value}: expected minutes or a time such as 90:00, 2:00:00 or 1-12:00:00, up to one year")
+    })
 }
 
 /// Megabytes, or with a unit in letters of any size.
@@ -325,7 +333,7 @@ fn bytes(value: &str) -> Result<u64, String> {
         Some(_) => units::bytes(&format!("{word}M")),
         None => units::bytes(word).or_else(|_| units::bytes(value)),
     };
-    found.map_err(|_| format!("{value}: megabytes, or as 512M, 16G, 16gb"))
+    found.map_err(|_| format!("{value}: expected megabytes or a size such as 512M, 16G or 16gb"))
 }
 
 #[cfg(test)]

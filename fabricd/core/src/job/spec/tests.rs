@@ -71,7 +71,7 @@ fn arrays_in_batches() {
 fn a_gang_has_room_for_all_its_tasks() {
     assert!(good("#!/bin/sh\n#KOS --array=9%9 --gang=yes\n").gang);
     let refused = parse(b"#!/bin/sh\n#KOS --array=9%8 --gang=yes\n").expect_err("one would wait");
-    assert!(refused.to_string().contains("starts whole"), "{refused}");
+    assert!(refused.to_string().contains("gang start together"), "{refused}");
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn an_image_has_a_program_of_its_own() {
     assert_eq!((spec.image.as_deref(), spec.command), (Some("/kos/mem/torch.tar"), None));
     for other in ["kernel = \"x\"", "command = [\"/x.wasm\"]", "command = \"x\"\nsandbox = \"light\""] {
         let why = parse(format!("image = \"/x\"\n{other}\n").as_bytes()).expect_err(other).to_string();
-        assert!(why.contains("image is for programs"), "{why}");
+        assert!(why.contains("`image` needs a native program"), "{why}");
     }
 }
 
@@ -177,7 +177,7 @@ fn programs_in_wasm() {
     assert_eq!(parse(b"\0asm\x01\0\0\0\xff"), Ok(Spec { is_wasm: true, ..Spec::default() }));
     assert_eq!(good("kernel = \"x\"\nfuel = 1\n").fuel, Some(1));
     for text in ["#!/bin/sh\n#KOS --fuel=9\n", "actor = \"/kos/mem/x\"\ncommand = [\"/x.wasm\"]\n"] {
-        assert!(parse(text.as_bytes()).expect_err(text).to_string().contains("wasm"), "{text}");
+        assert!(parse(text.as_bytes()).expect_err(text).to_string().contains("WebAssembly"), "{text}");
     }
 }
 
@@ -199,10 +199,10 @@ fn executables_run_where_their_machine_is() {
     let mut of_32_bits = executable(2, 62, 64);
     of_32_bits[4] = 1;
     for (file, word) in [
-        (executable(2, 3, 64), "another kind of machine"),
-        (of_32_bits, "another kind of machine"),
-        (b"\x7fELF".to_vec(), "another kind of machine"),
-        (executable(1, 62, 0), "part of a program"),
+        (executable(2, 3, 64), "unsupported platform"),
+        (of_32_bits, "unsupported platform"),
+        (b"\x7fELF".to_vec(), "unsupported platform"),
+        (executable(1, 62, 0), "object file"),
         (executable(3, 62, 0), "a library"),
     ] {
         assert!(parse(&file).expect_err(word).to_string().contains(word));
@@ -269,7 +269,7 @@ fn refusals_name_the_line_and_the_key() {
         ("#!/bin/sh\n#SBATCH --gres=fpga:1\n", 2, "gres=gpu:1"),
         ("#!/bin/sh\n#SBATCH --array=1,99999999-99999999999\n", 2, "array"),
         ("#!/bin/sh\n#SBATCH --array=1-99999,1-99999\n", 2, "tasks"),
-        ("#!/bin/sh\n#KOS --batch=2\n#SBATCH --array=1,5\n", 2, "one range"),
+        ("#!/bin/sh\n#KOS --batch=2\n#SBATCH --array=1,5\n", 2, "single range"),
         ("#!/bin/sh\n#SBATCH --dependency=singleton\n", 2, "afterok"),
         ("#!sh\n", 1, "interpreter"),
         ("#!/bin/sh\r", 1, "carriage"),
@@ -277,7 +277,7 @@ fn refusals_name_the_line_and_the_key() {
         ("", 1, "command"),
         ("name = \"x\"\n", 1, "command"),
         ("command = [\"x\"]\n\ncolour = 3\n", 3, "colour"),
-        ("command = [\"x\"]\nimage = \"torch\"\n", 2, "whole path"),
+        ("command = [\"x\"]\nimage = \"torch\"\n", 2, "absolute path"),
         ("command = [\"x\"]\ntime = \"1y\"\n", 2, "time"),
         ("command = []\n", 1, "program"),
         ("command = [1]\n", 1, "string"),
@@ -298,7 +298,7 @@ fn refusals_name_the_line_and_the_key() {
         ("command: x\ntime: [1]\n", 2, "string"),
         ("command: x\ncommand: y\n", 2, "duplicate"),
         ("command: &a x\n", 1, "anchors"),
-        ("command: x\n---\ncommand: y\n", 2, "second document"),
+        ("command: x\n---\ncommand: y\n", 2, "second YAML document"),
         ("{\"command\": \"x\",\n \"colour\": 3}", 2, "colour"),
         ("apiVersion: v1\nkind: Pod\n", 1, "batch/v1"),
         ("apiVersion: batch/v1\nkind: Job\nspec:\n  suspend: true\n", 4, "spec.suspend"),

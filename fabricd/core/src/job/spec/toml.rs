@@ -12,7 +12,10 @@ use super::tree::{Item, Value};
 pub(super) fn parse(text: &str) -> Result<Item, Refused> {
     let table = DeTable::parse(text).map_err(|e| {
         let line = line_at(text, e.span().map_or(0, |span| span.start));
-        refused(line, format!("no TOML, and no script (#! in its first line): {}", e.message()))
+        refused(
+            line,
+            format!("the file is neither valid TOML nor a script (#! in its first line): {}", e.message()),
+        )
     })?;
     Ok(Item { line: 1, value: of_table(text, table.get_ref()) })
 }

@@ -49,9 +49,11 @@ impl Item {
     /// A string that may stand in an argument or a variable.
     pub(super) fn as_text(&self) -> Result<&str, Refused> {
         match &self.value {
-            Value::Text(text) if text.contains('\0') => Err(self.refused("holds a NUL")),
+            Value::Text(text) if text.contains('\0') => {
+                Err(self.refused("the value contains a NUL character"))
+            }
             Value::Text(text) => Ok(text),
-            _ => Err(self.refused(format!("a string is wanted, not {}", self.kind()))),
+            _ => Err(self.refused(format!("expected a string, not {}", self.kind()))),
         }
     }
 
@@ -69,7 +71,7 @@ impl Item {
         let digits = word.bytes().all(|byte| byte.is_ascii_digit());
         let number = if digits { word.parse().ok() } else { None };
         number.filter(|number| range.contains(number)).ok_or_else(|| {
-            self.refused(format!("{word}: a whole number from {} to {}", range.start(), range.end()))
+            self.refused(format!("{word}: expected a whole number from {} to {}", range.start(), range.end()))
         })
     }
 
@@ -78,21 +80,21 @@ impl Item {
             Value::Bool(value) => Ok(*value),
             Value::Text(text) if text == "yes" || text == "true" => Ok(true),
             Value::Text(text) if text == "no" || text == "false" => Ok(false),
-            _ => Err(self.refused("yes or no")),
+            _ => Err(self.refused("expected yes or no")),
         }
     }
 
     pub(super) fn as_table(&self) -> Result<&[(String, Self)], Refused> {
         match &self.value {
             Value::Table(table) => Ok(table),
-            _ => Err(self.refused(format!("a table is wanted, not {}", self.kind()))),
+            _ => Err(self.refused(format!("expected a table, not {}", self.kind()))),
         }
     }
 
     pub(super) fn as_list(&self) -> Result<&[Self], Refused> {
         match &self.value {
             Value::List(list) => Ok(list),
-            _ => Err(self.refused(format!("a list is wanted, not {}", self.kind()))),
+            _ => Err(self.refused(format!("expected a list, not {}", self.kind()))),
         }
     }
 
@@ -109,7 +111,7 @@ impl Item {
             _ => self.as_word()?.split(',').map(|word| word.trim().to_string()).collect(),
         };
         if words.iter().any(String::is_empty) {
-            return Err(self.refused("an empty word between commas"));
+            return Err(self.refused("the list has an empty item"));
         }
         Ok(words)
     }

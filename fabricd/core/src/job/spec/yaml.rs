@@ -20,20 +20,25 @@ impl<'a> Events<'a> {
         match self.0.next_event() {
             Some(Ok(event)) => Ok(event),
             Some(Err(e)) => Err(refused(e.marker().line(), e.info())),
-            None => Err(refused(1, "the text ends too early")),
+            None => Err(refused(1, "unexpected end of file")),
         }
     }
 
     fn item(&mut self, (event, span): (Event<'a>, Span), depth: usize) -> Result<Item, Refused> {
         let line = span.start.line();
         if depth > DEPTH_MAX {
-            return Err(refused(line, "lists and tables lie too deep in each other"));
+            return Err(refused(line, "lists and tables are nested too deeply"));
         }
         let value = match event {
             Event::Scalar(text, style, 0, None) => scalar(&text, style),
             Event::SequenceStart(0, None) => self.list(depth)?,
             Event::MappingStart(0, None) => self.table(depth)?,
-            _ => return Err(refused(line, "anchors, aliases and tags are not taken: write it out")),
+            _ => {
+                return Err(refused(
+                    line,
+                    "YAML anchors, aliases and tags are not supported: write the value in full",
+                ));
+            }
         };
         Ok(Item { line, value })
     }
@@ -54,7 +59,7 @@ impl<'a> Events<'a> {
             let (key, line) = match self.next()? {
                 (Event::MappingEnd, _) => return Ok(Value::Table(table)),
                 (Event::Scalar(key, ..), span) => (key.into_owned(), span.start.line()),
-                (_, span) => return Err(refused(span.start.line(), "a key is a word")),
+                (_, span) => return Err(refused(span.start.line(), "a key must be a string")),
             };
             if table.iter().any(|(other, _)| *other == key) {
                 return Err(refused(line, alloc::format!("duplicate key {key:?}")));
@@ -110,7 +115,9 @@ pub(super) fn parse(text: &str) -> Result<Item, Refused> {
     let found = loop {
         match events.next()? {
             (Event::StreamStart | Event::DocumentStart(_), _) => (),
-            (Event::StreamEnd, span) => return Err(refused(span.start.line(), "nothing in it")),
+            (Event::StreamEnd, span) => {
+                return Err(refused(span.start.line(), "the file contains no YAML document"));
+            }
             event => break events.item(event, 0)?,
         }
     };
@@ -118,7 +125,12 @@ pub(super) fn parse(text: &str) -> Result<Item, Refused> {
         match events.next()? {
             (Event::StreamEnd, _) => return Ok(found),
             (Event::DocumentEnd, _) => (),
-            (_, span) => return Err(refused(span.start.line(), "a second document: one job a file")),
+            (_, span) => {
+                return Err(refused(
+                    span.start.line(),
+                    "the file contains a second YAML document: use one file for each job",
+                ));
+            }
         }
     }
 }

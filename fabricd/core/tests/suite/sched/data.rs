@@ -156,7 +156,10 @@ fn why_says_for_which_node_it_waits_and_until_when() {
     assert_eq!(round.decisions.iter().map(|decision| decision.item).collect::<Vec<_>>(), [2]);
     assert_eq!(round.again_ms, Some(1000 + GB_MS));
     let line = why(&policy, &memory, 1000, &items, &nodes, 1).expect("it waits");
-    assert_eq!(line, "it waits for n2, which has its data, until 1970-01-01T00:00:11Z at the latest");
+    assert_eq!(
+        line,
+        "it waits for n2, which has cached its input data, until 1970-01-01T00:00:11Z at the latest"
+    );
 }
 
 #[test]

@@ -23,7 +23,7 @@ fn a_machine_with_a_name_of_its_own_is_a_node_by_that_name() {
     wanted.wishes.labels = vec!["node=twin".into()];
     let items = [Item { request: &wanted, index: 0, state: State::Queued, ran_ms: 0 }];
     let said = why(&Policy::default(), &Memory::default(), 0, &items, &nodes, 0).expect("it waits");
-    assert_eq!(said, "no node alone has the name twin: say node-3 or node-4");
+    assert_eq!(said, "no node is uniquely identified by the name twin: use node-3 or node-4");
     assert!(is_nowhere(&said));
 
     // One that another node is called by is that one's.

@@ -294,10 +294,10 @@ fn why_names_the_limit() {
     };
     assert_eq!(
         why("[users.1000]\ncpus = 4"),
-        "sched/quotas: user 1000 may have 4 cpus at once; 3 are taken, and it needs 2"
+        "sched/quotas: user 1000 may use 4 cpus at once; 3 are in use, and this job needs 2"
     );
     assert!(
-        why("[jobs.USER]\nrunning = 1").starts_with("sched/quotas: all jobs of type USER may have 1 tasks")
+        why("[jobs.USER]\nrunning = 1").starts_with("sched/quotas: all jobs of type USER may use 1 tasks")
     );
     assert!(why("[groups.'*']\ncpus = 5").starts_with("it is next"));
 }
@@ -379,10 +379,14 @@ fn why_names_what_is_missing_and_when_it_comes() {
     let why = |memory: &Memory, at| why(&Policy::default(), memory, 10_000, &items, &nodes, at);
     assert_eq!(why(&memory, 0), None);
     let line = why(&memory, 1).expect("it waits");
-    assert_eq!(line, "it is next; needs 4 cpus, 1 are free on n1; about 30 s");
-    assert!(why(&memory, 2).expect("it waits").starts_with("1 ahead of it"));
+    assert_eq!(line, "it is next; needs 4 cpus, 1 are free on n1; expected to start in about 30 s");
+    assert!(why(&memory, 2).expect("it waits").starts_with("queued with 1 ahead of it"));
     memory.learn("job2", 5000);
-    assert!(why(&memory, 1).expect("it waits").ends_with("; about 30 s; then it runs for 5 s"));
+    assert!(
+        why(&memory, 1)
+            .expect("it waits")
+            .ends_with("; expected to start in about 30 s; expected to run for 5 s")
+    );
     let line = why(&memory, 3).expect("it waits");
     assert_eq!(line, "no node is large enough; needs 9 cpus, 4 are free on n1");
     assert_eq!(why(&memory, 4).expect("it waits"), "it needs a GPU, and no node has one");

@@ -37,7 +37,8 @@ pub(super) struct Services {
 /// One of [`lead::WORD_BYTES`] that nobody can guess.
 fn word() -> Result<String> {
     let mut bytes = [0; lead::WORD_BYTES / 2];
-    getrandom(&mut bytes, GetRandomFlags::empty()).map_err(|e| Error::io("agent: randomness", &e.into()))?;
+    getrandom(&mut bytes, GetRandomFlags::empty())
+        .map_err(|e| Error::io("agent: cannot get random bytes", &e.into()))?;
     Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
 }
 
@@ -91,8 +92,9 @@ impl Services {
                 self.open_gate(Ipv6Addr::UNSPECIFIED.into())
                     .or_else(|_| self.open_gate(Ipv4Addr::UNSPECIFIED.into()))
             };
-            let gate = gate
-                .inspect_err(|e| kos_types::log!("fabricd: agent: no port for services: {e}; tried again"));
+            let gate = gate.inspect_err(|e| {
+                kos_types::log!("fabricd: agent: cannot open a port for services: {e}; retrying")
+            });
             Some((gate.ok()?, is_alone))
         });
     }
