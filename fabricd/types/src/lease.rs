@@ -229,6 +229,27 @@ pub enum ToLeader {
     },
 }
 
+impl ToLeader {
+    /// The session's clock, if the message carries it.
+    #[must_use]
+    pub const fn sent(&self) -> Option<u64> {
+        match self {
+            Self::Hello { sent, .. } | Self::Renew { sent } => Some(*sent),
+            _ => None,
+        }
+    }
+}
+
+/// When a client sent a message, by its own clock. A leader whose clock has fallen behind this one was paused, and must confirm its
+/// leadership before it answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClientClock {
+    /// Identifies the clock.
+    pub client: u64,
+    /// Microseconds of `CLOCK_BOOTTIME`.
+    pub sent: u64,
+}
+
 /// From the leader to a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]

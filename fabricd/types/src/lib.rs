@@ -1,16 +1,18 @@
 //! The vocabulary every kosfs crate shares: ids, attributes, commands, errors, limits and the
 //! [`Fabric`] seam between front ends and the fabric; and the few functions that nearly all of them need. It decides
-//! nothing and does no I/O but [`log!`], [`linux_since`], [`make_dir`] and [`whole_file`].
+//! nothing and does no I/O but [`log!`], [`linux_since`], [`make_dir`], [`caller`], [`FailureTimeout`] and [`whole_file`].
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod attr;
 mod cache;
 mod calendar;
+pub mod caller;
 pub mod calls;
 mod command;
 mod dir;
 mod error;
 pub mod fabric;
+mod failure_timeout;
 mod haste;
 pub mod histogram;
 mod ids;
@@ -40,6 +42,7 @@ pub use command::{
 pub use dir::make_dir;
 pub use error::{Error, Kind, Result};
 pub use fabric::{Access, Extent, ExtentMap, Fabric, Source};
+pub use failure_timeout::{FailureTimeout, detection_time};
 pub use haste::{make_haste, patience};
 pub use histogram::Histogram;
 pub use ids::{Ino, ROOT, Seal, Seq, SessionId, StripeId, VIEWS};

@@ -1,0 +1,96 @@
+//! The program on whose behalf a thread of a mount works.
+//!
+//! A request waits many minutes for an unreachable leader. Each such wait asks [`is_abandoned`], so that a killed program does not
+//! stay in the kernel for that long.
+
+use std::cell::Cell;
+use std::fs;
+use std::time::Duration;
+
+/// A killed program still waits this long, which is longer than a failover: giving up leaves the result of a change unknown.
+pub const KILLED_WAIT: Duration = Duration::from_secs(5);
+const SIGKILL: u32 = 9;
+/// The position of `exit_code` among the fields after the name in `/proc/TID/stat`.
+const EXIT_CODE_FIELD: usize = 49;
+/// The same for the kernel's flags.
+const FLAGS_FIELD: usize = 6;
+/// `PF_EXITING`. Without this flag, `exit_code` holds the signal that last stopped the thread.
+const EXITING: u32 = 4;
+
+thread_local! {
+    static CURRENT: Cell<u32> = const { Cell::new(0) };
+}
+
+/// From now on the calling thread works for this thread of a program, or for none if it is 0.
+pub fn set(thread: u32) {
+    CURRENT.set(thread);
+}
+
+/// The value of the last [`set`].
+#[must_use]
+pub fn current() -> u32 {
+    CURRENT.get()
+}
+
+/// Whether a wait that has lasted this long should end, because the current program was killed.
+#[must_use]
+pub fn is_abandoned(waited: Duration) -> bool {
+    waited > KILLED_WAIT && is_killed(current())
+}
+
+/// Whether a thread is ending because of a signal. Other signals do not concern a filesystem: no local filesystem returns EINTR
+/// from `read` or `stat`.
+#[must_use]
+pub fn is_killed(thread: u32) -> bool {
+    // The kernel turns every fatal signal into a pending SIGKILL for all threads of the process.
+    let is_pending = || signal_masks(thread).is_some_and(|mask| mask("SigPnd") & 1 << (SIGKILL - 1) != 0);
+    // The signal is no longer pending when the thread closes its files.
+    let is_exiting =
+        || fs::read_to_string(format!("/proc/{thread}/stat")).is_ok_and(|stat| exits_by_signal(&stat));
+    thread != 0 && (is_pending() || is_exiting())
+}
+
+/// A thread's signal masks, by their names in `/proc/TID/status`.
+#[must_use]
+pub fn signal_masks(thread: u32) -> Option<impl Fn(&str) -> u64> {
+    let status = fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
+    Some(move |name: &str| {
+        let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
+    })
+}
+
+fn exits_by_signal(stat: &str) -> bool {
+    let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
+    let field =
+        |nth| fields.split_whitespace().nth(nth).and_then(|field| field.parse::<u32>().ok()).unwrap_or(0);
+    field(FLAGS_FIELD) & EXITING != 0 && field(EXIT_CODE_FIELD) & 0x7f != 0
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Child, Command};
+    use std::time::Instant;
+
+    use super::*;
+
+    /// Whether a child counts as killed once it has ended and before it is reaped.
+    fn was_killed(mut child: Child) -> bool {
+        let (stat, began) = (format!("/proc/{}/stat", child.id()), Instant::now());
+        while !fs::read_to_string(&stat).expect("its state").contains(") Z ") {
+            assert!(began.elapsed() < Duration::from_secs(60), "it does not end");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        let was_killed = is_killed(child.id());
+        child.wait().expect("reaps");
+        was_killed
+    }
+
+    #[test]
+    fn only_a_program_that_ends_by_a_signal_is_killed() {
+        let shell = |script| Command::new("sh").args(["-c", script]).spawn().expect("sh");
+        assert!(was_killed(shell("kill -TERM $$")));
+        assert!(!was_killed(shell("exit 0")) && !was_killed(shell("exit 9")));
+        assert!(!is_killed(std::process::id()) && !is_killed(0));
+    }
+}

@@ -1,0 +1,132 @@
+//! The `failure-timeout` setting: how long a machine waits before it treats a silent machine as failed.
+//!
+//! The setting lengthens only waits, never a lease on which another machine relies. Machines with different values are therefore
+//! safe together.
+
+use std::path::Path;
+use std::str::FromStr;
+use std::sync::OnceLock;
+use std::time::Duration;
+use std::{fmt, fs, io};
+
+use crate::{Error, Result, whole_file};
+
+/// In the data directory.
+const FILE: &str = "failure-timeout";
+
+static OF_PROCESS: OnceLock<FailureTimeout> = OnceLock::new();
+
+/// The setting, in seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FailureTimeout(u32);
+
+impl Default for FailureTimeout {
+    fn default() -> Self {
+        Self(Self::LEAST)
+    }
+}
+
+impl FailureTimeout {
+    /// All detection times in the code are written for this value.
+    const LEAST: u32 = 3;
+    /// Half of the time after which a silent machine's data is rebuilt.
+    const MOST: u32 = 30;
+
+    /// The value that this process has loaded, or the default.
+    #[must_use]
+    pub fn current() -> Self {
+        OF_PROCESS.get().copied().unwrap_or_default()
+    }
+
+    /// Makes the value in a data directory the [current](Self::current) one. Only the first call has an effect.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn load(state: &Path) -> Result<()> {
+        let stored = Self::read(state)?;
+        OF_PROCESS.get_or_init(|| stored);
+        Ok(())
+    }
+
+    /// The value in a data directory, or the default.
+    ///
+    /// # Errors
+    /// `Io` if the file cannot be read or is invalid.
+    pub fn read(state: &Path) -> Result<Self> {
+        let path = state.join(FILE);
+        let failed = |e: io::Error| Error::io(&path.to_string_lossy(), &e);
+        match fs::read_to_string(&path) {
+            Ok(text) => text.parse().map_err(|why: String| failed(io::Error::other(why))),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
+            Err(e) => Err(failed(e)),
+        }
+    }
+
+    /// Stores the value in a data directory.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn write(self, state: &Path) -> io::Result<()> {
+        whole_file::write(state, FILE, format!("{self}\n"))
+    }
+
+    /// Lengthens a detection time, in any unit.
+    #[must_use]
+    pub const fn scale(self, time: u64) -> u64 {
+        time * self.0 as u64 / Self::LEAST as u64
+    }
+
+    /// The inverse of [`Self::scale`].
+    #[must_use]
+    pub const fn unscale(self, time: u64) -> u64 {
+        time * Self::LEAST as u64 / self.0 as u64
+    }
+}
+
+/// Lengthens a detection time by this process's [`FailureTimeout`].
+#[must_use]
+pub fn detection_time(default: Duration) -> Duration {
+    default * FailureTimeout::current().0 / FailureTimeout::LEAST
+}
+
+impl fmt::Display for FailureTimeout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}s", self.0)
+    }
+}
+
+impl FromStr for FailureTimeout {
+    type Err = String;
+
+    fn from_str(text: &str) -> std::result::Result<Self, String> {
+        let lower = text.trim().to_ascii_lowercase();
+        let seconds = lower.strip_suffix('s').unwrap_or(&lower).trim_end().parse().ok();
+        seconds.filter(|seconds| (Self::LEAST..=Self::MOST).contains(seconds)).map(Self).ok_or_else(|| {
+            format!("{text:?} is not a whole number of seconds from {} to {}", Self::LEAST, Self::MOST)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seconds_are_accepted_with_and_without_their_unit() {
+        for text in ["12", "12s", " 12 S\n"] {
+            assert_eq!(text.parse(), Ok(FailureTimeout(12)), "{text:?}");
+        }
+        for text in ["", "2", "31", "1m", "500ms", "4.5", "-5"] {
+            assert!(
+                text.parse::<FailureTimeout>().is_err_and(|why| why.contains("from 3 to 30")),
+                "{text:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn times_grow_in_proportion() {
+        assert_eq!((FailureTimeout::default().scale(600), FailureTimeout(12).scale(600)), (600, 2400));
+        assert_eq!(FailureTimeout(12).unscale(2400), 600);
+    }
+}
