@@ -12,9 +12,20 @@ pub(crate) fn append(mut object: Vec<u8>) -> Vec<u8> {
     [&object[..], FIELD, hash.as_bytes(), END].concat()
 }
 
-/// Returns false if the file has a checksum that does not match its contents.
-pub(crate) fn is_intact(file: &[u8]) -> bool {
-    let Some(at) = file.len().checked_sub(FIELD.len() + HASH_CHARS + END.len()) else { return true };
-    let (covered, trailer) = file.split_at(at);
-    trailer.strip_prefix(FIELD).is_none_or(|hash| hash.starts_with(blake3::hash(covered).to_hex().as_bytes()))
+/// The result of [`check`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Checksum {
+    Missing,
+    Matches,
+    Differs,
+}
+
+/// Compares a file with its checksum.
+pub(crate) fn check(file: &[u8]) -> Checksum {
+    let (covered, trailer) = file.split_at(file.len().saturating_sub(FIELD.len() + HASH_CHARS + END.len()));
+    match trailer.strip_prefix(FIELD) {
+        None => Checksum::Missing,
+        Some(hash) if hash == [blake3::hash(covered).to_hex().as_bytes(), END].concat() => Checksum::Matches,
+        Some(_) => Checksum::Differs,
+    }
 }

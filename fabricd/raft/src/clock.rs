@@ -7,6 +7,8 @@ use std::time::Duration;
 use openraft::{AsyncRuntime, Instant, OptionalSend, TokioRuntime};
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::network::DISK_LIMIT;
+
 /// Microseconds since the machine's start.
 #[must_use]
 pub fn now() -> u64 {
@@ -94,8 +96,9 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::sleep(moment - Moment::now())
     }
 
+    /// openraft uses this to abandon calls to other machines after a fixed time. [`crate::network`] chooses those limits instead.
     fn timeout<R, F: Future<Output = R> + OptionalSend>(time: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(time, future)
+        TokioRuntime::timeout(time.max(DISK_LIMIT), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(moment: Moment, future: F) -> Self::Timeout<R, F> {

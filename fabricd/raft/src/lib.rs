@@ -3,8 +3,10 @@
 //!
 //! Messages between machines are JSON, as openraft adds fields to them.
 
+mod backoff;
 mod checksum;
 mod clock;
+mod file;
 mod log;
 mod messages;
 mod network;

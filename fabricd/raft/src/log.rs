@@ -6,17 +6,21 @@ use std::fmt::Debug;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::ops::RangeBounds;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use kos_types::lock;
 use kos_types::state_files::RECORD;
-use kos_types::{lock, whole_file};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use crate::checksum;
+use crate::backoff::ElectionBackoff;
+use crate::checksum::{self, Checksum};
+use crate::clock::now;
+use crate::file::{self, Writer};
 use crate::messages::{LogEntry, LogId, SnapshotMeta, Types, Vote};
 
 /// What is in it.
@@ -32,17 +36,27 @@ pub(crate) struct Kept {
     pub(crate) record: Option<(SnapshotMeta, String)>,
 }
 
+impl Kept {
+    fn last(&self) -> Option<LogId> {
+        self.entries.last_key_value().map(|(_, entry)| entry.log_id).or(self.purged)
+    }
+}
+
 /// The file.
 #[derive(Clone)]
 pub(crate) struct Log {
-    dir: PathBuf,
     kept: Arc<Mutex<Kept>>,
-    /// Held by whoever writes, and taken before that.
-    writing: Arc<Mutex<()>>,
+    /// Counts the changes of `kept`, under its lock.
+    changes: Arc<AtomicU64>,
+    /// Locked before `kept`; `None` once the log is closed. The number is that of the last change written.
+    writer: Arc<Mutex<(Option<Writer>, u64)>>,
+    /// The vote and the last entry on disk.
+    durable: Arc<Mutex<(Option<Vote>, Option<LogId>)>>,
+    pub(crate) backoff: Arc<Mutex<ElectionBackoff>>,
 }
 
 fn parse(bytes: &[u8]) -> Result<Kept, String> {
-    if !checksum::is_intact(bytes) {
+    if checksum::check(bytes) == Checksum::Differs {
         return Err("its checksum does not match".to_owned());
     }
     serde_json::from_slice(bytes).map_err(|e| e.to_string())
@@ -58,23 +72,57 @@ fn damaged(dir: &Path, why: &str) -> io::Error {
 impl Log {
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
-        let kept = match fs::read(dir.join(RECORD)) {
-            Ok(bytes) => parse(&bytes).map_err(|why| damaged(dir, &why))?,
-            Err(e) if e.kind() == ErrorKind::NotFound => Kept::default(),
-            Err(e) => return Err(e),
-        };
-        Ok(Self { dir: dir.to_owned(), kept: Arc::new(Mutex::new(kept)), writing: Arc::default() })
+        let kept = file::read(dir)?.map(|bytes| parse(&bytes).map_err(|why| damaged(dir, &why)));
+        Ok(Self::with(dir, kept.transpose()?.unwrap_or_default()))
+    }
+
+    fn with(dir: &Path, kept: Kept) -> Self {
+        Self {
+            kept: Arc::new(Mutex::new(kept)),
+            changes: Arc::new(AtomicU64::new(1)),
+            writer: Arc::new(Mutex::new((Some(Writer::new(dir)), 0))),
+            // A killed process may have left a draft that was never synced.
+            durable: Arc::default(),
+            backoff: Arc::default(),
+        }
     }
 
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Kept) -> T) -> T {
-        change(&mut lock(&self.kept))
+        let mut kept = lock(&self.kept);
+        self.changes.fetch_add(1, Ordering::Relaxed);
+        change(&mut kept)
     }
 
-    /// All that was changed so far is on disk when this returns.
+    /// All earlier changes are on disk when this returns. Callers that wait at the same time share one write.
     fn write(&self) -> io::Result<()> {
-        let _one = lock(&self.writing);
-        let text = serde_json::to_vec(&*lock(&self.kept))?;
-        whole_file::write(&self.dir, RECORD, checksum::append(text))
+        let needed = self.changes.load(Ordering::Relaxed);
+        let (writer, written) = &mut *lock(&self.writer);
+        if *written >= needed {
+            return Ok(());
+        }
+        let (text, changes, durable) = {
+            let kept = lock(&self.kept);
+            (serde_json::to_vec(&*kept)?, self.changes.load(Ordering::Relaxed), (kept.vote, kept.last()))
+        };
+        writer.as_mut().ok_or_else(|| io::Error::other("the Raft log is closed"))?.write(text)?;
+        (*written, *lock(&self.durable)) = (changes, durable);
+        Ok(())
+    }
+
+    /// Finishes the pending writes and refuses later ones, so that the directory can be opened again.
+    pub(crate) fn close(&self) -> io::Result<()> {
+        let was_written = lock(&self.writer).1 > 0;
+        let written = if was_written { self.write() } else { Ok(()) };
+        lock(&self.writer).0 = None;
+        written
+    }
+
+    /// Whether this vote, and the log up to this entry, are on disk.
+    pub(crate) fn is_durable(&self, vote: Vote, entry: Option<LogId>) -> bool {
+        let (durable_vote, durable_entry) = *lock(&self.durable);
+        let kept = lock(&self.kept);
+        let is_logged = |id: LogId| kept.entries.get(&id.index).is_some_and(|entry| entry.log_id == id);
+        durable_vote == Some(vote) && entry <= durable_entry && entry.is_none_or(is_logged)
     }
 
     /// The same, where the disk may take long.
@@ -106,7 +154,7 @@ pub fn is_there(dir: &Path) -> bool {
 /// `Io`.
 pub fn forget(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
-    Log { dir: dir.to_owned(), kept: Arc::default(), writing: Arc::default() }.write()
+    Log::with(dir, Kept::default()).write()
 }
 
 impl RaftLogReader<Types> for Log {
@@ -127,8 +175,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let kept = lock(&self.kept);
-        let last = kept.entries.last_key_value().map(|(_, entry)| entry.log_id);
-        Ok(LogState { last_purged_log_id: kept.purged, last_log_id: last.or(kept.purged) })
+        Ok(LogState { last_purged_log_id: kept.purged, last_log_id: kept.last() })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -137,7 +184,9 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.change(|kept| kept.vote = Some(*vote));
-        self.save().await
+        self.save().await?;
+        lock(&self.backoff).voted(now(), vote.leader_id.term);
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {

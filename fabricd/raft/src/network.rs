@@ -1,10 +1,11 @@
 //! Raft's messages to other machines: each waits in a thread of its own, as the ways there do.
 
 use std::future::Future;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-use kos_types::NodeId;
+use kos_core::cluster::{HEARTBEAT, SILENCE};
+use kos_types::{NodeId, lock};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
@@ -16,23 +17,33 @@ use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
 
 use crate::Links;
+use crate::backoff::{CallLimit, ElectionBackoff};
+use crate::clock::now;
 use crate::messages::{Message, Snapshot, Types, Vote, decode, encode};
 
+/// For a call that waits for the other machine's disk. A late vote still counts, unless its election was abandoned.
+pub(crate) const DISK_LIMIT: Duration = Duration::from_secs(8);
+
 #[derive(Clone)]
-pub(crate) struct Network(pub(crate) Arc<dyn Links>);
+pub(crate) struct Network {
+    pub(crate) links: Arc<dyn Links>,
+    pub(crate) backoff: Arc<Mutex<ElectionBackoff>>,
+}
 
 /// The way to one machine.
 pub(crate) struct Way {
-    links: Arc<dyn Links>,
+    network: Network,
     node: NodeId,
+    append_limit: CallLimit,
 }
 
 impl RaftNetworkFactory<Types> for Network {
     type Network = Way;
 
     async fn new_client(&mut self, node: u64, _about: &EmptyNode) -> Way {
+        let append_limit = CallLimit::new(Duration::from_micros(HEARTBEAT), Duration::from_micros(SILENCE));
         // Numbers of machines are as large.
-        Way { links: Arc::clone(&self.0), node: NodeId(node as u16) }
+        Way { network: self.clone(), node: NodeId(node as u16), append_limit }
     }
 }
 
@@ -44,7 +55,7 @@ impl Way {
     ) -> Result<T, RPCError<Types>> {
         let failed = |e: &dyn ToString| RPCError::Unreachable(Unreachable::from_string(e.to_string()));
         let bytes = encode(message).map_err(|e| failed(&e))?;
-        let (links, node) = (Arc::clone(&self.links), self.node);
+        let (links, node) = (Arc::clone(&self.network.links), self.node);
         let asked = spawn_blocking(move || links.ask(node, bytes, limit)).await.map_err(|e| failed(&e))?;
         asked.and_then(|answer| decode(&answer)).map_err(|e| failed(&e))
     }
@@ -56,17 +67,20 @@ impl RaftNetworkV2<Types> for Way {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        self.ask(&Message::Append(request), option.hard_ttl()).await
+        let began = Instant::now();
+        let answer = self.ask(&Message::Append(request), self.append_limit.get()).await;
+        self.append_limit.ended(began.elapsed());
+        answer
     }
 
     async fn vote(
         &mut self,
         request: VoteRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask(&Message::Vote(request), option.hard_ttl()).await
+        self.ask(&Message::Vote(request), DISK_LIMIT).await
     }
 
     async fn pre_vote(
@@ -74,6 +88,12 @@ impl RaftNetworkV2<Types> for Way {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        // Every election after a timeout starts with a pre-vote, so withholding it lengthens the timeout.
+        if !lock(&self.network.backoff).allows_election(now()) {
+            return Err(RPCError::Unreachable(Unreachable::from_string(
+                "the last election may still succeed",
+            )));
+        }
         self.ask(&Message::PreVote(request), option.hard_ttl()).await
     }
 
@@ -82,9 +102,9 @@ impl RaftNetworkV2<Types> for Way {
         vote: Vote,
         Snapshot { meta, snapshot: record }: Snapshot,
         _cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        Ok(self.ask(&Message::Snapshot { vote, meta, record }, option.hard_ttl()).await?)
+        Ok(self.ask(&Message::Snapshot { vote, meta, record }, DISK_LIMIT).await?)
     }
 
     async fn transfer_leader(

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
@@ -10,9 +11,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_core::cluster::{Entry, HEARTBEAT, Record, SILENCE};
-use kos_types::{Error, Kind, NodeId, Result, lock};
+use kos_types::{Error, FailureTimeout, Kind, NodeId, Result, lock};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{ChangeMembers, Config, EmptyNode, RaftMetrics, SnapshotPolicy};
 use serde::Serialize;
 use tokio::runtime::{Builder, Runtime};
@@ -22,7 +24,7 @@ use crate::News;
 use crate::clock::now;
 use crate::log::Log;
 use crate::messages::{Change, Message, Proposed, Snapshot, Types, decode, encode};
-use crate::network::Network;
+use crate::network::{DISK_LIMIT, Network};
 use crate::state::{Shared, State, read};
 
 /// An election begins after a time from here to [`SILENCE`].
@@ -47,7 +49,7 @@ pub struct Raft {
     core: Arc<Mutex<Core>>,
     log: Log,
     record: Shared,
-    links: Network,
+    network: Network,
     news: Sender<News>,
     /// In microseconds of [`now`]: before, it elects nobody, as it may just have heard a leader.
     silent_until: u64,
@@ -66,14 +68,15 @@ fn failed(what: impl fmt::Display) -> Error {
 }
 
 fn config() -> Result<Config> {
+    let detection = FailureTimeout::current();
     let config = Config {
         cluster_name: "kosfs".to_owned(),
         heartbeat_interval: HEARTBEAT / 1000,
-        election_timeout_min: ELECTION_MIN,
-        election_timeout_max: SILENCE / 1000,
+        election_timeout_min: detection.scale(ELECTION_MIN),
+        election_timeout_max: detection.scale(SILENCE / 1000),
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
-        quorum_loss_probe_interval: Some(PROBE),
+        quorum_loss_probe_interval: Some(detection.scale(PROBE)),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_KEPT / 2),
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,
         enable_elect: false,
@@ -96,12 +99,12 @@ impl Raft {
         builder.worker_threads(1).thread_name("raft").on_thread_start(kos_types::raise_thread_priority);
         let runtime = builder.enable_time().build();
         let runtime = runtime.map_err(|e| Error::io("the cluster's record", &e))?;
-        let links = Network(links);
+        let network = Network { links, backoff: Arc::clone(&log.backoff) };
         let core =
-            runtime.block_on(open(own, links.clone(), (log.clone(), Arc::clone(&record)), news.clone()))?;
+            runtime.block_on(open(own, network.clone(), (log.clone(), Arc::clone(&record)), news.clone()))?;
         let silent_until = now() + SILENCE;
         let (core, is_changing) = (Arc::new(Mutex::new(core)), Arc::default());
-        Ok(Self { own, runtime: Some(runtime), core, log, record, links, news, silent_until, is_changing })
+        Ok(Self { own, runtime: Some(runtime), core, log, record, network, news, silent_until, is_changing })
     }
 
     fn core(&self) -> Core {
@@ -150,7 +153,8 @@ impl Raft {
                 Some(leader) => {
                     let message = encode(&Message::Propose(change.clone()))?;
                     // The same again does no harm.
-                    let asked = self.links.0.ask(NodeId(leader as u16), message, left.min(ANSWER_LIMIT));
+                    let asked =
+                        self.network.links.ask(NodeId(leader as u16), message, left.min(ANSWER_LIMIT));
                     asked.and_then(|answer| decode(&answer)).unwrap_or(Proposed::Elsewhere)
                 }
                 None => Proposed::Elsewhere,
@@ -281,13 +285,13 @@ impl Raft {
 
     /// Have this machine lead anew, in another term, unless another one is elected meanwhile.
     fn begin_anew(&self) {
-        let (own, links, news) = (self.own, self.links.clone(), self.news.clone());
+        let (own, network, news) = (self.own, self.network.clone(), self.news.clone());
         let (kept, core) = ((self.log.clone(), Arc::clone(&self.record)), Arc::clone(&self.core));
         self.runtime().spawn(async move {
             let before = lock(&core).clone();
             // One that has failed has said so.
             _ = before.shutdown().await;
-            match open(own, links, kept, news.clone()).await {
+            match open(own, network, kept, news.clone()).await {
                 Ok(next) => *lock(&core) = next,
                 Err(e) => _ = news.send(News::Failed(e.to_string())),
             }
@@ -299,7 +303,7 @@ impl Raft {
         if to == self.own {
             return self.begin_anew();
         }
-        let (core, links, node) = (self.core(), self.links.clone(), u64::from(to.0));
+        let (core, network, node) = (self.core(), self.network.clone(), u64::from(to.0));
         let votes_alone = members(&core).0.len() < 2;
         let go = async move {
             if !votes_alone {
@@ -315,7 +319,7 @@ impl Raft {
             };
             timeout(ANSWER_LIMIT, have_vote).await.map_err(failed)?;
             let message = encode(&Message::Elect)?;
-            let asked = tokio::task::spawn_blocking(move || links.0.ask(to, message, ANSWER_LIMIT));
+            let asked = tokio::task::spawn_blocking(move || network.links.ask(to, message, ANSWER_LIMIT));
             asked.await.map_err(failed)?.map(drop)
         };
         self.runtime().spawn(async move {
@@ -330,6 +334,8 @@ impl Raft {
     /// # Errors
     /// `Busy` while this one elects nobody; `Invalid` for what it does not understand; `Io`.
     pub fn hear(&self, message: &[u8]) -> Result<Vec<u8>> {
+        // The calling thread serves a connection that carries heartbeats.
+        kos_types::raise_thread_priority();
         let (core, message) = (self.core(), decode::<Message>(message)?);
         let is_vote = matches!(message, Message::Vote(_) | Message::PreVote(_));
         if is_vote && now() < self.silent_until {
@@ -340,7 +346,7 @@ impl Raft {
         }
         let answer = async {
             match message {
-                Message::Append(request) => said(core.append_entries(request).await),
+                Message::Append(request) => append(&core, &self.log, request).await,
                 Message::Vote(request) => said(core.vote(request).await),
                 Message::PreVote(request) => said(core.pre_vote(request).await),
                 Message::Snapshot { vote, meta, record } => {
@@ -352,7 +358,7 @@ impl Raft {
                 Message::Propose(_) => Err(failed("a proposal")),
             }
         };
-        self.runtime().block_on(async { timeout(ANSWER_LIMIT, answer).await }).map_err(failed)?
+        self.runtime().block_on(async { timeout(DISK_LIMIT, answer).await }).map_err(failed)?
     }
 }
 
@@ -362,6 +368,9 @@ impl Drop for Raft {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
+        if let Err(e) = self.log.close() {
+            kos_types::log!("kos-raft: cannot write the Raft log at the end: {e}");
+        }
     }
 }
 
@@ -369,10 +378,33 @@ fn said<T: Serialize, E: fmt::Display>(answer: std::result::Result<T, E>) -> Res
     answer.map_err(failed).and_then(|answer| encode(&answer))
 }
 
+/// Appends a leader's entries. openraft answers only once all earlier entries are on disk. A heartbeat that depends on none of
+/// them is answered as soon as it has reset the election timer, so that a slow disk does not cost the leader its lease.
+async fn append(core: &Core, log: &Log, request: AppendEntriesRequest<Types>) -> Result<Vec<u8>> {
+    let vote = request.vote;
+    let needs_no_write = request.entries.is_empty() && log.is_durable(vote, request.prev_log_id);
+    let mut answer = pin!(core.append_entries(request));
+    if needs_no_write {
+        if let Ok(answer) = timeout(SOON, &mut answer).await {
+            return said(answer);
+        }
+        // Requests are handled in order, and a heartbeat is refused only in favour of a higher vote.
+        if core.with_raft_state(move |state| *state.vote_ref() == vote).await.map_err(failed)? {
+            return encode(&AppendEntriesResponse::<Types>::Success);
+        }
+    }
+    said(answer.await)
+}
+
 /// Begin, or go on, with what is kept.
-async fn open(own: NodeId, links: Network, (log, record): (Log, Shared), news: Sender<News>) -> Result<Core> {
+async fn open(
+    own: NodeId,
+    network: Network,
+    (log, record): (Log, Shared),
+    news: Sender<News>,
+) -> Result<Core> {
     let state = State::open(log.clone(), record, news.clone())?;
-    let core = Core::new(own.0.into(), Arc::new(config()?), links, log, state).await.map_err(failed)?;
+    let core = Core::new(own.0.into(), Arc::new(config()?), network, log, state).await.map_err(failed)?;
     tokio::spawn(tell(core.clone(), news));
     tokio::spawn(wake(core.clone(), own));
     Ok(core)

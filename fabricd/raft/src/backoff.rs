@@ -1,0 +1,101 @@
+//! Timeouts that grow while a slow disk or an overloaded machine keeps Raft from making progress. Times are in microseconds.
+
+use std::time::Duration;
+
+/// After its first vote a machine starts no election for this long. It is below the shortest election timeout, so a failover on
+/// fast disks is not delayed.
+const ELECTION_FIRST: u64 = 500_000;
+/// The wait doubles at most this often, to 8 s.
+const ELECTION_DOUBLINGS: u32 = 4;
+/// An election counts as successful if no further term begins within this time after the wait.
+const STABLE: u64 = 3_000_000;
+
+/// Delays this machine's next election, and doubles the delay after each election that failed.
+#[derive(Debug, Default)]
+pub(crate) struct ElectionBackoff {
+    term: Option<u64>,
+    doublings: u32,
+    until: u64,
+}
+
+impl ElectionBackoff {
+    /// A vote of this term has reached the disk. The wait starts now, because the other machines need as long for their votes.
+    pub(crate) fn voted(&mut self, now: u64, term: u64) {
+        if self.term.replace(term).is_some_and(|before| before != term) {
+            let has_failed = now < self.until + STABLE;
+            self.doublings = if has_failed { ELECTION_DOUBLINGS.min(self.doublings + 1) } else { 0 };
+        }
+        self.until = now + (ELECTION_FIRST << self.doublings);
+    }
+
+    pub(crate) const fn allows_election(&self, now: u64) -> bool {
+        now >= self.until
+    }
+}
+
+/// The time limit for calls to one machine. It is short while the machine answers quickly, so that a lost packet is soon replaced.
+#[derive(Debug)]
+pub(crate) struct CallLimit {
+    least: Duration,
+    most: Duration,
+    current: Duration,
+}
+
+impl CallLimit {
+    pub(crate) const fn new(least: Duration, most: Duration) -> Self {
+        Self { least, most, current: least }
+    }
+
+    pub(crate) const fn get(&self) -> Duration {
+        self.current
+    }
+
+    /// A call has ended after this time, with or without an answer.
+    pub(crate) fn ended(&mut self, after: Duration) {
+        self.current = (2 * after).max(self.current * 3 / 4).clamp(self.least, self.most);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Votes in a new term as soon as the backoff allows it, after `pause`. Returns the next wait in milliseconds.
+    fn elect(backoff: &mut ElectionBackoff, pause: u64) -> u64 {
+        let now = backoff.until + pause;
+        assert!(backoff.allows_election(now));
+        backoff.voted(now, backoff.term.unwrap_or(0) + 1);
+        assert!(!backoff.allows_election(backoff.until - 1));
+        (backoff.until - now) / 1000
+    }
+
+    #[test]
+    fn the_wait_doubles_after_each_failed_election_and_resets_after_a_stable_term() {
+        let mut backoff = ElectionBackoff::default();
+        assert_eq!([(); 6].map(|()| elect(&mut backoff, 0)), [500, 1000, 2000, 4000, 8000, 8000]);
+        assert_eq!(elect(&mut backoff, STABLE), 500);
+    }
+
+    #[test]
+    fn the_winner_of_an_election_does_not_count_as_another_one() {
+        let mut backoff = ElectionBackoff::default();
+        backoff.voted(0, 7);
+        backoff.voted(100, 7);
+        assert!(backoff.allows_election(100 + ELECTION_FIRST));
+    }
+
+    #[test]
+    fn the_call_limit_follows_the_latency() {
+        let ms = Duration::from_millis;
+        let mut limit = CallLimit::new(ms(100), ms(1000));
+        let timeouts = [(); 5].map(|()| {
+            limit.ended(limit.get());
+            limit.get().as_millis()
+        });
+        assert_eq!(timeouts, [200, 400, 800, 1000, 1000]);
+        (0..10).for_each(|_| limit.ended(ms(300)));
+        assert_eq!(limit.get(), ms(600));
+        (0..10).for_each(|_| limit.ended(ms(1)));
+        assert_eq!(limit.get(), ms(100));
+    }
+}

@@ -1,0 +1,134 @@
+//! Stores `raft.json` with the latency of one fsync.
+//!
+//! A write goes to a draft file. The draft and its directory are synced at the same time, and the draft is then renamed. The rename
+//! is not synced: after a power cut, a complete draft is at least as new as `raft.json`, so a reader prefers it.
+//!
+//! Release 0.1.0 reads only `raft.json` and writes it without a checksum. A draft next to such a file is outdated and is ignored.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::thread;
+
+use kos_types::gone;
+use kos_types::state_files::RECORD;
+
+use crate::checksum::{self, Checksum};
+
+pub(crate) const DRAFT: &str = "raft.json.next";
+
+fn read_if_exists(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    match fs::read(path) {
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+/// The contents of both files.
+struct Found {
+    current: Option<Vec<u8>>,
+    /// Only a draft that replaces `current`.
+    draft: Option<Vec<u8>>,
+}
+
+impl Found {
+    fn in_dir(dir: &Path) -> io::Result<Self> {
+        // The draft is read first, because a writer may rename it between the two reads.
+        let (draft, current) = (read_if_exists(&dir.join(DRAFT))?, read_if_exists(&dir.join(RECORD))?);
+        let draft = draft.filter(|draft| is_verified(draft) && current.as_deref().is_some_and(is_verified));
+        Ok(Self { current, draft })
+    }
+}
+
+fn is_verified(file: &[u8]) -> bool {
+    checksum::check(file) == Checksum::Matches
+}
+
+/// Returns the newest stored state. Another process may be writing.
+pub(crate) fn read(dir: &Path) -> io::Result<Option<Vec<u8>>> {
+    Found::in_dir(dir).map(|found| found.draft.or(found.current))
+}
+
+/// The only writer of a directory's file.
+pub(crate) struct Writer {
+    dir: PathBuf,
+    /// The last write succeeded, so no draft is left and `raft.json` has a checksum.
+    is_clean: bool,
+}
+
+impl Writer {
+    pub(crate) fn new(dir: &Path) -> Self {
+        Self { dir: dir.to_owned(), is_clean: false }
+    }
+
+    /// Stores a JSON object. It survives a power cut when this returns.
+    pub(crate) fn write(&mut self, object: Vec<u8>) -> io::Result<()> {
+        let dir = File::open(&self.dir)?;
+        let is_draft_read = std::mem::take(&mut self.is_clean) || self.resolve_draft(&dir)?;
+        let path = self.dir.join(DRAFT);
+        let mut draft = File::options().create_new(true).write(true).mode(0o600).open(&path)?;
+        draft.write_all(&checksum::append(object))?;
+        thread::scope(|scope| {
+            let name =
+                thread::Builder::new().name("raft-sync".into()).spawn_scoped(scope, || dir.sync_all())?;
+            draft.sync_all()?;
+            name.join().expect("a sync does not panic")
+        })?;
+        fs::rename(path, self.dir.join(RECORD))?;
+        if !is_draft_read {
+            dir.sync_all()?;
+        }
+        self.is_clean = true;
+        Ok(())
+    }
+
+    /// Puts a leftover draft in force, or removes it. Returns whether a reader would accept the next draft.
+    fn resolve_draft(&self, dir: &File) -> io::Result<bool> {
+        let (found, path) = (Found::in_dir(&self.dir)?, self.dir.join(DRAFT));
+        if path.exists() {
+            match found.draft {
+                Some(_) => fs::rename(path, self.dir.join(RECORD))?,
+                None => gone(fs::remove_file(path))?,
+            }
+            dir.sync_all()?;
+        }
+        Ok(found.current.as_deref().is_some_and(is_verified))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn state(number: u8) -> Vec<u8> {
+        format!(r#"{{"number":{number}}}"#).into_bytes()
+    }
+
+    fn stored(number: u8) -> Vec<u8> {
+        checksum::append(state(number))
+    }
+
+    #[test]
+    fn a_power_cut_before_the_rename_is_durable_loses_no_complete_write() {
+        for len in 0..=stored(2).len() {
+            let dir = tempfile::tempdir().expect("a directory");
+            Writer::new(dir.path()).write(state(1)).expect("writes");
+            fs::write(dir.path().join(DRAFT), &stored(2)[..len]).expect("a draft");
+            let newest = if len == stored(2).len() { 2 } else { 1 };
+            assert_eq!(read(dir.path()).expect("reads"), Some(stored(newest)), "{len} bytes");
+            Writer::new(dir.path()).write(state(3)).expect("writes");
+            assert_eq!(fs::read(dir.path().join(RECORD)).expect("reads"), stored(3));
+            assert!(!dir.path().join(DRAFT).exists());
+        }
+    }
+
+    #[test]
+    fn a_draft_does_not_replace_what_the_previous_release_wrote_since() {
+        let dir = tempfile::tempdir().expect("a directory");
+        fs::write(dir.path().join(DRAFT), stored(1)).expect("a draft");
+        assert_eq!(read(dir.path()).expect("reads"), None);
+        fs::write(dir.path().join(RECORD), state(2)).expect("writes");
+        assert_eq!(read(dir.path()).expect("reads"), Some(state(2)));
+    }
+}
