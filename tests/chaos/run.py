@@ -24,7 +24,7 @@ from history import Fault, Op, history
 from loads import HOME, LOADS, STOP
 from machines import HERE, Machines
 from promises import Check, standstills
-from scenarios import CATALOG, SCENARIOS, Effect, Scene
+from scenarios import CATALOG, SCENARIOS, Effect, Scene, prepare_slow_fsync
 
 SHOWN = 60
 # For all to be well after a fault.
@@ -54,10 +54,12 @@ class Run:
     def note(self, *words: object) -> None:
         print(f"{time.monotonic() - self.began:6.1f}", time.strftime("%T", time.gmtime()), *words, flush=True)
 
-    def set_up(self) -> None:
+    def set_up(self, faults: list[str]) -> None:
         self.machines.run("machines", 0)
         for machine in self.machines.all:
             self.machines.boot(machine)
+        if "slow-fsync" in faults:
+            prepare_slow_fsync(self.machines)
         if self.machines.before:
             self.machines.exchange(self.machines.all[-1])
         timeline.start(self.machines, self.began)
@@ -206,7 +208,7 @@ def main() -> None:
     bad = ["it did not come to an end"]
     try:
         run = Run(machines, args.seed, loads, args.rebuild_delay)
-        run.set_up()
+        run.set_up(names)
         run.work()
         time.sleep(args.pause)
         until, queue = time.monotonic() + args.minutes * 60, names[::-1]

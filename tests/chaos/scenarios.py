@@ -13,7 +13,7 @@ from pathlib import Path
 import faults
 import overload
 from audit import Audit
-from machines import STATE, Machines
+from machines import HERE, STATE, Machines
 from oplog import HOME
 
 # Seconds that the cluster gets to rebuild or free shards.
@@ -168,6 +168,26 @@ def flip_bits(scene: Scene) -> None:
         scene.audit.violations.append(f"rule 4: a flipped bit on machine {leader} causes errors: {done.stderr[-300:]}")
 
 
+def prepare_slow_fsync(machines: Machines) -> None:
+    """Installs the library that delays fsync. It must be in place before kosfs starts."""
+    for machine in machines.all:
+        done = machines.on(machine, f"cc -shared -fPIC -o /slow.so {HERE}/slow_sync.c && echo /slow.so >/etc/ld.so.preload")
+        if done.returncode:
+            raise RuntimeError(f"cannot preload slow_sync.c on machine {machine}: {done.stderr}")
+
+
+def slow_fsync(scene: Scene) -> None:
+    machines = scene.machines
+    markers = [machines.tree(machine) / "var/lib/slow" for machine in machines.all]
+    for marker in markers:
+        marker.touch()
+    time.sleep(3)
+    faults.FAULTS["kill-daemon"](machines, scene.victim)
+    time.sleep(15)
+    for marker in markers:
+        marker.unlink()
+
+
 def overloaded(scene: Scene) -> None:
     with overload.running(scene.machines.directory):
         time.sleep(15)
@@ -184,6 +204,7 @@ SCENARIOS: dict[str, Entry] = {
     "clone": (Effect.NONE, clone),
     "recover": (Effect.SILENCE, recover),
     "flip-bits": (Effect.CRASH, flip_bits),
+    "slow-fsync": (Effect.SILENCE, slow_fsync),
     "overload": (Effect.NONE, overloaded),
 }
 

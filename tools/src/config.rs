@@ -89,7 +89,7 @@ fn unsaid(name: &str, matches: &ArgMatches) -> Vec<String> {
     let finds = |arg: &Arg| arg.get_long().is_some_and(|key| PLACE.contains(&key));
     let completes = |arg: &&Arg| match name {
         "up" | "init" => arg.get_action().takes_values(),
-        "join" => finds(arg) || is(arg, "web"),
+        "join" => finds(arg) || is(arg, "web") || is(arg, "failure-timeout"),
         "units" => finds(arg),
         _ => finds(arg) && !arg.get_default_values().is_empty(),
     };

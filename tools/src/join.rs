@@ -11,6 +11,7 @@ use crate::cli::{self, Args, Exit, Failure, Outcome, say, shell_word};
 use crate::console;
 use crate::daemon::Daemon;
 use crate::disks;
+use crate::failure_timeout;
 use crate::gpu_memory;
 use crate::ground;
 use crate::mounts;
@@ -82,6 +83,7 @@ fn join_cluster(args: &cli::Join) -> Outcome {
         }
         let _lock = state.lock()?;
         rack::put(&state, args.rack.as_deref())?;
+        failure_timeout::put(&state, args.failure_timeout)?;
         return joined.follow(&state, host)?.up(&state, args.tier_ram);
     }
     let has_node = state.condition()? == Condition::Ours && state.has_node();
@@ -109,6 +111,7 @@ fn join_cluster(args: &cli::Join) -> Outcome {
     state.create()?;
     let _lock = state.lock()?;
     rack::put(&state, args.rack.as_deref())?;
+    failure_timeout::put(&state, args.failure_timeout)?;
     let joined = join(&host, token, &state.path, !args.only_mount);
     let (node, seen_as) = joined.map_err(|error| Failure::new(format!("cannot join {host}: {error}")))?;
     let addr = node.map(|_| address::free(args.listen, seen_as.ip())).transpose()?;

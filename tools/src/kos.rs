@@ -17,6 +17,7 @@ mod doctor;
 mod down;
 mod drain;
 mod du;
+mod failure_timeout;
 mod files;
 mod finish;
 mod flush;

@@ -7,6 +7,7 @@ use crate::daemon::{self, Daemon, Run};
 use crate::disk;
 use crate::disks;
 use crate::down::clean_leftovers;
+use crate::failure_timeout;
 use crate::gpu_memory;
 use crate::ground;
 use crate::join::Joined;
@@ -71,6 +72,7 @@ fn up(args: &cli::Up) -> Outcome {
             return Err(Failure::new("this machine is one of several; type: kos recover --from-backup"));
         }
         rack::put(&states[0], args.rack.as_deref())?;
+        failure_timeout::put(&states[0], args.failure_timeout)?;
         return Joined::resume(&states[0], args.tier_ram)
             .map_err(|failure| backup::name(&states[0], failure));
     }
@@ -82,6 +84,7 @@ fn up(args: &cli::Up) -> Outcome {
     let _lock = take(&mut states, &mount)?;
     let node = &states[0];
     rack::put(node, args.rack.as_deref())?;
+    failure_timeout::put(node, args.failure_timeout)?;
     let members = nodes::cluster(node)?.members.len();
     let daemon = Daemon::find(node)?;
     if daemon.is_some() && args.nodes > members as u32 + 1 {

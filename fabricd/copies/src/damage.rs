@@ -2,10 +2,15 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use crate::Member;
+use kos_core::cluster::{MISSED, Record};
+use kos_raft::now;
+use kos_types::NodeId;
+
+use crate::member::{Inner, Member};
 
 /// A file in the directory of a damaged replica. It makes the next start replace the replica.
 pub(crate) const MARK: &str = "KOSFS-RESYNC";
@@ -14,6 +19,8 @@ const PERIOD: Duration = Duration::from_hours(6);
 /// A scrub reads this many records, then pauses.
 const RECORDS: usize = 4096;
 const PAUSE: Duration = Duration::from_millis(50);
+/// How long a damaged leader waits for another replica to catch up. A replica that needs a full resync never does.
+const CATCH_UP: Duration = Duration::from_secs(60);
 const IDLE: Duration = Duration::from_secs(1);
 
 /// Marks the replica in `dir` as damaged.
@@ -21,6 +28,27 @@ pub(crate) fn mark(dir: &Path, why: &str) {
     kos_types::log!("kos-copies: the metadata replica in {} is damaged: {why}", dir.display());
     if let Err(e) = fs::write(dir.join(MARK), why) {
         kos_types::log!("kos-copies: cannot mark {} as damaged: {e}", dir.display());
+    }
+}
+
+impl Inner {
+    pub(crate) fn needs_resync(&self) -> bool {
+        let has_source =
+            || self.record().is_some_and(|record| record.in_sync.iter().any(|node| *node != self.own));
+        self.tables().is_ok_and(|tables| tables.is_damaged()) && has_source()
+    }
+
+    /// Whether this replica is damaged and an intact one is about to take over. That includes a replica that is still catching up,
+    /// as after a restart of the whole cluster.
+    pub(crate) fn awaits_intact_replica(&self) -> bool {
+        let Some(found) = self.tables().ok().and_then(|tables| tables.damaged_since()) else { return false };
+        let is_catching_up = |record: Arc<Record>| {
+            let answers = |(node, at): (NodeId, u64)| {
+                now() <= at + MISSED && node != self.own && record.copies.contains(&node)
+            };
+            self.raft().heard().into_iter().any(answers)
+        };
+        self.needs_resync() || found.elapsed() < CATCH_UP && self.record().is_some_and(is_catching_up)
     }
 }
 

@@ -11,7 +11,8 @@ use kos_core::cluster::{
     Ask, Effect, Entry, Event, GONE, Has, Leader, Line, MISSED, Record, Request, Task, place,
 };
 use kos_raft::{News, now};
-use kos_types::{Error, Kind, NodeId, Result, lock};
+use kos_types::lease::ClientClock;
+use kos_types::{Error, FailureTimeout, Kind, NodeId, Result, lock};
 use rocksdb::WriteBatch;
 
 use crate::Tables;
@@ -64,6 +65,17 @@ impl Lead {
         }
     }
 
+    /// Transfers the leadership to another machine whose replica is in sync. Does nothing if there is none.
+    pub fn resign(&self) {
+        let in_sync = self.record().map(|record| record.in_sync.clone()).unwrap_or_default();
+        // The next in order, so that the leadership reaches every machine if others resign too.
+        let mut others = in_sync.range(self.0.own..).chain(&in_sync).filter(|node| **node != self.0.own);
+        let mut state = lock(&self.0.state);
+        if let Some(&next) = others.next().filter(|_| state.leader_of(self.1).is_some()) {
+            self.0.lead_in(&mut state, Event::Better(next));
+        }
+    }
+
     /// Returns true while the machine has a replica or a vote.
     #[must_use]
     pub fn depends_on(&self, node: NodeId) -> bool {
@@ -86,15 +98,45 @@ impl Lead {
     /// # Errors
     /// `Io` where another machine leads, or may: nobody is to be shown it. `TimedOut`.
     pub fn settle(&self, on_disk: bool, limit: Duration) -> Result<()> {
-        self.0.settle(self.1, on_disk, limit)
+        self.0.settle(self.1, if on_disk { Awaited::Synced } else { Awaited::Replicated }, None, limit)
     }
 
-    /// For how long this machine can answer at once what all others have, too.
+    /// [`Self::settle`] in memory, for an answer to a client's request.
+    ///
+    /// # Errors
+    /// As [`Self::settle`].
+    pub fn settle_for(&self, clock: Option<ClientClock>, limit: Duration) -> Result<()> {
+        self.0.settle(self.1, Awaited::Replicated, clock, limit)
+    }
+
+    /// Waits until it is certain that this machine still led when a client sent a message. Does not wait for any change.
+    ///
+    /// # Errors
+    /// As [`Self::settle`].
+    pub fn confirm(&self, clock: ClientClock, limit: Duration) -> Result<()> {
+        self.0.settle(self.1, Awaited::Leadership, Some(clock), limit)
+    }
+
+    /// For how long this machine can answer at once what all others have, too. A damaged replica answers nothing while another
+    /// one can take over: the client repeats its request to the next leader, and never sees the read error.
     #[must_use]
     pub fn answers_for(&self) -> Duration {
+        if self.0.awaits_intact_replica() {
+            return Duration::ZERO;
+        }
         let left = lock(&self.0.state).leader_of(self.1).map_or(0, |leader| leader.answers_for(now()));
         Duration::from_micros(left)
     }
+}
+
+/// What an answer waits for, in addition to a valid leader lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Awaited {
+    Leadership,
+    /// All replicas in sync have the changes so far.
+    Replicated,
+    /// They have them on disk.
+    Synced,
 }
 
 impl State {
@@ -228,7 +270,7 @@ impl Inner {
         written.and_then(|()| Err(Error::new(Kind::Io, "metadata: a change has another number")))
     }
 
-    fn settle(&self, term: u64, on_disk: bool, limit: Duration) -> Result<()> {
+    fn settle(&self, term: u64, awaited: Awaited, clock: Option<ClientClock>, limit: Duration) -> Result<()> {
         let (tell, told) = sync_channel(1);
         let id = {
             let mut state = lock(&self.state);
@@ -236,9 +278,12 @@ impl Inner {
                 return Err(replaced());
             }
             state.last_wait += 1;
-            let (id, shows) = (state.last_wait, state.copy.has().last.number);
+            let (id, on_disk) = (state.last_wait, awaited == Awaited::Synced);
+            let shows = if awaited == Awaited::Leadership { 0 } else { state.copy.has().last.number };
+            // The leader's own work, and clients of release 0.1.0, have no other clock to compare with.
+            let (machine, sent) = clock.map_or_else(|| (0, now()), |clock| (clock.client, clock.sent));
             state.waits.insert(id, tell);
-            self.lead_in(&mut state, Event::Ask(Ask { id, shows, on_disk, machine: 0, sent: now() }));
+            self.lead_in(&mut state, Event::Ask(Ask { id, shows, on_disk, machine, sent }));
             id
         };
         match told.recv_timeout(limit) {
@@ -296,7 +341,8 @@ impl Inner {
                 self.depose(&mut state);
             }
             if node == self.own && elected == Some(term) {
-                (state.elected, state.leader) = (elected, Some(Leader::new(node, term, now())));
+                let leader = Leader::new(node, term, now()).with_failure_timeout(FailureTimeout::current());
+                (state.elected, state.leader) = (elected, Some(leader));
             }
         }
         let (copies, in_sync) = (record.copies.clone(), record.in_sync.clone());
@@ -319,7 +365,7 @@ impl Inner {
             (leader.term(), state.leads_since)
         };
         let (raft, now) = (self.raft(), now());
-        let heard = raft.heard();
+        let (heard, missed) = (raft.heard(), FailureTimeout::current().scale(MISSED));
         let all: BTreeSet<NodeId> = record.there().map(|(node, _)| node).collect();
         let silent_for = |time: u64| {
             let last = |node: &NodeId| heard.get(node).copied().unwrap_or(0).max(since);
@@ -327,13 +373,13 @@ impl Inner {
             silent.copied().collect::<BTreeSet<_>>()
         };
         let answers =
-            |node: &NodeId| *node == self.own || heard.get(node).is_some_and(|at| now <= at + MISSED);
+            |node: &NodeId| *node == self.own || heard.get(node).is_some_and(|at| now <= at + missed);
         let answering: BTreeSet<NodeId> = all.iter().copied().filter(answers).collect();
         let current = raft.voters();
         let (copies, voters) =
             (place::copies(&record, &silent_for(GONE)), place::voters(&record, &current, &answering));
         if now >= since + STABLE {
-            if let Err(e) = self.look_for_better(&all, &silent_for(MISSED)) {
+            if let Err(e) = self.look_for_better(&all, &silent_for(missed)) {
                 kos_types::log!("kos-copies: {e}");
             }
             // The method of a transfer depends on the voters, so they must not be about to change.

@@ -210,6 +210,12 @@ impl Member {
         self.0.tables()
     }
 
+    /// Whether this machine's replica is damaged and another machine has one in sync.
+    #[must_use]
+    pub fn needs_resync(&self) -> bool {
+        self.0.needs_resync()
+    }
+
     /// The tables to be changed, in a term in which this machine [leads](Role::Leads).
     #[must_use]
     pub fn lead(&self, term: u64) -> Lead {
@@ -289,6 +295,8 @@ impl Drop for Member {
 
 /// Hear what happens to the record, and look at the clock.
 fn run(inner: &Weak<Inner>, news: &Receiver<News>) {
+    // This thread extends the leader's lease.
+    kos_types::raise_thread_priority();
     let (mut ticked, mut is_odd) = (Instant::now(), false);
     loop {
         let heard = news.recv_timeout(TICK.saturating_sub(ticked.elapsed()));

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock};
+use std::time::Instant;
 
 use kos_core::cluster::{At, History};
 use kos_types::{Error, Kind, Result, lock};
@@ -33,7 +33,7 @@ pub struct Tables {
     db: DB,
     note: SyncedNote,
     recent: Mutex<Recent>,
-    is_damaged: AtomicBool,
+    damaged_since: OnceLock<Instant>,
 }
 
 impl fmt::Debug for Tables {
@@ -71,13 +71,7 @@ impl Tables {
         }
         // What was replayed went to a table of its own, and is stable.
         let note = SyncedNote::begin(dir, last)?;
-        Ok(Self {
-            dir: dir.to_owned(),
-            db,
-            note,
-            recent: Mutex::default(),
-            is_damaged: AtomicBool::new(false),
-        })
+        Ok(Self { dir: dir.to_owned(), db, note, recent: Mutex::default(), damaged_since: OnceLock::new() })
     }
 
     /// Reads the last change of the replica in `dir`, which another process may have open. A replica without a history has term 0.
@@ -92,7 +86,7 @@ impl Tables {
 
     /// Marks the replica as damaged if `error` reports corruption.
     pub fn note_error(&self, error: &rocksdb::Error) {
-        if error.kind() == ErrorKind::Corruption && !self.is_damaged.swap(true, Ordering::SeqCst) {
+        if error.kind() == ErrorKind::Corruption && self.damaged_since.set(Instant::now()).is_ok() {
             damage::mark(&self.dir, error.as_ref());
         }
     }
@@ -100,7 +94,12 @@ impl Tables {
     /// Whether a read has found corruption.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
-        self.is_damaged.load(Ordering::SeqCst)
+        self.damaged_since().is_some()
+    }
+
+    /// When a read first found corruption.
+    pub(crate) fn damaged_since(&self) -> Option<Instant> {
+        self.damaged_since.get().copied()
     }
 
     /// Checks the blocks of at most `count` records, starting at key `from`. Returns the next key, or `None` at the end.

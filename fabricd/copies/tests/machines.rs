@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use kos_copies::{Config, Lead, Member, Network, Role};
 use kos_core::cluster::{About, Entry, Machine as Known, Record, State};
+use kos_types::lease::ClientClock;
 use kos_types::{Error, Kind, NodeId, Result, lock};
 use rocksdb::{IteratorMode, Options, WriteBatch};
 use tempfile::TempDir;
@@ -324,4 +325,19 @@ fn drained_leader_gives_up_its_replica_and_its_vote() {
     wait("the replica and the vote to go", || !machines[next].lead().depends_on(node));
     machines[first].end();
     change(&mut machines, Some(first), 9000);
+}
+
+#[test]
+fn a_leader_whose_clock_stood_still_does_not_trust_its_lease() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let first = change(&mut machines, None, 1000);
+    let lead = machines[first].lead();
+    let clock = |sent| ClientClock { client: 7, sent };
+    lead.confirm(clock(0), LIMIT).expect("it leads");
+    lock(&switch.cut_off).insert(machines[first].node);
+    // An hour has passed on the client's clock, and almost no time on the leader's: by that one its lease is still valid.
+    let (later, limit) = (clock(3_600_000_000), Duration::from_millis(500));
+    assert!(lead.settle_for(Some(later), limit).is_err(), "it answers a read");
+    assert!(lead.confirm(later, limit).is_err(), "it renews a session");
 }

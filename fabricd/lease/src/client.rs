@@ -7,14 +7,14 @@ use std::collections::{HashMap, VecDeque};
 use std::fmt;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kos_core::lease::{Client, Input, Output};
 use kos_types::lease::{
     Cache, Epoch, GrantId, Held, Holdings, Holds, Lane, Leases, Mode, RequestId, Run, Span, ToClient,
     ToLeader, Want,
 };
-use kos_types::{Error, Ino, Kind, Result, SessionId, lock};
+use kos_types::{Error, Ino, Kind, Result, SessionId, caller, lock};
 
 use crate::{IDLE, now, rest};
 
@@ -65,11 +65,26 @@ enum Turn {
     Open,
 }
 
+/// A request that waits for its leases.
+struct Parked {
+    run: Run,
+    /// As [`caller::current`].
+    caller: u32,
+    since: Instant,
+}
+
+impl Parked {
+    fn run(self, held: Result<Box<dyn Held>>) {
+        caller::set(self.caller);
+        (self.run)(held);
+    }
+}
+
 struct State {
     client: Client,
     requests: u64,
-    parked: HashMap<RequestId, Run>,
-    ready: VecDeque<(Run, std::result::Result<Granted, Kind>)>,
+    parked: HashMap<RequestId, Parked>,
+    ready: VecDeque<(Parked, std::result::Result<Granted, Kind>)>,
     returns: VecDeque<Return>,
     turns: VecDeque<Turn>,
     /// When the timer thread wakes next.
@@ -85,6 +100,7 @@ struct Shared {
     ready: Condvar,
     returns: Condvar,
     turns: Condvar,
+    stops: Condvar,
     cache: Arc<dyn Cache>,
     link: Arc<dyn Link>,
 }
@@ -157,7 +173,7 @@ impl Leases for LeaseClient {
             drop(state);
             return run(Ok(self.shared.held(Granted { request, admitted: None })));
         }
-        state.parked.insert(request, run);
+        state.parked.insert(request, Parked { run, caller: caller::current(), since: Instant::now() });
         self.shared.obey(&mut state, outputs);
     }
 
@@ -192,10 +208,12 @@ impl LeaseClient {
             valid_until: 0,
             stopping: false,
         };
-        let [timer, ready, returns, turns] = [(); 4].map(|()| Condvar::new());
-        let shared = Arc::new(Shared { state: Mutex::new(state), timer, ready, returns, turns, cache, link });
+        let [timer, ready, returns, turns, stops] = [(); 5].map(|()| Condvar::new());
+        let shared =
+            Arc::new(Shared { state: Mutex::new(state), timer, ready, returns, turns, stops, cache, link });
         let mut client = Self { shared, threads: Vec::new() };
         client.spawn(1, "lease-timer", Shared::keep_time)?;
+        client.spawn(1, "lease-killed", Shared::end_killed_requests)?;
         client.spawn(RUNNERS, "lease-run", Shared::run_ready)?;
         client.spawn(RETURNERS, "lease-return", Shared::give_back)?;
         // The others may all wait for requests that wait for the session.
@@ -304,8 +322,8 @@ impl Shared {
                 }
             };
             // Otherwise it runs in the thread that began it.
-            if let Some(run) = state.parked.remove(&request) {
-                state.ready.push_back((run, outcome));
+            if let Some(parked) = state.parked.remove(&request) {
+                state.ready.push_back((parked, outcome));
                 self.ready.notify_one();
             }
         }
@@ -342,14 +360,34 @@ impl Shared {
         }
     }
 
+    /// Fails the parked requests of killed programs while the leader is unreachable.
+    fn end_killed_requests(self: &Arc<Self>) {
+        let mut state = lock(&self.state);
+        while !state.stopping {
+            let is_late = |parked: &Parked| {
+                !state.client.is_connected() && parked.since.elapsed() > caller::KILLED_WAIT
+            };
+            let late = state.parked.iter().filter(|(_, parked)| is_late(parked));
+            let late: Vec<_> = late.map(|(&request, parked)| (request, parked.caller)).collect();
+            drop(state);
+            for (request, _) in late.into_iter().filter(|(_, thread)| caller::is_killed(*thread)) {
+                self.step(Input::GiveUp { request });
+            }
+            state = lock(&self.state);
+            if !state.stopping {
+                state = wait_for(&self.stops, state, IDLE);
+            }
+        }
+    }
+
     /// End all requests that wait.
     fn give_up(&self) {
         let (parked, ready) = {
             let mut state = lock(&self.state);
             (std::mem::take(&mut state.parked), std::mem::take(&mut state.ready))
         };
-        for run in parked.into_values().chain(ready.into_iter().map(|ready| ready.0)) {
-            run(Err(Error::new(Kind::Io, "leases: the mount ends")));
+        for request in parked.into_values().chain(ready.into_iter().map(|ready| ready.0)) {
+            request.run(Err(Error::new(Kind::Io, "leases: the mount ends")));
         }
     }
 
@@ -366,10 +404,12 @@ impl Shared {
     }
 
     fn run_ready(self: &Arc<Self>) {
-        while let Some((run, outcome)) = self.next(&self.ready, |state| state.ready.pop_front()) {
-            run(outcome
-                .map(|granted| self.held(granted))
-                .map_err(|kind| Error::new(kind, "leases: not granted in time")));
+        while let Some((request, outcome)) = self.next(&self.ready, |state| state.ready.pop_front()) {
+            request.run(
+                outcome
+                    .map(|granted| self.held(granted))
+                    .map_err(|kind| Error::new(kind, "leases: not granted in time")),
+            );
         }
     }
 
@@ -435,7 +475,13 @@ fn wait_for<'a>(wake: &Condvar, state: MutexGuard<'a, State>, time: Duration) ->
 impl Drop for LeaseClient {
     fn drop(&mut self) {
         lock(&self.shared.state).stopping = true;
-        for wake in [&self.shared.timer, &self.shared.ready, &self.shared.returns, &self.shared.turns] {
+        for wake in [
+            &self.shared.timer,
+            &self.shared.ready,
+            &self.shared.returns,
+            &self.shared.turns,
+            &self.shared.stops,
+        ] {
             wake.notify_all();
         }
         // Nobody grants them anything any more, and some thread may wait for their pages.

@@ -53,7 +53,8 @@ fn read(path: &Path) -> io::Result<Option<String>> {
 
 impl Authority {
     /// Whether this state directory has one.
-    pub(crate) fn is_of(state: &Path) -> bool {
+    #[must_use]
+    pub fn is_of(state: &Path) -> bool {
         state.join(DIR).join(ROOT_KEY).exists()
     }
 

@@ -3,6 +3,7 @@
 mod copies;
 mod fabric;
 mod opens;
+mod outage;
 mod pool;
 mod proposals;
 mod reclaim;
@@ -22,6 +23,7 @@ use kos_types::{Access, Attr, Error, Ino, Kind, LockAnswer, Op, Result, SessionI
 
 use self::copies::Copies;
 use self::opens::Opens;
+use self::outage::Outage;
 pub(crate) use self::pool::Connection;
 use self::pool::Pool;
 use self::proposals::Proposals;
@@ -34,11 +36,11 @@ pub use self::standing::Standing;
 use crate::address::Address;
 use crate::frame;
 use crate::held::Held;
-use crate::keeping::Keeping;
+use crate::keeping::{self, Keeping};
 use crate::kept::Question;
 use crate::limits::{ANSWER_DEADLINE, FRAME_DEADLINE};
 use crate::loans::Loans;
-use crate::message::{Answer, ClientId, ControlInfo, Outcome, Request, decode, encode};
+use crate::message::{Answer, CLOCK_BYTES, ClientId, ControlInfo, Outcome, Request, decode, encode};
 use crate::stream::Stream;
 
 /// Whom a client asks, and as whom.
@@ -67,6 +69,7 @@ pub struct Client {
     leased: Mutex<Option<SessionId>>,
     pool: Mutex<Pool>,
     returned: Condvar,
+    outage: Mutex<Outage>,
     /// Opens that the server knows of, to be told again to one that has forgotten.
     held: Mutex<HashMap<(Ino, Access), Opens>>,
     /// Those of them that an earlier process had.
@@ -150,6 +153,7 @@ impl Client {
             leased: Mutex::default(),
             pool: Mutex::default(),
             returned: Condvar::new(),
+            outage: Mutex::default(),
             held: Mutex::default(),
             inherited: Mutex::default(),
             told: Mutex::default(),
@@ -243,15 +247,16 @@ impl Client {
         out: &mut Gets<'_>,
         patience: Duration,
     ) -> Result<Answer> {
-        let message = encode(request)?;
-        if message.len() > crate::limits::MESSAGE_BYTES_MAX {
+        let mut message = encode(request)?;
+        let unstamped = message.len();
+        if unstamped + CLOCK_BYTES > crate::limits::MESSAGE_BYTES_MAX {
             return Err(Error::new(Kind::TooLarge, "rpc: the request is too long"));
         }
         let until = Instant::now() + patience;
         let mut asked_in = None;
         loop {
             let lent = self.lend(until)?;
-            let Some(Connection { stream, claim, number, .. }) = &lent.connection else {
+            let Some(Connection { stream, claim, number, takes_clock, .. }) = &lent.connection else {
                 return Err(away("a connection without a socket"));
             };
             // It was in use while the client got another session.
@@ -282,6 +287,10 @@ impl Client {
                 return Err(Error::new(Kind::Fenced, "the session and its leases were lost"));
             }
             let (claim, number) = (*claim, *number);
+            message.truncate(unstamped);
+            if *takes_clock {
+                message.extend(keeping::now().to_le_bytes());
+            }
             match talk(stream, &message, data, out) {
                 Ok(answer) => {
                     lent.give_back();

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use kos_types::lease::{Epoch, ToLeader};
+use kos_types::lease::{ClientClock, Epoch, ToLeader};
 use kos_types::{
     Error, Fabric, FileLock, Ino, Kind, NodeId, Op, Policy, Reply, Result, Seal, SessionId, StripeId,
 };
@@ -93,7 +93,7 @@ pub trait Numbered: Fabric + 'static {
     /// read such a one.
     fn near(&self, ino: Ino) -> Option<Seal>;
 
-    /// The client speaks this cluster version. One that says nothing speaks version 1.
+    /// The client speaks this cluster version. A client that names none speaks version 1.
     fn speaks(&self, version: u32);
 
     /// Gives the client the locks that it held in a fenced session, unless another client has held a conflicting one since.
@@ -129,8 +129,14 @@ pub trait Host: Send + Sync + 'static {
         false
     }
 
+    /// Whether it still led when a client sent a message. Its own clock cannot tell after its virtual machine was paused.
+    fn led_at(&self, _clock: ClientClock) -> bool {
+        true
+    }
+
     /// Whether it [leads](Self::leads), of what an answer shows that it does not change itself: others may have to learn of that first.
-    fn may_show(&self) -> bool {
+    /// With a clock this includes [`Self::led_at`].
+    fn may_show(&self, _clock: Option<ClientClock>) -> bool {
         self.leads()
     }
 

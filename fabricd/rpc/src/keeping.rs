@@ -23,7 +23,7 @@ pub(crate) struct Keeping {
 }
 
 /// Microseconds of the clock by which sessions end.
-fn now() -> u64 {
+pub(crate) fn now() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
     // Since the machine's start, so neither is negative.
     time.tv_sec.unsigned_abs() * 1_000_000 + time.tv_nsec.unsigned_abs() / 1000

@@ -8,7 +8,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use kos_types::lease::{Epoch, ToClient, ToLeader};
-use kos_types::{Error, Kind, Result, SessionId, lock};
+use kos_types::{Error, Kind, Result, SessionId, detection_time, lock};
 
 use crate::client::{Client, Connection, Refused};
 use crate::duplex::{Outgoing, Silence, read_all, write_all};
@@ -45,12 +45,12 @@ pub trait LeaseEnd: Send + Sync + 'static {
     fn leaderless(&self);
 }
 
-/// Serve a client's connection of leases to its end.
+/// Serve a client's connection of leases to its end. `may_answer` gets the client's clock if a message carries it.
 pub(crate) fn serve<S: Numbered>(
     session: &S,
     stream: &Stream,
     gate: &Gate,
-    may_answer: &dyn Fn() -> bool,
+    may_answer: &dyn Fn(Option<u64>) -> bool,
 ) -> io::Result<()> {
     // This thread and its writer carry the session's renewals.
     kos_types::raise_thread_priority();
@@ -61,8 +61,8 @@ pub(crate) fn serve<S: Numbered>(
     thread::scope(|scope| {
         let writer = thread::Builder::new().name("rpc-leases".into());
         let writer = writer.spawn_scoped(scope, move || write_all(stream, &waiting))?;
-        let hear = |(epoch, message)| {
-            if may_answer() {
+        let hear = |(epoch, message): (Epoch, ToLeader)| {
+            if may_answer(message.sent()) {
                 _ = gate.pass(|| session.lease_message(epoch, message));
             } else {
                 // It may be closed already.
@@ -195,7 +195,7 @@ impl Shared {
         let (outgoing, waiting) = Outgoing::new(stream);
         let outgoing = Arc::new(outgoing);
         if stream.is_remote() {
-            stream.set_read_timeout(Some(SILENCE))?;
+            stream.set_read_timeout(Some(detection_time(SILENCE)))?;
         }
         thread::scope(|scope| {
             let writer = thread::Builder::new().name("lease-send".into());

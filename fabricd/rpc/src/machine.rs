@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_types::{NodeId, Result, lock};
+use kos_types::{NodeId, Result, detection_time, lock};
 
 use crate::address::is_of_one_machine;
 use crate::following::{Notes, followed, noted};
@@ -139,7 +139,7 @@ impl Machine {
 
     /// It takes a connection within `limit`, and has greeted after `patience`.
     fn greet(&self, addr: SocketAddr, limit: Duration, patience: Duration) -> io::Result<Arc<TlsStream>> {
-        let stream = self.caller.call(addr, limit, patience)?;
+        let stream = self.caller.call(addr, detection_time(limit), detection_time(patience))?;
         renewing::look(self.identity.state(), addr, &stream.peer().unwrap_or_default());
         let socket = stream.socket();
         socket.set_read_timeout(Some(FRAME_DEADLINE))?;

@@ -312,6 +312,19 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     }
 }
 
+/// The length of the client's clock, which may follow a request once the leader has accepted [`Request::Version`].
+pub(crate) const CLOCK_BYTES: usize = 8;
+
+/// A request, and the client's clock if that follows it.
+pub(crate) fn decode_request(bytes: &[u8]) -> Result<(Request, Option<u64>)> {
+    match postcard::take_from_bytes(bytes).map(|(request, rest)| (request, rest.is_empty(), rest.try_into()))
+    {
+        Ok((request, true, _)) => Ok((request, None)),
+        Ok((request, false, Ok(clock))) => Ok((request, Some(u64::from_le_bytes(clock)))),
+        _ => decode(bytes).map(|request| (request, None)),
+    }
+}
+
 /// A decoder, for fuzzing: answers what its message would be encoded as, or `Invalid`.
 pub type Decoder = fn(&[u8]) -> Result<Vec<u8>>;
 

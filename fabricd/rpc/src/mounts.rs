@@ -12,6 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_types::fabric::Files as _;
+use kos_types::lease::ClientClock;
 use kos_types::{Error, Kind, NodeId, ROOT, Result, lock};
 
 use crate::answer::answer;
@@ -22,7 +23,9 @@ use crate::leases;
 use crate::limits::{ABOUT_BYTES_MAX, FRAME_DEADLINE, LENT_FILES_MAX, LOCKS_TOLD_MAX, SMALL_BYTES_MAX};
 use crate::line::Line;
 use crate::members::Cluster;
-use crate::message::{Answer, Claim, ClientId, Hello, Outcome, Request, Welcome, decode, encode};
+use crate::message::{
+    Answer, Claim, ClientId, Hello, Outcome, Request, Welcome, decode, decode_request, encode,
+};
 use crate::rights::Guest;
 use crate::server::{Caller, Shared};
 use crate::stream::Stream;
@@ -209,13 +212,13 @@ pub(crate) fn converse<H: Host>(
 }
 
 /// Whether a mount is to hear what was done. Those of this machine may have nobody else to ask.
-fn may_answer<H: Host>(host: &H, stream: &Stream) -> bool {
-    !stream.is_remote() && !host.is_elected() || host.leads()
+fn may_answer<H: Host>(host: &H, stream: &Stream, clock: Option<ClientClock>) -> bool {
+    !stream.is_remote() && !host.is_elected() || host.leads() && clock.is_none_or(|clock| host.led_at(clock))
 }
 
 /// The same of what is there already.
-fn may_show<H: Host>(host: &H, stream: &Stream) -> bool {
-    !stream.is_remote() && !host.is_elected() || host.may_show()
+fn may_show<H: Host>(host: &H, stream: &Stream, clock: Option<ClientClock>) -> bool {
+    !stream.is_remote() && !host.is_elected() || host.may_show(clock)
 }
 
 /// Let a mount in, and answer what it asks until its end.
@@ -229,6 +232,10 @@ fn serve_mount<H: Host>(
         Ok(entered) => entered,
         Err(e) => return refuse(stream, &e),
     };
+    // The number is random, and 0 stands for the leader's own clock, which a mount on its machine shares.
+    let client = hello.client.0 as u64 | 1;
+    let clock =
+        |sent: Option<u64>| sent.filter(|_| stream.is_remote()).map(|sent| ClientClock { client, sent });
     let joined = shared.session(hello, (caller, stream), guest).and_then(|(session, fresh)| {
         let (term, claim, born) = (session.term(), session.claim(), session.attr(ROOT)?.btime);
         let proof = guest.map_or(0, |guest| shared.prove(claim, guest));
@@ -254,7 +261,9 @@ fn serve_mount<H: Host>(
             }
             Err(e) => return Err(e),
         };
-        let request = decode(&message);
+        let decoded = decode_request(&message);
+        let sent = clock(decoded.as_ref().ok().and_then(|(_, sent)| *sent));
+        let request = decoded.map(|(request, _)| request);
         let mut large = None;
         let data = if header.data.max(request.as_ref().map_or(0, Request::reads)) > SMALL_BYTES_MAX {
             &mut **large.insert(shared.buffers.lend().map_err(io::Error::other)?)
@@ -265,13 +274,14 @@ fn serve_mount<H: Host>(
         frame::fill(stream, &mut *data, Instant::now() + FRAME_DEADLINE)?;
         if request == Ok(Request::Leases) {
             frame::send(stream, &encode(&Outcome::Ok(Answer::Done)).map_err(io::Error::other)?, b"")?;
-            return leases::serve(&*session, stream, &entered.gate, &|| may_answer(&shared.host, stream));
+            let may_answer = |sent| may_answer(&shared.host, stream, clock(sent));
+            return leases::serve(&*session, stream, &entered.gate, &may_answer);
         }
         let op = request.as_ref().ok().and_then(Request::op);
         let (mut copy, changes) = (None, op.is_some());
         let is_over = Cell::new(false);
         let goes_on = || {
-            is_over.set(shared.stopping.load(Ordering::SeqCst) || !may_answer(&shared.host, stream));
+            is_over.set(shared.stopping.load(Ordering::SeqCst) || !may_answer(&shared.host, stream, None));
             !is_over.get()
         };
         // Not within the gate: it may wait for this very client, whose next connection waits for the gate.
@@ -294,8 +304,11 @@ fn serve_mount<H: Host>(
         if answer != Ok(Answer::Data) {
             data.clear();
         }
-        let may_know =
-            if changes { may_answer(&shared.host, stream) } else { may_show(&shared.host, stream) };
+        let may_know = if changes {
+            may_answer(&shared.host, stream, sent)
+        } else {
+            may_show(&shared.host, stream, sent)
+        };
         if !may_know {
             return Err(io::Error::new(ErrorKind::TimedOut, "the leader cannot reach a quorum"));
         }

@@ -79,6 +79,10 @@ fn take_files(here: Here<'_>, dir: &Path) -> io::Result<Cluster> {
             _ => site::unpack(&kept, dir)?,
         }
     }
+    // Opening the authority would otherwise create a new one, which no other machine trusts.
+    if !Authority::is_of(dir) {
+        return Err(io::Error::other("this machine has not yet received the cluster's keys from a leader"));
+    }
     Authority::of(dir)?.admit_again(NodeId(own.id), state)?;
     for name in OWN {
         fs::copy(state.join(CERTIFICATES).join(name), dir.join(CERTIFICATES).join(name))?;

@@ -190,6 +190,7 @@ fn mount(args: &Args, view: &Arc<View>, supervised: &mut Supervised, ends: Sende
         },
         flags: MountFlags::empty(),
         remote: false,
+        leader_wait: Duration::ZERO,
         share_locks: !args.private_locks,
         shifts_users: false,
         wanted_on_gpus,

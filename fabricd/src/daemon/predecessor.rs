@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use fabricd::{Begins, ShardStore};
 use kos_rpc::site;
-use kos_types::{NodeId, SessionId};
+use kos_types::{NodeId, SessionId, detection_time};
 
 /// For it to take a connection, or to refuse one.
 const SILENT_LIMIT: Duration = Duration::from_millis(250);
@@ -55,7 +55,7 @@ impl Predecessor {
 /// Find out whether a machine is silent.
 fn call(addr: SocketAddr) -> io::Result<JoinHandle<bool>> {
     let is_silent = move || {
-        let called = TcpStream::connect_timeout(&addr, SILENT_LIMIT).err();
+        let called = TcpStream::connect_timeout(&addr, detection_time(SILENT_LIMIT)).err();
         called.is_some_and(|e| matches!(e.kind(), io::ErrorKind::TimedOut | io::ErrorKind::HostUnreachable))
     };
     // One packet may be lost.

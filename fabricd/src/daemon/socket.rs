@@ -5,6 +5,7 @@ use std::sync::Arc;
 use fabricd::{Node, Session, Sessions, Who, Workers, agent_connection};
 use kos_fuse::{ControlFile, Edit, WriteControl};
 use kos_rpc::{Claim, ControlInfo, Host, Line, Peer};
+use kos_types::lease::ClientClock;
 use kos_types::{Error, Fabric, Kind, Result, calls};
 
 pub(crate) struct SocketHost {
@@ -31,8 +32,12 @@ impl Host for SocketHost {
         self.node.is_elected()
     }
 
-    fn may_show(&self) -> bool {
-        self.node.may_show()
+    fn led_at(&self, clock: ClientClock) -> bool {
+        self.node.led_at(clock)
+    }
+
+    fn may_show(&self, clock: Option<ClientClock>) -> bool {
+        self.node.may_show(clock)
     }
 
     fn control_files(&self) -> Vec<ControlInfo> {

@@ -14,7 +14,7 @@ use clap::Parser;
 use fabricd::{Begins, Options, ShardStore, begin_cluster, call_others, is_recorded, listen};
 use kos_copies::Role;
 use kos_rpc::{Belonging, Cluster, Identity, Member};
-use kos_types::{Error, Kind, NodeId, Result};
+use kos_types::{Error, FailureTimeout, Kind, NodeId, Result};
 
 use super::first_here::FirstHere;
 use super::leading::{self, Here, Leading};
@@ -107,11 +107,14 @@ const PART_LIMIT: Duration = Duration::from_secs(4);
 const FREE_LIMIT: Duration = Duration::from_secs(5);
 /// A process with a damaged replica runs at least this long, which limits restarts while no other machine answers.
 const RESYNC_DELAY: Duration = Duration::from_secs(5);
+/// An elected machine that fails this often to start serving lets another machine lead.
+const TAKEOVER_ATTEMPTS: u64 = 3;
 /// Between looks at what this machine is.
 const LOOK: Duration = Duration::from_millis(20);
 
 /// The same with a copy of the metadata, in a cluster that keeps a record.
 fn run_with_record(args: Args, first: &Path) -> Result<()> {
+    FailureTimeout::load(first)?;
     let identity = Identity::of(first)?;
     let own = leading::own(identity.node(), args.listen, first)?;
     raise_files()?;
@@ -161,12 +164,6 @@ fn run_with_record(args: Args, first: &Path) -> Result<()> {
     stopped.and_then(|()| begin_anew())
 }
 
-/// Whether this machine's replica is damaged and another machine has one in sync.
-fn needs_resync(copy: &kos_copies::Member, own: NodeId) -> bool {
-    let has_source = || copy.record().is_some_and(|record| record.in_sync.iter().any(|node| *node != own));
-    copy.tables().is_ok_and(|tables| tables.is_damaged()) && has_source()
-}
-
 /// Have the same process begin again.
 fn begin_anew() -> Result<()> {
     let mut words = std::env::args_os();
@@ -199,7 +196,7 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
     let Here { own, copy, store, .. } = here;
     let (mut leads, mut begins, mut known) = (None::<Leading>, None::<Begins>, BTreeSet::new());
     let mut predecessor = Predecessor::new(NodeId(own.id));
-    let started = Instant::now();
+    let (started, mut failures) = (Instant::now(), 0_u64);
     let end = loop {
         match ended.recv_timeout(LOOK) {
             Err(RecvTimeoutError::Timeout) => {}
@@ -210,7 +207,7 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
             kos_types::log!("fabricd: the cluster continued without this machine; restarting to rejoin it");
             break End::Unmounted;
         }
-        if started.elapsed() > RESYNC_DELAY && needs_resync(copy, NodeId(own.id)) {
+        if started.elapsed() > RESYNC_DELAY && copy.needs_resync() {
             kos_types::log!(
                 "fabricd: restarting to resync the damaged metadata replica from another machine"
             );
@@ -243,9 +240,13 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
         }
         if let Some(begins) = begins.filter(|_| leads.is_none()) {
             match Leading::begin(here, begins, &mut predecessor) {
-                Ok(begun) => leads = Some(begun),
+                Ok(begun) => (leads, failures) = (Some(begun), 0),
                 Err(e) => {
                     kos_types::log!("fabricd: cannot take over as the leader: {e}; retrying");
+                    failures += 1;
+                    if failures % TAKEOVER_ATTEMPTS == 0 {
+                        copy.lead(begins.term).resign();
+                    }
                     thread::sleep(PERIOD);
                 }
             }

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kos_kernels::{Attempt, Ended, Gpu, InUse, Stop, Task};
+use kos_types::detection_time;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -34,8 +35,8 @@ const LEADS_MAX: Duration = Duration::from_secs(3);
 
 /// How long an agent may say nothing before its connection counts as lost.
 #[must_use]
-pub const fn silence(is_far: bool) -> Duration {
-    if is_far { LEASE_FAR } else { SILENCE }
+pub fn silence(is_far: bool) -> Duration {
+    detection_time(if is_far { LEASE_FAR } else { SILENCE })
 }
 
 /// For how long after its renewal an agent may go on whatever becomes of this daemon, which leads for `leads_for` at least.
@@ -51,8 +52,8 @@ pub fn lease(is_far: bool, leads_for: Duration) -> Duration {
 /// How long, from its beginning, a daemon leaves the attempts of an agent alone that is not beside it. One that another daemon had
 /// beside itself has gone on without since another machine could lead.
 #[must_use]
-pub const fn wait_for(is_of_node: bool) -> Duration {
-    if is_of_node { LEASE_FAR } else { LEASE_REPLACED }
+pub fn wait_for(is_of_node: bool) -> Duration {
+    detection_time(if is_of_node { LEASE_FAR } else { LEASE_REPLACED })
 }
 
 /// A message as it travels.

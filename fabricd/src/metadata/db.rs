@@ -20,7 +20,8 @@ use kos_core::{Changes, Tables, keys};
 use kos_rpc::ShardClient;
 use kos_store::disk_queue::{DiskQueues, SYNC_LIMIT, WRITE_LIMIT};
 use kos_store::{PlaceStatus, fault};
-use kos_types::{Error, Kind, NodeId, Result, lock, patience};
+use kos_types::lease::ClientClock;
+use kos_types::{Error, Kind, NodeId, Result, detection_time, lock, patience};
 use rocksdb::{DB, ErrorKind, ReadOptions, WriteBatch, WriteOptions};
 use rustix::fs::fstatvfs;
 
@@ -398,7 +399,7 @@ impl Db {
         if let Some(lead) = &self.own.lead {
             let left_open =
                 |e: Error| Error::new(Kind::Io, format!("{}; the request may still take effect", e.step()));
-            return lead.settle(false, OTHERS_LIMIT).map_err(left_open);
+            return lead.settle(false, detection_time(OTHERS_LIMIT)).map_err(left_open);
         }
         if !self.has_far() {
             return Ok(());
@@ -410,8 +411,16 @@ impl Db {
     ///
     /// # Errors
     /// `Io`: another machine may lead.
-    pub(crate) fn await_shown(&self) -> Result<()> {
-        self.own.lead.as_ref().map_or(Ok(()), |lead| lead.settle(false, HEARD))
+    pub(crate) fn await_shown(&self, clock: Option<ClientClock>) -> Result<()> {
+        self.own.lead.as_ref().map_or(Ok(()), |lead| lead.settle_for(clock, detection_time(HEARD)))
+    }
+
+    /// Waits until it is certain that this machine still led when a client sent a message.
+    ///
+    /// # Errors
+    /// `Io` or `TimedOut` if another machine may lead.
+    pub(crate) fn confirm_lead_at(&self, clock: ClientClock) -> Result<()> {
+        self.own.lead.as_ref().map_or(Ok(()), |lead| lead.confirm(clock, detection_time(HEARD)))
     }
 
     /// Whether other machines have the changes, too.
@@ -493,7 +502,7 @@ impl Db {
     /// `TimedOut` where one may.
     pub(crate) fn confirm_lead(&self) -> Result<()> {
         if let Some(lead) = &self.own.lead {
-            return lead.settle(false, HEARD);
+            return lead.settle(false, detection_time(HEARD));
         }
         let now = Instant::now();
         while self.is_over() || !self.own.copies.led_at(now) {

@@ -22,6 +22,7 @@ use std::time::Duration;
 use kos_core::read;
 use kos_rpc::disks::Disk;
 use kos_rpc::{Cluster, Disks, MachinePart, ShardStatus};
+use kos_types::lease::ClientClock;
 use kos_types::{Error, Ino, Kind, NodeId, Op, Origin, Reply, Result, SessionId};
 
 pub use self::accounts::AccountUsage;
@@ -281,8 +282,14 @@ impl Node {
 
     /// Whether what the tables have now may be shown: with several copies, once all that count have it.
     #[must_use]
-    pub fn may_show(&self) -> bool {
-        self.leads() && self.state.db.await_shown().is_ok()
+    pub fn may_show(&self, clock: Option<ClientClock>) -> bool {
+        self.leads() && self.state.db.await_shown(clock).is_ok()
+    }
+
+    /// Whether this node still led when a client sent a message.
+    #[must_use]
+    pub fn led_at(&self, clock: ClientClock) -> bool {
+        self.state.db.confirm_lead_at(clock).is_ok()
     }
 
     /// For how long that is so at least.

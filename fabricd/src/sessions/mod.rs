@@ -30,7 +30,10 @@ use kos_lease::{LeaseClient, LeaseServer};
 use kos_rpc::limits::MOUNTS_MAX;
 use kos_types::fabric::Stripes as _;
 use kos_types::lease::{Cache, Epoch};
-use kos_types::{Access, Error, Fabric, Ino, Kind, NodeId, Op, Origin, Reply, Result, SessionId, lock};
+use kos_types::{
+    Access, Error, Fabric, FailureTimeout, Ino, Kind, NodeId, Op, Origin, Reply, Result, SessionId,
+    detection_time, lock,
+};
 
 use kos_core::lease::Limits;
 
@@ -231,7 +234,8 @@ impl Sessions {
             far: Arc::clone(&far),
             locks: Arc::clone(&locks),
         });
-        let leases = LeaseServer::start(node.term(), Limits::DEFAULT, living, log)?;
+        let leases =
+            LeaseServer::start(node.term(), Limits::of_leader(FailureTimeout::current()), living, log)?;
         let sessions = Arc::new(Self {
             node,
             table,
@@ -406,7 +410,8 @@ impl Sessions {
 
     /// Whether a mount may still come back with locks that an earlier daemon gave it.
     fn awaits_locks(&self) -> bool {
-        self.is_resuming() || self.since.elapsed() < LOCKS_AWAITED && lock(&self.table).awaits()
+        self.is_resuming()
+            || self.since.elapsed() < detection_time(LOCKS_AWAITED) && lock(&self.table).awaits()
     }
 
     /// One open less of a session, or none left of it.

@@ -1,5 +1,6 @@
 //! A node without a mount.
 
+mod clocks;
 mod near;
 mod sessions;
 mod together;

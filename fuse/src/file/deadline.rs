@@ -7,19 +7,30 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use kos_types::{Error, Kind, Result, lock};
+use kos_types::{Error, Kind, Result, caller, lock};
+
+/// A wait for a lock checks this often whether its program was killed.
+const RECHECK: Duration = Duration::from_secs(1);
 
 /// When a request has waited long enough.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Deadline(Instant);
+pub(crate) struct Deadline {
+    began: Instant,
+    patience: Duration,
+}
 
 impl Deadline {
     pub(crate) fn after(patience: Duration) -> Self {
-        Self(Instant::now() + patience)
+        Self { began: Instant::now(), patience }
     }
 
     fn left(self) -> Duration {
-        self.0.saturating_duration_since(Instant::now())
+        self.patience.saturating_sub(self.began.elapsed())
+    }
+
+    /// Whether a request may continue to wait for others: the deadline has not passed, and its program was not killed.
+    pub(crate) fn allows_waiting(self) -> bool {
+        !self.left().is_zero() && !caller::is_abandoned(self.began.elapsed())
     }
 
     /// # Errors
@@ -48,8 +59,11 @@ impl TimedLock {
     /// # Errors
     /// `TimedOut` when another holds it all the time.
     pub(crate) fn lock(&self, deadline: Deadline) -> Result<TimedLockGuard<'_>> {
-        let waited = self.free.wait_timeout_while(self.held(), deadline.left(), |held| *held);
-        let (mut held, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.held();
+        while *held && deadline.allows_waiting() {
+            let waited = self.free.wait_timeout(held, deadline.left().min(RECHECK));
+            held = waited.unwrap_or_else(PoisonError::into_inner).0;
+        }
         if *held {
             return Err(Error::new(
                 Kind::TimedOut,

@@ -7,7 +7,7 @@ use kos_types::{Error, Fabric, Ino, Kind, Result, SessionId};
 use super::Files;
 
 impl<F: Fabric> Files<F> {
-    /// Suspends every buffer. One that is suspended already keeps its earlier session.
+    /// Suspends every buffer. A buffer that is already suspended keeps its earlier session.
     pub(crate) fn suspend_all(&self, fenced: SessionId) {
         self.was_fenced.store(true, Ordering::SeqCst);
         for file in self.known_files().into_iter().filter_map(|ino| self.find(ino)) {

@@ -39,7 +39,7 @@ pub(crate) use self::recall::{CacheThreads, MountCache, TrackedCaches};
 pub(crate) use self::reclaim::{ATTEMPTS_MAX, should_retry};
 use crate::arena::{Arena, Buffers, KernelInodes, exactly_once};
 use crate::control::{ControlFile, Tree};
-use crate::file::{Files, PATIENCE, now};
+use crate::file::{Files, now};
 use crate::jobs::{Confined, Drops, Outputs};
 use crate::leases::LeaseState;
 use crate::pause::Pause;
@@ -122,8 +122,9 @@ pub(crate) const fn is_privileged(user: u32) -> bool {
 }
 
 impl<F: Fabric> Fs<F> {
+    #[cfg(test)]
     pub(crate) fn new(fabric: Arc<F>, control: Vec<ControlFile>, arena: Arc<Arena>) -> Self {
-        Self::with_patience(fabric, control, arena, PATIENCE)
+        Self::with_patience(fabric, control, arena, crate::file::PATIENCE)
     }
 
     /// `patience` is what a request waits for one thing.

@@ -100,7 +100,7 @@ impl<F: Fabric> Fs<F> {
         let deadline = self.files.deadline();
         loop {
             match flush() {
-                Err(e) if e.kind() == Kind::Fenced && self.is_remote && deadline.check("flush").is_ok() => {
+                Err(e) if e.kind() == Kind::Fenced && self.is_remote && deadline.allows_waiting() => {
                     thread::sleep(PAUSE);
                 }
                 flushed => return flushed,

@@ -234,10 +234,25 @@ fn detach_by(program: &Path, dir: &Path, lazy: bool) -> io::Result<()> {
 /// # Errors
 /// `ENOENT` when it has ended.
 pub(crate) fn abort(connection: u32) -> io::Result<()> {
-    let path = format!("{connection}/abort");
-    let list = list().or_else(|e| if is_denied(&e) { mounted_list() } else { Err(e) })?;
-    let file = rustix::fs::openat(&list, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
-    Ok(rustix::io::write(&file, b"1").map(drop)?)
+    Abort::open(connection)?.now()
+}
+
+/// Aborts one particular connection. The kernel gives the number of a connection that has ended to the next mount, so a number
+/// may name another mount's connection by the time it is used.
+#[derive(Debug)]
+pub(super) struct Abort(OwnedFd);
+
+impl Abort {
+    pub(super) fn open(connection: u32) -> io::Result<Self> {
+        let path = format!("{connection}/abort");
+        let list = list().or_else(|e| if is_denied(&e) { mounted_list() } else { Err(e) })?;
+        Ok(Self(rustix::fs::openat(&list, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?))
+    }
+
+    /// Does nothing if the connection has ended.
+    pub(super) fn now(&self) -> io::Result<()> {
+        Ok(rustix::io::write(&self.0, b"1").map(drop)?)
+    }
 }
 
 fn mounted_list() -> io::Result<OwnedFd> {
@@ -317,6 +332,7 @@ mod tests {
             first: false,
             flags,
             remote: false,
+            leader_wait: Duration::ZERO,
             share_locks: false,
             shifts_users: false,
             wanted_on_gpus: None,

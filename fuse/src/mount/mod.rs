@@ -22,7 +22,7 @@ use rustix::fs::{major, minor};
 
 use crate::arena::Arena;
 use crate::control::ControlFile;
-use crate::file::Flusher;
+use crate::file::{Flusher, PATIENCE};
 use crate::fs::{CacheThreads, Fs, MountCache, TrackedCaches};
 use crate::kernel_cache::Caches;
 use crate::session::{Fuser, Own, READ_BYTES_MAX, Session, WRITE_BYTES_MAX, raise_pages};
@@ -116,7 +116,7 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
     let arena = arena
         .map_err(|e| Error::io("mount: cannot set up the memory that is shared with the next process", &e))?;
     let resumes = !kept.devices.is_empty();
-    let mut fs = Fs::new(fabric, control, arena);
+    let mut fs = Fs::with_patience(fabric, control, arena, PATIENCE + options.leader_wait);
     fs.outlives.store(options.remote || link.is_some_and(|link| !link.watches()), Ordering::Relaxed);
     fs.share_locks = options.share_locks;
     fs.shifts_users = options.shifts_users;
@@ -172,6 +172,7 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
     Ok(Mounted {
         dir: options.dir.clone(),
         connection,
+        abort: attach::Abort::open(connection).ok(),
         write_back: Arc::new({
             let (fs, caches) = (Arc::clone(&fs), Arc::clone(&caches));
             move || write_back(&*caches, &fs.leases.mappable_files())

@@ -12,7 +12,7 @@ use std::time::Duration;
 use kos_types::lease::Leases;
 use kos_types::{Error, Kind, Result};
 
-use super::attach::{Detach, abort, detach};
+use super::attach::{Abort, Detach, abort, detach};
 use crate::control::ControlFile;
 use crate::file::Flusher;
 use crate::fs::{CacheThreads, TTL};
@@ -38,6 +38,8 @@ pub struct Mounted {
     pub(super) dir: PathBuf,
     /// The connection's number.
     pub(super) connection: u32,
+    /// `None` if fusectl was not available at the start.
+    pub(super) abort: Option<Abort>,
     pub(super) flush: Arc<Flush>,
     /// Throw all pages out, once nothing runs that began without a lease.
     pub(super) drop_pages: Arc<dyn Fn() -> Result<()> + Send + Sync>,
@@ -202,7 +204,7 @@ impl Mounted {
     }
 
     fn end_connection(&self) -> Result<()> {
-        match abort(self.connection) {
+        match self.abort.as_ref().map_or_else(|| abort(self.connection), Abort::now) {
             // It ended by itself.
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other.map_err(|e| Error::io("unmount: abort", &e)),

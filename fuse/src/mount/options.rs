@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::mpsc::SyncSender;
+use std::time::Duration;
 
 use kos_types::Ino;
 pub use rustix::mount::MountFlags;
@@ -24,6 +25,8 @@ pub struct MountOptions {
     /// The fabric is another process: what it says of directories is kept while others do not change them, and what it is asked
     /// takes longer.
     pub remote: bool,
+    /// How long the fabric's calls may wait for an unreachable leader. The mount's own time limits are longer by this much.
+    pub leader_wait: Duration,
     /// POSIX locks are the fabric's, for all mounts, and not the kernel's, for this one.
     pub share_locks: bool,
     /// Who speaks with the kernel.

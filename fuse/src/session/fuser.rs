@@ -20,7 +20,7 @@ use fuser::{
     ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
     SessionACL, TimeOrNow, WriteFlags,
 };
-use kos_types::{Fabric, FileKind, SetAttr, SetSize};
+use kos_types::{Fabric, FileKind, SetAttr, SetSize, caller};
 
 use self::convert::{
     attributes, created, data, empty, entry, held, ino, lock, position, space, time_change, value, written,
@@ -79,7 +79,7 @@ struct Kernel<F>(Requests<F>);
 const LISTS: InitFlags = InitFlags::FUSE_DO_READDIRPLUS.union(InitFlags::FUSE_READDIRPLUS_AUTO);
 
 fn from(request: &Request) -> From {
-    From::new(request.unique().0, (request.uid(), request.gid(), request.pid()))
+    From::begin(request.unique().0, (request.uid(), request.gid(), request.pid()))
 }
 
 impl<F: Fabric + 'static> Filesystem for Kernel<F> {
@@ -158,7 +158,8 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
         self.0.setattr(ino(node), (set, handle.is_some()), from(req), attributes(reply));
     }
 
-    fn readlink(&self, _req: &Request, node: INodeNo, reply: ReplyData) {
+    fn readlink(&self, req: &Request, node: INodeNo, reply: ReplyData) {
+        caller::set(req.pid());
         data(reply, self.0.readlink(ino(node)));
     }
 
@@ -270,7 +271,7 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
 
     fn getlk(
         &self,
-        _req: &Request,
+        req: &Request,
         node: INodeNo,
         _fh: FileHandle,
         lock_owner: LockOwner,
@@ -280,6 +281,7 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
         pid: u32,
         reply: ReplyLock,
     ) {
+        caller::set(req.pid());
         held(reply, self.0.getlk(ino(node), lock(lock_owner, (start, end), typ, pid)));
     }
 
@@ -302,7 +304,7 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
 
     fn release(
         &self,
-        _req: &Request,
+        req: &Request,
         _node: INodeNo,
         fh: FileHandle,
         _flags: OpenFlags,
@@ -310,6 +312,7 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
+        caller::set(req.pid());
         empty(reply)(self.0.release(fh.0));
     }
 
@@ -321,22 +324,25 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
         self.0.fsyncdir(ino(node), from(req), empty(reply));
     }
 
-    fn readdir(&self, _req: &Request, node: INodeNo, _fh: FileHandle, offset: u64, reply: ReplyDirectory) {
+    fn readdir(&self, req: &Request, node: INodeNo, _fh: FileHandle, offset: u64, reply: ReplyDirectory) {
+        caller::set(req.pid());
         self.0.readdir(ino(node), offset, reply);
     }
 
     fn readdirplus(
         &self,
-        _req: &Request,
+        req: &Request,
         node: INodeNo,
         _fh: FileHandle,
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
+        caller::set(req.pid());
         self.0.readdir(ino(node), offset, reply);
     }
 
-    fn statfs(&self, _req: &Request, node: INodeNo, reply: ReplyStatfs) {
+    fn statfs(&self, req: &Request, node: INodeNo, reply: ReplyStatfs) {
+        caller::set(req.pid());
         space(reply, self.0.statfs(ino(node)));
     }
 
@@ -353,11 +359,13 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
         self.0.setxattr(ino(node), (name.as_bytes(), value), flags, from(req), empty(reply));
     }
 
-    fn getxattr(&self, _req: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+    fn getxattr(&self, req: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        caller::set(req.pid());
         value(reply, self.0.getxattr(ino(node), name.as_bytes(), size));
     }
 
-    fn listxattr(&self, _req: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {
+    fn listxattr(&self, req: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {
+        caller::set(req.pid());
         value(reply, self.0.listxattr(ino(node), size));
     }
 
@@ -380,13 +388,14 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
 
     fn lseek(
         &self,
-        _req: &Request,
+        req: &Request,
         node: INodeNo,
         _fh: FileHandle,
         offset: i64,
         whence: i32,
         reply: ReplyLseek,
     ) {
+        caller::set(req.pid());
         self.0.lseek(ino(node), offset, whence, position(reply));
     }
 

@@ -126,6 +126,7 @@ pub(crate) fn options(dir: &Path, threads: usize) -> MountOptions {
         threads,
         flags: MountFlags::empty(),
         remote: false,
+        leader_wait: Duration::ZERO,
         share_locks: false,
         shifts_users: false,
         wanted_on_gpus: None,

@@ -14,7 +14,7 @@ use kos_types::{Error, Fabric, Kind, Result, lock};
 
 pub(crate) use self::job_ends::{JobEnds, exit_status};
 pub(crate) use self::locks::Locks;
-pub(crate) use self::signals::{Requester, Signals, is_killed};
+pub(crate) use self::signals::{Requester, Signals};
 
 /// Requests that wait at once, for one kind of thing.
 const WAITERS_MAX: usize = 1024;

@@ -7,6 +7,7 @@ use crate::{mount_servers, rack};
 use kos_fuse::SessionKind;
 use kos_rpc::Token;
 use kos_rpc::limits::{MOUNTS_MAX, NODES_MAX};
+use kos_types::FailureTimeout;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -36,6 +37,9 @@ pub(crate) struct Up {
     /// Rack of this machine. With three or more racks, shards and metadata replicas are placed to survive the loss of a rack. Pass '' to remove the setting
     #[arg(long, value_name = "NAME", value_parser = rack::parse)]
     pub(crate) rack: Option<String>,
+    /// Seconds that another machine may be silent before this one treats it as failed, from 3 to 30. Raise it on all machines for slow networks; failover then takes longer [default: 3, or the last value]
+    #[arg(long, value_name = "SECONDS")]
+    pub(crate) failure_timeout: Option<FailureTimeout>,
     /// Address of the web console, or `off`. Addresses other than loopback use TLS [default: 127.0.0.1:7670, or another port if 7670 is in use]
     #[arg(long, value_name = "ADDRESS[:PORT]")]
     pub(crate) web: Option<String>,
@@ -94,6 +98,9 @@ pub(crate) struct Join {
     /// Rack of this machine. With three or more racks, shards and metadata replicas are placed to survive the loss of a rack. Pass '' to remove the setting
     #[arg(long, value_name = "NAME", value_parser = rack::parse)]
     pub(crate) rack: Option<String>,
+    /// Seconds that another machine may be silent before this one treats it as failed, from 3 to 30. Raise it on all machines for slow networks; failover then takes longer [default: 3, or the last value]
+    #[arg(long, value_name = "SECONDS")]
+    pub(crate) failure_timeout: Option<FailureTimeout>,
     /// Address of the web console, or `off`. Addresses other than loopback use TLS [default: 127.0.0.1:7670, or another port if 7670 is in use]
     #[arg(long, value_name = "ADDRESS[:PORT]")]
     pub(crate) web: Option<String>,

@@ -19,7 +19,9 @@ pub(crate) const HELP: &str = include_str!("help.txt");
 /// Where a machine has what it proves itself with, unless `state=` says otherwise.
 const STATE: &str = "/var/lib/kosfs";
 /// How long requests wait for a daemon that is away, unless `timeout=` says otherwise.
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_mins(10);
+/// The same for the mount command itself, which the boot may wait for.
+const FIRST_PATIENCE: Duration = Duration::from_secs(30);
 const PATIENCE_SECS_MAX: u64 = 3600;
 
 /// Whom to ask.
@@ -44,6 +46,8 @@ pub(crate) struct Args {
     pub(crate) dir: PathBuf,
     pub(crate) flags: MountFlags,
     pub(crate) patience: Duration,
+    /// How long the mount command waits for another machine.
+    pub(crate) first_patience: Duration,
     pub(crate) session: SessionKind,
     /// Parts of it may be mounted with shifted users.
     pub(crate) shifts_users: bool,
@@ -90,7 +94,7 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Args, String> {
     let (server, subtree) = source_of(source)?;
     let mut state = PathBuf::from(STATE);
     let mut flags = MountFlags::empty();
-    let mut patience = PATIENCE;
+    let mut timeout = None;
     let mut session = SessionKind::of_environment()?;
     let mut shifts_users = false;
     for option in options.iter().flat_map(|list| list.as_bytes().split(|byte| *byte == b',')) {
@@ -99,7 +103,7 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Args, String> {
             || set_flag(&mut flags, option)
             || is_for_others(option)
             || set_state(&mut state, option)
-            || set_patience(&mut patience, option)?
+            || set_timeout(&mut timeout, option)?
             || set_session(&mut session, option)?;
         if !known && !sloppy {
             let option = String::from_utf8_lossy(option);
@@ -112,7 +116,20 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Args, String> {
         return Err("idmap does not work with session=fuser; use session=dev or session=uring".to_owned());
     }
     let (source, dir) = (source.clone(), PathBuf::from(dir));
-    Ok(Args { source, server, state, subtree, dir, flags, patience, session, shifts_users, fake })
+    let (patience, first_patience) = (timeout.unwrap_or(PATIENCE), timeout.unwrap_or(FIRST_PATIENCE));
+    Ok(Args {
+        source,
+        server,
+        state,
+        subtree,
+        dir,
+        flags,
+        patience,
+        first_patience,
+        session,
+        shifts_users,
+        fake,
+    })
 }
 
 /// Whom to ask, and the directory of the tree behind it.
@@ -207,13 +224,13 @@ fn set_state(state: &mut PathBuf, option: &[u8]) -> bool {
     true
 }
 
-fn set_patience(patience: &mut Duration, option: &[u8]) -> Result<bool, String> {
+fn set_timeout(timeout: &mut Option<Duration>, option: &[u8]) -> Result<bool, String> {
     let Some(value) = option.strip_prefix(b"timeout=") else { return Ok(false) };
     let secs = std::str::from_utf8(value).ok().and_then(|value| value.parse().ok());
     let secs = secs.filter(|secs| (1..=PATIENCE_SECS_MAX).contains(secs));
     let secs =
         secs.ok_or_else(|| format!("timeout= must be a number of seconds from 1 to {PATIENCE_SECS_MAX}"))?;
-    *patience = Duration::from_secs(secs);
+    *timeout = Some(Duration::from_secs(secs));
     Ok(true)
 }
 

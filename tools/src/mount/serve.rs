@@ -16,7 +16,7 @@ use kos_fuse::supervisor::{Kept, Link};
 use kos_fuse::{MountOptions, Mounted};
 use kos_kernels::gpu_memory;
 use kos_rpc::{Address, Client, ControlInfo, Identity, Options, site};
-use kos_types::gone;
+use kos_types::{FailureTimeout, gone};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use signal_hook::consts::{SIGINT, SIGTERM, SIGUSR1};
@@ -65,7 +65,7 @@ struct Beginning {
 pub(crate) const fn connect_wait(args: &Args) -> Duration {
     match args.server {
         Server::Socket(_) => CONNECT_WAIT,
-        Server::Machine(_) => args.patience,
+        Server::Machine(_) => args.first_patience,
     }
 }
 
@@ -75,6 +75,7 @@ pub(crate) fn run(args: &Args, origin: Origin) -> Outcome {
     let _own_session = rustix::process::setsid();
     // For top(1), which would call it exe.
     let _named = rustix::thread::set_name(c"mount.kosfs");
+    FailureTimeout::load(args.own_state()).map_err(|e| e.to_string())?;
     let (client, beginning) = if origin == Origin::GoesOn { go_on(args)? } else { begin(args, origin)? };
     let outcome = serve(args, &client, beginning);
     if let Err(e) = client.leave() {
@@ -149,6 +150,7 @@ fn serve(args: &Args, client: &Arc<Client>, beginning: Beginning) -> Outcome {
         threads: THREADS,
         flags: args.flags,
         remote: true,
+        leader_wait: args.patience,
         share_locks: true,
         shifts_users: args.shifts_users,
         wanted_on_gpus: Some(wanted_on_gpus),
@@ -178,7 +180,11 @@ fn serve(args: &Args, client: &Arc<Client>, beginning: Beginning) -> Outcome {
     control::follow(Arc::clone(client), state.to_owned(), Arc::clone(&control), mounted.add_control());
     let _reports = report::start(Arc::clone(client));
     loop {
-        match (news.recv(), holder.upgrade()) {
+        let news = news.recv();
+        if !matches!(news, Ok(News::Upgrade)) {
+            client.begin_stopping();
+        }
+        match (news, holder.upgrade()) {
             (Ok(News::Upgrade), Some(leases)) => {
                 let (mounted, link, leases, control) = (&mounted, &link, &*leases, &control);
                 Serving { state, dir: &dir, mounted, link, client, leases, control }.upgrade();

@@ -58,6 +58,11 @@ pub enum Input {
         /// Which.
         request: RequestId,
     },
+    /// A parked request is to time out now: its program was killed.
+    GiveUp {
+        /// Which.
+        request: RequestId,
+    },
     /// What [`Output::Flush`] asked for is committed; also when it could not be, and was discarded and
     /// reported.
     Flushed {
@@ -197,13 +202,13 @@ pub(super) struct Parked {
     wants: Vec<Want>,
     deadline: u64,
     holds: Holds,
-    /// When it fails if there is no connection until then.
+    /// When it fails if there is no connection until then. The time without a connection does not count towards `deadline`.
     away: Option<u64>,
 }
 
 impl Parked {
     fn ends(&self) -> u64 {
-        self.away.map_or(self.deadline, |away| away.min(self.deadline))
+        self.away.unwrap_or(self.deadline)
     }
 }
 
@@ -329,6 +334,11 @@ impl Client {
                 self.begin(now, request, wants, (deadline, holds));
             }
             Input::End { request } => self.end(request),
+            Input::GiveUp { request } => {
+                if let Some(parked) = self.parked.get_mut(&request) {
+                    (parked.deadline, parked.away) = (now, None);
+                }
+            }
             Input::Flushed { recall } => self.flushed(recall),
             Input::Invalidated { recall } => self.invalidated(recall),
             Input::FlushedAll { id } if self.has_session() => self.send(ToLeader::Ack { recall: id, seq: 0 }),
@@ -412,7 +422,10 @@ impl Client {
     /// Greet a leader, and ask it for all that requests here wait for.
     fn connect(&mut self, now: u64, term: u64) {
         self.connected = true;
-        self.parked.values_mut().for_each(|parked| parked.away = None);
+        for parked in self.parked.values_mut() {
+            let outage = parked.away.take().map_or(0, |until| now - (until - self.limits.away));
+            parked.deadline = parked.deadline.saturating_add(outage);
+        }
         let has_session = self.has_session();
         let Some(session) = self.session.as_mut().filter(|_| has_session) else { return };
         if session.term != term {

@@ -18,6 +18,7 @@ mod reclaim;
 mod room;
 mod table;
 
+use kos_types::FailureTimeout;
 pub use kos_types::lease::{
     Epoch, GrantId, Holds, Lane, Mode, RequestId, Span, TREE, ToClient, ToLeader, Want,
 };
@@ -79,6 +80,14 @@ impl Limits {
         session_keeps: kos_types::lease::KEEPS_MAX,
         kept: 1 << 19,
     };
+
+    /// The limits of a leader. A longer timeout delays the fencing of a silent session; its term stays the same, because mounts
+    /// compute that themselves.
+    #[must_use]
+    pub const fn of_leader(timeout: FailureTimeout) -> Self {
+        let Self { ttl, margin, recall, .. } = Self::DEFAULT;
+        Self { margin: margin + timeout.scale(ttl) - ttl, recall: timeout.scale(recall), ..Self::DEFAULT }
+    }
 
     /// Until the next renewal of a session that has so much time `left`. One with a short term renews more often, so that it
     /// stands as long a pause as the others.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kos_types::{Error, Kind, Result, lock};
 
@@ -10,6 +10,9 @@ use super::Client;
 use crate::limits::{ANSWER_DEADLINE, CLIENT_CONNECTIONS_MAX, FRAME_DEADLINE};
 use crate::message::Claim;
 use crate::stream::Stream;
+
+/// A request that waits for a connection checks this often whether it should give up.
+const RECHECK: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Pool {
@@ -35,6 +38,8 @@ pub(crate) struct Connection {
     /// The server's.
     pub(crate) term: u64,
     pub(crate) number: u64,
+    /// Requests on it carry the client's clock.
+    pub(super) takes_clock: bool,
     pub(super) since: Instant,
 }
 
@@ -72,11 +77,10 @@ impl Client {
                 pool.open += 1;
                 break;
             }
-            if Instant::now() > until + ANSWER_DEADLINE {
+            if Instant::now() > until + ANSWER_DEADLINE || self.gives_up() {
                 return Err(Error::new(Kind::TimedOut, "rpc: every connection is in use"));
             }
-            pool =
-                self.returned.wait_timeout(pool, ANSWER_DEADLINE).unwrap_or_else(PoisonError::into_inner).0;
+            pool = self.returned.wait_timeout(pool, RECHECK).unwrap_or_else(PoisonError::into_inner).0;
         }
         drop(pool);
         let connection = self.connect_until(until).inspect_err(|_| {
@@ -100,9 +104,9 @@ impl Pool {
         Lent { client, number, connection: Some(connection) }
     }
 
-    /// Another server is there: those before it answer nothing more, and a machine without power would never say so.
-    pub(super) fn end_before(&self, term: u64) {
-        for (_, stream) in self.asked.values().filter(|(of, _)| *of != term) {
+    /// Breaks the connections in use whose server's term is accepted by `which`. A machine without power never closes them.
+    pub(super) fn end_in_flight(&self, which: impl Fn(u64) -> bool) {
+        for (_, stream) in self.asked.values().filter(|(term, _)| which(*term)) {
             // It may be closed already.
             drop(stream.shutdown(std::net::Shutdown::Both));
         }

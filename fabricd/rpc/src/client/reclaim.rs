@@ -19,7 +19,7 @@ impl Client {
         locks.suspend(lost);
         drop(locks);
         // A request on a connection from before the outage would otherwise wait for TCP's next retransmission.
-        lock(&self.pool).end_before(u64::MAX);
+        lock(&self.pool).end_in_flight(|_| true);
         fenced
     }
 

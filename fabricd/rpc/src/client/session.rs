@@ -38,6 +38,8 @@ pub(super) struct Told {
     /// This client's number there, and the server's term.
     pub(super) server: Option<(ClientId, u64)>,
     is_telling: bool,
+    /// The term of the last server that was told this client's version, and whether it understood that.
+    version: Option<(u64, bool)>,
 }
 
 /// Why a connection was not made.
@@ -132,7 +134,9 @@ impl Client {
 
     /// A connection that is for leases.
     pub(crate) fn connect_for_leases(&self) -> std::result::Result<Connection, Refused> {
-        let connection = self.connect_once()?;
+        let attempt = Instant::now();
+        let connection = self.connect_once().inspect_err(|_| self.leader_missed(attempt))?;
+        self.leader_reached();
         lock(&self.pool).leases = connection.number;
         let request = encode(&Request::Leases).map_err(Refused::ForGood)?;
         match talk(&connection.stream, &request, b"", &mut Gets::default()) {
@@ -148,7 +152,7 @@ impl Client {
                 Ok(connection) => return Ok(connection),
                 Err(Refused::ForGood(e)) => return Err(e),
                 Err(Refused::Nobody(why) | Refused::ForNow(why))
-                    if Instant::now() + CONNECT_PAUSE > until =>
+                    if Instant::now() + CONNECT_PAUSE > until || self.gives_up() =>
                 {
                     let server = &self.options.server;
                     return Err(away(format!(
@@ -206,7 +210,7 @@ impl Client {
                 lock(&self.locks).suspend(None);
             }
             if before.is_some_and(|before| before.term != term) {
-                lock(&self.pool).end_before(term);
+                lock(&self.pool).end_in_flight(|other| other != term);
                 // The connection of leases may not know yet, and this leader may be of a build that does not wait for it.
                 self.keeping.with(|kept, _| kept.give_up());
             }
@@ -219,7 +223,21 @@ impl Client {
         }
         self.tell_what_is_open(&stream, (asked_as, welcome.term), welcome.fresh)?;
         let (claim, term) = (welcome.claim, welcome.term);
-        Ok(Connection { stream, claim, term, number, since: Instant::now() })
+        let known = lock(&self.told).version.filter(|(of, _)| *of == term);
+        let is_understood =
+            known.map_or_else(|| self.tell_version(&stream, term), |(_, is_understood)| Ok(is_understood));
+        let takes_clock = is_understood.map_err(Refused::ForNow)? && stream.is_remote();
+        Ok(Connection { stream, claim, term, number, takes_clock, since: Instant::now() })
+    }
+
+    /// Returns whether the server understands this client's version. A leader of version 1 answers that the request is invalid,
+    /// and treats the mount as one of its own version.
+    fn tell_version(&self, stream: &Stream, term: u64) -> std::result::Result<bool, String> {
+        let request = encode(&Request::Version(MOUNT_VERSION)).map_err(|e| e.to_string())?;
+        let answer = talk(stream, &request, b"", &mut Gets::default());
+        let is_understood = answer.map_err(|(Lost::Unsent(e) | Lost::Unanswered(e))| e.to_string())?.is_ok();
+        lock(&self.told).version = Some((term, is_understood));
+        Ok(is_understood)
     }
 
     /// Have a server know what is open here: the first connection tells it. Where that broke off, or nobody heard that it was the
@@ -232,7 +250,7 @@ impl Client {
     ) -> std::result::Result<(), Refused> {
         let done = if is_first {
             lock(&self.told).is_telling = true;
-            let done = self.open_again(stream);
+            let done = self.tell_version(stream, server.1).and_then(|_| self.open_again(stream));
             let mut told = lock(&self.told);
             told.is_telling = false;
             if done.is_ok() {
@@ -267,12 +285,6 @@ impl Client {
 
     /// Tell a server that knows nothing of it what is open here.
     fn open_again(&self, stream: &Stream) -> std::result::Result<(), String> {
-        let version = encode(&Request::Version(MOUNT_VERSION)).map_err(|e| e.to_string())?;
-        // A leader of version 1 answers that the request is invalid, and treats this mount as one of its own version.
-        if let Err(Lost::Unsent(e) | Lost::Unanswered(e)) = talk(stream, &version, b"", &mut Gets::default())
-        {
-            return Err(e.to_string());
-        }
         let held: Vec<_> = {
             let mut held = lock(&self.held);
             held.values_mut().for_each(|open| open.has_spare = false);

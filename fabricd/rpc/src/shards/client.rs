@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, lock};
+use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, detection_time, lock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, recv};
 
@@ -151,8 +151,8 @@ impl ShardClient {
         let (stream, before) = loop {
             let idle = lock(&self.idle).pop();
             let Some(Idle { stream, patience: before, .. }) = idle else {
-                let limit = patience.min(GREETING_LIMIT);
-                let called = self.caller.call(self.addr, limit.min(CONNECT_LIMIT), limit);
+                let limit = patience.min(detection_time(GREETING_LIMIT));
+                let called = self.caller.call(self.addr, limit.min(detection_time(CONNECT_LIMIT)), limit);
                 break (called.map_err(|e| self.lost("connect", &e))?, limit);
             };
             let looked = recv(stream.socket(), &mut [0_u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
@@ -171,7 +171,7 @@ impl ShardClient {
 
     /// Send a request and the bytes that follow it; its answer is waited for as long as `patience` from now on.
     fn ask(&self, request: &ShardRequest, data: &[&[u8]], patience: Duration) -> Result<Asked<'_>> {
-        let message = encode(request)?;
+        let (message, patience) = (encode(request)?, detection_time(patience));
         let until = Instant::now() + patience;
         let stream = self.stream(patience)?;
         frame::send_parts(&stream, &message, data).map_err(|e| self.lost("send", &e))?;

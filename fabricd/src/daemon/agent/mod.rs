@@ -28,7 +28,7 @@ use fabricd::agent_protocol::{About, Answer, Json, MARGIN, RENEWAL, Said, Servin
 use kos_kernels::launch::now;
 use kos_kernels::{Attempt, Ended, Event, Executor as _, InUse, KERNEL, Native, Stop};
 use kos_rpc::{Address, Identity, Line, Refused};
-use kos_types::{Error, Kind, Result};
+use kos_types::{Error, FailureTimeout, Kind, Result, detection_time};
 use signal_hook::consts::SIGTERM;
 use signal_hook::iterator::Signals;
 
@@ -49,7 +49,7 @@ const GREETED: Duration = Duration::from_secs(1);
 const ANSWERED: Duration = Duration::from_secs(2);
 /// Before and after a job, for the mount to answer.
 const MOUNT_LIMIT: Duration = Duration::from_secs(1);
-/// So long attempts stand still for a leader. Soon after their mount answers EIO, and they had better begin again than fail.
+/// Attempts stay frozen this long without a leader. Then they end, because they may hold resources outside kosfs that their reruns need.
 const LAPSED_MAX: Duration = Duration::from_secs(20);
 
 /// A worker for the jobs of a node.
@@ -198,7 +198,7 @@ pub(crate) fn run(args: Args) -> Result<()> {
         ended
     };
     match far {
-        Some(state) => far::stay(&state, work),
+        Some(state) => FailureTimeout::load(&state).and_then(|()| far::stay(&state, work)),
         None => work(),
     }
 }
@@ -303,7 +303,10 @@ impl Agent {
             if self.link.is_none() {
                 self.connect()?;
             }
-            if self.lapsed.is_some_and(|since| self.attempts.is_empty() || since.elapsed() > LAPSED_MAX) {
+            if self
+                .lapsed
+                .is_some_and(|since| self.attempts.is_empty() || since.elapsed() > detection_time(LAPSED_MAX))
+            {
                 return Err(Error::new(Kind::TimedOut, "the agent's lease has expired"));
             }
             self.look_at_mount()?;
@@ -410,7 +413,7 @@ impl Agent {
     fn connect(&mut self) -> Result<()> {
         let (asked, waits) = (now(), Some(Instant::now()));
         self.about.running = self.attempts.iter().map(|(&attempt, held)| (attempt, held.stood())).collect();
-        let line = match Line::connect(&self.server, &Json(&self.about), GREETED) {
+        let line = match Line::connect(&self.server, &Json(&self.about), detection_time(GREETED)) {
             Ok(line) => Arc::new(line),
             Err(Refused::Nobody(_) | Refused::ForNow(_)) => return Ok(()),
             Err(Refused::ForGood(e)) => return Err(e),
@@ -438,7 +441,7 @@ impl Agent {
             self.link.iter_mut().for_each(|link| link.waits = Some(self.renewed));
         }
         if let Some(link) = self.link.as_ref().filter(|link| link.line.is_remote())
-            && waits.is_some_and(|since| since.elapsed() > ANSWERED)
+            && waits.is_some_and(|since| since.elapsed() > detection_time(ANSWERED))
         {
             link.line.close();
         }

@@ -8,7 +8,7 @@ use kos_fuse::probe::{self, Answer};
 use kos_kernels::Ended;
 use kos_types::Losses;
 
-/// For the mount to commit its buffers: longer than any of its requests waits.
+/// For the mount to commit its buffers: longer than any request waits while the leader is reachable.
 const FLUSH_LIMIT: Duration = Duration::from_mins(4);
 
 /// Flushes the mount, and returns the end to report: `ended`, or a loss if the mount discarded any writes since the attempt

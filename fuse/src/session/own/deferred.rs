@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::{Condvar, Mutex, PoisonError};
 
+use kos_types::caller::is_killed;
 use kos_types::lock;
 
 use super::reply::{Reply, SharedReply};
 use super::ring::RingReply;
 use super::slow::Slow;
 use crate::session::protocol::Header;
-use crate::waiting::is_killed;
 
 /// A deferred request without an answer.
 #[derive(Debug, Clone)]

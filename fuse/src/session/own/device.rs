@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
+use kos_types::caller::is_killed;
 use kos_types::lock;
 use rustix::io::Errno;
 
@@ -12,7 +13,6 @@ use super::ioctl;
 use super::unanswered::Inherited;
 use crate::arena::Left;
 use crate::session::protocol::{OutHeader, opcode};
-use crate::waiting::is_killed;
 
 /// In the number of an answer: it answers an INTERRUPT.
 const OF_SIGNAL: u64 = 1;

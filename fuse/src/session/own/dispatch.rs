@@ -88,7 +88,7 @@ impl<F: Fabric + 'static> Dispatch<F> {
     fn ask(&self, header: &Header, operation: Operation<'_>, reply: Reply) {
         let all = &self.requests;
         let node = Ino(header.node);
-        let from = From::new(header.unique, (header.uid, header.gid, header.pid));
+        let from = From::begin(header.unique, (header.uid, header.gid, header.pid));
         let empty = move |reply: Reply| move |answer| reply.done(answer);
         let named =
             move |reply: Reply| move |found: Answer<Found>| reply.answer(found.map(|found| entry(&found)));

@@ -48,7 +48,9 @@ pub(crate) struct From {
 }
 
 impl From {
-    pub(crate) const fn new(unique: u64, (uid, gid, pid): (u32, u32, u32)) -> Self {
+    /// The calling thread starts to serve this request.
+    pub(crate) fn begin(unique: u64, (uid, gid, pid): (u32, u32, u32)) -> Self {
+        kos_types::caller::set(pid);
         Self { unique, caller: Caller { cred: Cred { uid, gid }, pid } }
     }
 
@@ -110,7 +112,7 @@ impl<F: Fabric + 'static> Requests<F> {
         give_up: impl Fn(u64) -> io::Result<()> + Send + 'static,
         look: impl Fn() + Send + 'static,
     ) -> Self {
-        Self { fs, overdue: Overdue::new(give_up, look) }
+        Self { overdue: Overdue::new(fs.files.patience(), give_up, look), fs }
     }
 
     /// A disk may block this request.

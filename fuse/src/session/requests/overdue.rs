@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use kos_types::{lock, patience};
 
-/// More than a request waits for others and then for one flush.
-const LIMIT: Duration = Duration::from_mins(3);
+/// A request may take this much longer than it may wait for others: the time of one flush.
+const FLUSH: Duration = Duration::from_mins(1);
 /// Between two looks.
 const PERIOD: Duration = Duration::from_secs(1);
 
@@ -27,13 +27,14 @@ impl Overdue {
     /// `answer` answers the kernel, or fails with `NotFound` where the request has an answer. Without the thread that
     /// looks no request is answered in another's place. `look_too` is called at each look.
     pub(super) fn new(
+        wait: Duration,
         answer: impl Fn(u64) -> io::Result<()> + Send + 'static,
         look_too: impl Fn() + Send + 'static,
     ) -> Self {
         let requests = Arc::<Requests>::default();
         let seen = Arc::downgrade(&requests);
         let look = move || {
-            while look(&seen, patience(LIMIT), &answer).is_some() {
+            while look(&seen, patience(wait + FLUSH), &answer).is_some() {
                 look_too();
             }
         };
@@ -97,13 +98,13 @@ mod tests {
             Ok(())
         };
         let (first, second) = (overdue.watch(1), overdue.watch(2));
-        look(&seen, LIMIT, tell).expect("mounted");
+        look(&seen, FLUSH, tell).expect("mounted");
         assert!(told.borrow().is_empty());
         drop(first);
         (0..2).for_each(|_| look(&seen, Duration::ZERO, tell).expect("mounted"));
         assert_eq!(*told.borrow(), [2]);
         drop(second);
         drop((overdue, requests));
-        assert!(look(&seen, LIMIT, tell).is_none());
+        assert!(look(&seen, FLUSH, tell).is_none());
     }
 }

@@ -19,6 +19,7 @@ mod replicas;
 mod sealed;
 mod service;
 mod silence;
+mod slowness;
 mod states;
 
 use std::fs;

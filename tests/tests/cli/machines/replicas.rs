@@ -179,6 +179,7 @@ at = file.seek(0, 2) // 2; file.seek(at); byte = file.read(1)[0]; file.seek(at);
         } else {
             drop(machines[damaged].kos(&UP))
         }
+        assert_eq!(machines[1].shell("cksum /kos/mem/*"), sums, "no program sees the damage");
         wait_for("the damaged replica to be set aside", || {
             !machines[damaged].listed_aside("meta").is_empty()
         });
@@ -222,4 +223,25 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     let (kos, words) = (binary("kos"), line(&invitation).join(" "));
     machines[1].shell(&format!("LD_PRELOAD=/var/lib/clock.so {} {words} --only-mount", kos.display()));
     assert_eq!(machines[1].read("file"), b"from the present");
+}
+
+#[test]
+fn elected_machine_without_the_clusters_keys_lets_another_one_lead() {
+    let (machines, _switch) = cluster(3);
+    await_health(&machines, 3);
+    machines[0].write("file", b"before");
+    let first = machines.iter().position(Machine::leads).expect("a leader");
+    let (keyless, other) = (&machines[(first + 1) % 3], &machines[(first + 2) % 3]);
+    // A leader that fails soon after a join has not sent the keys. A directory in their place keeps them from arriving.
+    let site = format!("/var/lib/kosfs/first/{}", kos_rpc::site::SITE);
+    keyless.shell(&format!("until mkdir {site}; do rm {site}; done; rm -rf /var/lib/kosfs/first/tls"));
+    let own = || fs::read(keyless.root().join("var/lib/kosfs/tls/ca.pem")).expect("the authority");
+    let trusted = own();
+    // The leader transfers its leadership to the only other replica that is in sync.
+    other.kos(&["down"]);
+    machines[first].kos(&["down"]);
+    let log = || fs::read_to_string(keyless.root().join("var/lib/kosfs/log/fabricd.log")).expect("its log");
+    wait_for("the refusal", || log().contains("has not yet received the cluster's keys"));
+    machines[first].kos(&UP);
+    assert_eq!((keyless.read("file"), own()), (b"before".to_vec(), trusted));
 }

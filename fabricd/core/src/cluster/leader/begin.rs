@@ -17,7 +17,7 @@ impl Leader {
     /// is sure has everything, and of the others one that does not answer yet may be.
     pub(super) fn take_over(&mut self, now: u64, own: &Copy) -> Option<Effect> {
         let is_sure = self.heard().any(|(_, has)| has.is_sure);
-        let patience = if is_sure { HEAR } else { SURE };
+        let patience = if is_sure { self.detection.scale(HEAR) } else { SURE };
         if self.heard().count() < self.in_sync.len() && now - self.since < patience {
             return None;
         }
@@ -30,7 +30,8 @@ impl Leader {
                 return Some(Effect::Fetch(best, after));
             }
             // Where this takes long that one is to lead: the own disk may hang, or lack nearly everything.
-            return if peer.owes(now, Line::Changes) > HELD_MAX { self.hand_over(now) } else { None };
+            let is_slow = peer.owes(now, Line::Changes) > self.detection.scale(HELD_MAX);
+            return if is_slow { self.hand_over(now) } else { None };
         }
         if self.handed.is_some() {
             return None;
@@ -42,7 +43,7 @@ impl Leader {
 
     /// Have another machine lead that is in sync and answers, or this one anew, if it has everything by now.
     pub(super) fn hand_over(&mut self, now: u64) -> Option<Effect> {
-        if self.handed.is_some_and(|handed| now < handed + HAND_OVER) {
+        if self.handed.is_some_and(|handed| now < handed + self.detection.scale(HAND_OVER)) {
             return None;
         }
         let most = self.heard().map(|(_, has)| has.last).max();

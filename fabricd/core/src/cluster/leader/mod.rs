@@ -12,7 +12,7 @@ mod peer;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-use kos_types::NodeId;
+use kos_types::{FailureTimeout, NodeId};
 
 pub use event::{Ask, Effect, Event, Line};
 use peer::Peer;
@@ -46,6 +46,7 @@ pub struct Leader {
     ticked: u64,
     /// When another one was to lead.
     handed: Option<u64>,
+    detection: FailureTimeout,
 }
 
 impl Leader {
@@ -69,7 +70,15 @@ impl Leader {
             lease: Lease::default(),
             ticked: now,
             handed: None,
+            detection: FailureTimeout::default(),
         }
+    }
+
+    /// The same leader, which waits longer for slow replicas.
+    #[must_use]
+    pub const fn with_failure_timeout(mut self, timeout: FailureTimeout) -> Self {
+        self.detection = timeout;
+        self
     }
 
     /// Its term.
@@ -168,7 +177,7 @@ impl Leader {
         let passed = (now - self.ticked).min(TICK_MAX);
         self.ticked = now;
         for (node, peer) in &mut self.peers {
-            peer.tick(now, passed);
+            peer.tick(now, passed, self.detection);
             peer.comes = self.copies.contains(node) && !self.in_sync.contains(node) && peer.is_near(own);
         }
     }

@@ -1,5 +1,7 @@
 //! What a leader knows of one copy.
 
+use kos_types::FailureTimeout;
+
 use super::Line;
 use crate::cluster::{Copy, HELD_MAX, Has, LATE, PROBE, Request, SYNC};
 
@@ -65,8 +67,9 @@ impl Peer {
     }
 
     /// So much time has passed: see whether it holds others up. One that is slow does as much as one that is gone.
-    pub(super) fn tick(&mut self, now: u64, passed: u64) {
-        let is_late = [Line::Changes, Line::Syncs].into_iter().any(|line| self.owes(now, line) > LATE);
+    pub(super) fn tick(&mut self, now: u64, passed: u64, detection: FailureTimeout) {
+        let (late, passed) = (detection.scale(LATE), detection.unscale(passed));
+        let is_late = [Line::Changes, Line::Syncs].into_iter().any(|line| self.owes(now, line) > late);
         self.held =
             if is_late { (self.held + passed).min(HELD_MAX) } else { self.held.saturating_sub(passed / 2) };
         for pending in &mut self.lines {
