@@ -222,3 +222,29 @@ fn the_commands_replace_no_others() {
     );
     assert!(!dir.path().join("sinfo").exists(), "all or none");
 }
+
+#[test]
+fn scancel_cancels_only_the_jobs_that_all_its_options_select() {
+    let mut daemon = Daemon::start();
+    let commands = commands(&daemon);
+    let client = client(&daemon, &commands, "scancel");
+    let run = |line: &str, answer: &str| {
+        let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
+        let output = client.run(&words, &serde_json::json!({ "stdin": answer }));
+        assert!(output.status.success(), "{line}: {output:?}");
+        text(&output.stdout)
+    };
+    let id = batch(&client, "#!/bin/sh\n#SBATCH -p cpu -J chosen\nsleep 600\n");
+    let state = || run(&format!("squeue -h -o %T -j {id}"), "");
+    wait_for("the job to run", || state() == "RUNNING\n");
+    for filter in ["--partition=gpu", "--nodelist=elsewhere", "--interactive"] {
+        run(&format!("scancel --name=chosen {filter}"), "n\n");
+    }
+    // A job that was submitted after those commands has ended, so a cancellation would have taken effect.
+    fs::write(client.dir.join("later"), "#!/bin/sh\n").expect("a script");
+    run("sbatch later", "");
+    assert_eq!((Jobs::of(&daemon).wait("later"), state()), ("0\n".into(), "RUNNING\n".into()));
+    run("scancel --name=chosen --partition=cpu --interactive", "y\n");
+    wait_for("the job to end", || run("squeue -h --name=chosen", "").is_empty());
+    daemon.stop();
+}

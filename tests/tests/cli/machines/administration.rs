@@ -1,6 +1,7 @@
 //! What an administrator reads and writes on a cluster.
 
 use kos_tests::wait_for;
+use rustix::process::{Signal, kill_process};
 
 use super::cluster;
 
@@ -16,4 +17,25 @@ fn settings_and_events_survive_a_failover() {
     wait_for("a new leader", || (0..3).any(|nth| nth != leader && machines[nth].leads()));
     wait_for("the earlier event", || other.run(&["cat", "/kos/sys/events"]).1.contains("Z ctl collect\n"));
     assert_eq!(other.expect(&["cat", "/kos/sys/snapshots"]), "hourly 24\ndaily 14\nweekly 8\n");
+}
+
+#[test]
+fn status_reports_a_hung_mount_and_down_warns_of_a_second_loss() {
+    let (machines, _switch) = cluster(3);
+    wait_for("a healthy cluster", || machines.iter().all(|machine| machine.status()["health"] == "ok"));
+    machines[0].write("file", &vec![7; 3 << 20]);
+    let hung = &machines[2];
+    let mounts = hung.with_option(&["mount.kosfs"]);
+    let signal = |signal| mounts.iter().for_each(|pid| kill_process(*pid, signal).expect("a signal"));
+    signal(Signal::STOP);
+    let own = hung.status();
+    assert!(own["health"] != "ok" && own["mounts"][0]["state"] == "hung", "{own}");
+    wait_for("the leader's report", || machines[0].status()["silent_mounts"][0]["state"] == "silent");
+    signal(Signal::CONT);
+    wait_for("a healthy cluster", || machines.iter().all(|machine| machine.status()["health"] == "ok"));
+
+    assert!(!hung.kos(&["down"]).contains("warning"), "one of three machines may stop");
+    wait_for("the loss to be counted", || machines[0].status()["nodes_up"] == 2);
+    let said = machines[1].kos(&["down"]);
+    assert!(said.contains("warning: some files may be unreadable"), "{said}");
 }
