@@ -245,7 +245,7 @@ fn sched(page: &Sched) -> Sheet {
 
 fn job(page: One) -> Sheet {
     let mut sheet =
-        Sheet::new(&page.frame, Row::of(&page.name, "head").and(format!("  {}", page.id), "soft"));
+        Sheet::new(&page.frame, Row::of(&page.name, "head").and(format!("  (job {})", page.id), "soft"));
     sheet.rows.push(Row::of(format!("{} ", page.sign), page.class).and(&page.life, ""));
     sheet.say(page.why.iter().chain(
         &page.address.as_ref().map(|address| format!("The service accepts connections at {address}.")),
