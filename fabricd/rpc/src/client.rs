@@ -199,6 +199,22 @@ impl Client {
         self.ask_once(&Request::WriteControl(kos_types::calls::REPORT.to_owned(), json)).map(drop)
     }
 
+    /// Reads `sys/history` without waiting for an unreachable leader.
+    ///
+    /// # Errors
+    /// `NotPermitted` for guests; `Io`.
+    pub fn history(&self) -> Result<Vec<u8>> {
+        answer!(Bytes, self.ask_once(&Request::Control(kos_types::calls::HISTORY.to_owned())))
+    }
+
+    /// Sends an earlier leader's `sys/history` to the current leader, without waiting for an unreachable leader.
+    ///
+    /// # Errors
+    /// `NotFound` from release 0.1.0; `NotPermitted` for guests; `Invalid` for a malformed history; `Io`.
+    pub fn restore_history(&self, table: Vec<u8>) -> Result<()> {
+        self.ask_once(&Request::WriteControl(kos_types::calls::RESTORE_HISTORY.to_owned(), table)).map(drop)
+    }
+
     /// The mount is gone: the session ends now, and not only when it is missed for long.
     ///
     /// # Errors

@@ -18,7 +18,7 @@ pub(super) fn all(node: &Arc<Node>, workers: &Arc<Workers>) -> [ControlFile; 8] 
         found.map_or_else(|e| format!("# {}\n", e.step()), |jobs| found_table(&jobs, why_kind)).into_bytes()
     });
     [
-        file("sys/history", |node, _| node.history()),
+        file(kos_types::calls::HISTORY, |node, _| node.history()),
         file("sys/slow", |node, _| node.slow_calls()),
         file("sys/memory", |node, _| node.memory_by_type()),
         file("sys/held", |node, _| node.held()),

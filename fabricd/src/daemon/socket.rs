@@ -64,6 +64,9 @@ impl Host for SocketHost {
     }
 
     fn write_control(&self, path: &str, bytes: &[u8]) -> Result<()> {
+        if path == calls::RESTORE_HISTORY {
+            return self.node.restore_history(&String::from_utf8_lossy(bytes));
+        }
         if path == calls::REPORT {
             let calls = serde_json::from_slice(bytes)
                 .map_err(|e| Error::new(Kind::Invalid, format!("calls: {e}")))?;

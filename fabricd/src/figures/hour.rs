@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use kos_types::Histogram;
 use kos_types::calls::{Call, Calls, SLOW_MAX, SlowCall, keep_slowest};
+use kos_types::{Error, Histogram, Kind, Result};
 
 use super::metric_header;
 use super::table::{Known, Table, Text, seconds};
@@ -14,6 +14,8 @@ use crate::jobs::schedule::Cores;
 /// Time between two rows of the history, and how many there are.
 pub(super) const STEP: Duration = Duration::from_secs(10);
 const STEPS: usize = 360;
+/// The age at which a row is dropped from the history.
+const AGE_SECS_MAX: i64 = 3600;
 /// Characters of a machine's name.
 const HOST_MAX: usize = 64;
 
@@ -29,6 +31,28 @@ struct Step {
     cores_busy: u64,
     cores: u64,
     slow: Vec<Slow>,
+}
+
+impl Step {
+    /// Parses a row of [`Hour::history`]. Columns that a later release appends are ignored.
+    fn parse(row: &str) -> Option<Self> {
+        let fields: Vec<_> = row.split('\t').collect();
+        let [ended, read, written, calls, read_p99, write_p99, cores_busy, cores] = *fields.first_chunk()?;
+        let [read, written, calls, cores_busy, cores] =
+            [read, written, calls, cores_busy, cores].map(|field| field.parse::<u64>().ok());
+        let p99 = |field: &str| match field {
+            "\"\"" => Some(None),
+            _ => Duration::try_from_secs_f64(field.parse().ok()?).ok().map(Some),
+        };
+        Some(Self {
+            ended: ended.parse().ok()?,
+            rates: [read?, written?, calls?],
+            p99: [p99(read_p99)?, p99(write_p99)?],
+            cores_busy: cores_busy?,
+            cores: cores?,
+            slow: Vec::new(),
+        })
+    }
 }
 
 #[derive(Default)]
@@ -56,9 +80,6 @@ impl Hour {
         let (calls, before) = (std::mem::take(&mut self.open), std::mem::replace(&mut self.cores, cores));
         let span_ms = (span.as_millis() as u64).max(1);
         let rate = |count: u64| count.saturating_mul(1000).div_ceil(span_ms);
-        if self.steps.len() == STEPS {
-            self.steps.pop_front();
-        }
         self.steps.push_back(Step {
             ended: now,
             rates: [calls.read_bytes, calls.written_bytes, calls.count()].map(rate),
@@ -67,6 +88,27 @@ impl Hour {
             cores: cores.count,
             slow: std::mem::take(&mut self.slow),
         });
+        self.expire(now);
+    }
+
+    /// Merges an earlier leader's [`Self::history`]. Rows that are expired, in the future or already present are skipped.
+    pub(super) fn restore(&mut self, now: i64, table: &str) -> Result<()> {
+        let rows: Option<Vec<_>> = table.lines().skip(1).take(STEPS).map(Step::parse).collect();
+        let rows =
+            rows.ok_or_else(|| Error::new(Kind::Invalid, "cannot restore the history: a row is malformed"))?;
+        for row in rows.into_iter().filter(|row| row.ended <= now) {
+            if self.steps.iter().all(|step| step.ended != row.ended) {
+                self.steps.push_back(row);
+            }
+        }
+        self.steps.make_contiguous().sort_by_key(|step| step.ended);
+        self.expire(now);
+        Ok(())
+    }
+
+    fn expire(&mut self, now: i64) {
+        self.steps.retain(|step| step.ended > now - AGE_SECS_MAX);
+        self.steps.drain(..self.steps.len().saturating_sub(STEPS));
     }
 
     pub(super) fn history(&self) -> String {
@@ -123,6 +165,30 @@ impl Hour {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restored_history_is_merged_once_and_expires() {
+        let (mut old, mut new, cores) = (Hour::default(), Hour::default(), Cores { count: 8, busy_ms: 0 });
+        let mut calls = Calls { read_bytes: 1000, ..Calls::default() };
+        calls.times[Call::Read as usize].note(Duration::from_millis(20));
+        old.add(95, &calls);
+        old.close(100, STEP, cores);
+        old.close(110, STEP, cores);
+        new.close(130, STEP, cores);
+        let (saved, own) = (old.history(), new.history());
+
+        assert!(new.restore(135, &format!("{saved}120\tbroken\n")).is_err());
+        new.restore(90, &saved).expect("rows from the future are skipped");
+        assert_eq!(new.history(), own);
+
+        let (_, own_row) = own.split_once('\n').expect("a header");
+        for _ in 0..2 {
+            new.restore(135, &saved).expect("restores");
+            assert_eq!(new.history(), format!("{saved}{own_row}"));
+        }
+        new.close(100 + AGE_SECS_MAX, STEP, cores);
+        assert_eq!(new.steps.iter().map(|step| step.ended).collect::<Vec<_>>(), [110, 130, 3700]);
+    }
 
     #[test]
     fn an_hour_is_kept_and_sums_stay() {

@@ -97,6 +97,10 @@ impl Figures {
         lock(&self.hour).history()
     }
 
+    pub(crate) fn restore_history(&self, table: &str) -> Result<()> {
+        lock(&self.hour).restore(now().secs, table)
+    }
+
     pub(crate) fn slow(&self) -> String {
         self.hour().slow()
     }

@@ -35,6 +35,14 @@ impl Node {
         self.figures.history()
     }
 
+    /// Adds the rows of an earlier leader's history that this node lacks.
+    ///
+    /// # Errors
+    /// `Invalid` if the table is malformed. The history is then unchanged.
+    pub fn restore_history(&self, table: &str) -> Result<()> {
+        self.figures.restore_history(table)
+    }
+
     /// The slowest calls of the last hour.
     #[must_use]
     pub fn slow_calls(&self) -> String {

@@ -7,6 +7,10 @@ use crate::Histogram;
 
 /// No control file: what a mount writes there are its [`Calls`], as JSON. Earlier daemons answer that there is none.
 pub const REPORT: &str = "calls";
+/// The control file with the throughput, latency and busy cores of the last hour.
+pub const HISTORY: &str = "sys/history";
+/// Not a control file: a mount writes an earlier leader's [`HISTORY`] to this path. Release 0.1.0 returns `NotFound`.
+pub const RESTORE_HISTORY: &str = "history";
 /// Calls are told one by one from so long on.
 pub const SLOW: Duration = Duration::from_millis(10);
 /// So many of them, the slowest.

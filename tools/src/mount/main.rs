@@ -4,6 +4,7 @@
 
 mod args;
 mod control;
+mod history;
 mod leases;
 mod next;
 mod report;

@@ -26,7 +26,7 @@ use crate::READY;
 use crate::args::{Args, Server, WATCH};
 use crate::leases::{self, Start};
 use crate::next::{self, Note, Serving};
-use crate::{control, report};
+use crate::{control, history, report};
 
 /// How long a mount waits for a daemon of this machine that is just starting.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
@@ -179,6 +179,7 @@ fn serve(args: &Args, client: &Arc<Client>, beginning: Beginning) -> Outcome {
     let control = Arc::new(Mutex::new(control));
     control::follow(Arc::clone(client), state.to_owned(), Arc::clone(&control), mounted.add_control());
     let _reports = report::start(Arc::clone(client));
+    let _history = history::start(Arc::clone(client));
     loop {
         let news = news.recv();
         if !matches!(news, Ok(News::Upgrade)) {

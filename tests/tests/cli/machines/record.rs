@@ -160,3 +160,21 @@ fn consoles_of_all_machines_show_the_same_and_take_one_token_whoever_leads() {
         machine.kos(&["down"]);
     }
 }
+
+#[test]
+#[ignore = "long: part of make soak"]
+fn soak_history_survives_a_failover() {
+    let (machines, _switch) = cluster(3);
+    wait_for("three replicas", || machines[leader(&machines)].copies() == 3);
+    let old_leader = leader(&machines);
+    let survivor = &machines[(old_leader + 1) % 3];
+    let history = || survivor.run(&["cat", "/kos/sys/history"]).1;
+    // Mounts fetch the history as often as it grows, so they have the first row long before the third row exists.
+    wait_for("three rows", || history().lines().count() > 3);
+    let first_row = history().lines().nth(1).expect("a row").to_owned();
+
+    machines[old_leader].kill();
+    let survivors = [1, 2].map(|nth| &machines[(old_leader + nth) % 3]);
+    wait_for("a new leader", || survivors.iter().any(|machine| machine.leads()));
+    wait_for("the old leader's row", || history().lines().any(|row| row == first_row));
+}

@@ -1,0 +1,60 @@
+//! Carries `sys/history` across a failover. The leader keeps the history only in memory, so each mount holds the latest
+//! version and sends it to a leader that lacks it.
+
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::thread;
+use std::time::Duration;
+
+use kos_rpc::Client;
+use kos_types::{Kind, Result};
+
+/// The interval at which the leader adds a row.
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// Starts the thread, which runs until the returned sender is dropped.
+pub(crate) fn start(client: Arc<Client>) -> Sender<()> {
+    let (running, stopped) = mpsc::channel();
+    thread::spawn(move || {
+        let mut saved = Vec::new();
+        while stopped.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
+            match refresh(&client, &saved) {
+                Ok(current) => saved = current,
+                // Guests may not read control files.
+                Err(e) if e.kind() == Kind::NotPermitted => return,
+                // The leader is unreachable, or runs release 0.1.0 and cannot restore a history.
+                Err(_) => {}
+            }
+        }
+    });
+    running
+}
+
+/// Returns the leader's history, after restoring the `saved` history if the leader lacks it.
+fn refresh(client: &Client, saved: &[u8]) -> Result<Vec<u8>> {
+    let current = client.history()?;
+    if continues(&current, saved) {
+        return Ok(current);
+    }
+    client.restore_history(saved.to_vec())?;
+    client.history()
+}
+
+/// Whether `current` contains the newest row of `saved`. The first line of a history is its header.
+fn continues(current: &[u8], saved: &[u8]) -> bool {
+    let [current, saved] = [current, saved].map(String::from_utf8_lossy);
+    saved.lines().skip(1).last().is_none_or(|newest| current.lines().any(|row| row == newest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn history_is_restored_only_if_the_leader_lacks_the_newest_saved_row() {
+        let saved = b"time\n10\n20\n";
+        assert!(continues(b"time\n20\n30\n", saved), "the oldest row has expired");
+        assert!(continues(b"time\n", b"") && continues(b"time\n30\n", b"time\n"), "nothing is saved");
+        assert!(!continues(b"time\n", saved) && !continues(b"time\n10\n200\n", saved));
+    }
+}
