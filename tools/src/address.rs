@@ -13,7 +13,7 @@ pub(crate) fn free(said: Option<SocketAddr>, ip: IpAddr) -> Outcome<SocketAddr> 
         tried.into_iter().map(|port| TcpListener::bind((ip, port)).and_then(|own| own.local_addr()));
     found.find_map(Result::ok).ok_or_else(|| {
         Failure::new(format!(
-            "cannot listen at {ip}; say where other nodes find this one: --listen ADDRESS:PORT"
+            "cannot listen on {ip}; give a free port on an address of this machine with --listen ADDRESS:PORT"
         ))
     })
 }

@@ -68,8 +68,8 @@ pub(crate) fn left(state: &State) -> Option<String> {
 /// What to type where this one is all that is left on a machine that joined a cluster.
 pub(crate) fn advice_to_recover(backup: &str) -> String {
     format!(
-        "the newest metadata on this machine is a backup: {backup}. Where no other machine has a copy of the \
-         metadata, go on without what was changed since: kos recover --from-backup"
+        "the newest metadata on this machine is a backup: {backup}. If no other machine has a metadata \
+         replica, restore the backup and lose all later changes with: kos recover --from-backup"
     )
 }
 
@@ -81,8 +81,8 @@ pub(crate) fn name(state: &State, mut failure: Failure) -> Failure {
         advice_to_recover(&backup)
     } else {
         format!(
-            "the newest metadata that is whole is a backup: {backup}. To go on without what was changed since: \
-             kos up --from-backup"
+            "the newest intact metadata is a backup: {backup}. To restore the backup and lose all later \
+             changes, run: kos up --from-backup"
         )
     });
     failure

@@ -35,7 +35,7 @@ pub(crate) fn parse() -> Outcome<Args> {
         && !STARTS.contains(&name)
         && PLACE.iter().all(|key| is_typed(name, matches, key))
     {
-        let why = "--state and --mount each name a node: give one of them";
+        let why = "--state and --mount both select a node; give only one of them";
         Args::command().error(ErrorKind::ArgumentConflict, why).exit();
     }
     let settings = if unsaid.is_empty() { Settings::new() } else { read()? };
@@ -130,7 +130,7 @@ fn settings(bytes: &[u8]) -> Result<Settings, (usize, String)> {
         let name = plain_key(key.get_ref());
         let values = values(&up, &name, value.get_ref()).map_err(refused)?;
         if settings.iter().any(|(other, _)| *other == name) {
-            return Err(refused(format!("{name} stands here a second time; keep one of the two")));
+            return Err(refused(format!("{name} is set twice; remove one of the two lines")));
         }
         settings.push((name, values));
     }
@@ -156,7 +156,7 @@ fn values(up: &Command, key: &str, value: &DeValue<'_>) -> Result<Vec<String>, S
         return Err(format!("unknown key {key:?}; keys: {}", keys.collect::<Vec<_>>().join(", ")));
     };
     if !arg.get_action().takes_values() {
-        return Err(format!("{key} is for one start only; take the line out and type: kos up --{key}"));
+        return Err(format!("{key} applies to one start only; remove this line and run: kos up --{key}"));
     }
     let wrong = |why: &str| format!("{key}: {why}; write it as {}", example(key));
     let words: Option<Vec<String>> = match value {
@@ -165,10 +165,10 @@ fn values(up: &Command, key: &str, value: &DeValue<'_>) -> Result<Vec<String>, S
         }
         one => word(one).map(|word| vec![word]),
     };
-    let words = words.filter(|words| !words.is_empty()).ok_or_else(|| wrong("this is no value of it"))?;
+    let words = words.filter(|words| !words.is_empty()).ok_or_else(|| wrong("invalid value"))?;
     // Whoever reads the file may be in any directory.
     if arg.get_value_hint() == ValueHint::AnyPath && words.iter().any(|word| !word.starts_with('/')) {
-        return Err(wrong("a directory is named by its whole path, from / on"));
+        return Err(wrong("the path must be absolute"));
     }
     let typed = words.iter().map(|word| format!("--{key}={word}"));
     up.clone().try_get_matches_from(typed).map_err(|error| {
@@ -240,18 +240,18 @@ mod tests {
             ("\n[up]\nagents = 4", "2: unknown key \"up\"; keys: "),
             ("\u{feff}\r\nmount = /a\r\n", "write it as mount = \"/kos\""),
             ("agents = 2\nagents = 3", "2: "),
-            ("agents = 2\nAgents = 3", "2: agents stands here a second time"),
+            ("agents = 2\nAgents = 3", "2: agents is set twice"),
             ("agents = 33", "1: agents: 33 is not in 0..=32; write it as agents = 4"),
             ("agents = \"many\"", "1: agents: "),
             ("agents = -1", "1: agents: "),
-            ("agents = [4]", "1: agents: this is no value of it; write it as agents = 4"),
-            ("agents = true", "1: agents: this is no value of it"),
-            ("tier-ram = 1.5", "1: tier-ram: this is no value of it; write it as tier-ram = \"2G\""),
+            ("agents = [4]", "1: agents: invalid value; write it as agents = 4"),
+            ("agents = true", "1: agents: invalid value"),
+            ("tier-ram = 1.5", "1: tier-ram: invalid value; write it as tier-ram = \"2G\""),
             ("tier-ram = \"5X\"", "1: tier-ram: unknown unit \"X\""),
             ("session = \"tcp\"", "1: session: unknown session \"tcp\""),
-            ("state = []", "1: state: this is no value of it; write it as state = [\"/data/a\""),
-            ("state = \"~/kosfs\"", "1: state: a directory is named by its whole path"),
-            ("accept-loss = true", "1: accept-loss is for one start only"),
+            ("state = []", "1: state: invalid value; write it as state = [\"/data/a\""),
+            ("state = \"~/kosfs\"", "1: state: the path must be absolute"),
+            ("accept-loss = true", "1: accept-loss applies to one start only"),
             ("help = true", "1: unknown key \"help\""),
             ("no line", "1: "),
         ] {

@@ -100,7 +100,7 @@ impl Running {
             Err(Errno::SRCH) => Ok(()),
             Err(errno) => Err(errno.into()),
             Ok(()) if ends_within(&self.handle, STOP_LIMIT)? => Ok(()),
-            Ok(()) => Err(io::Error::other(format!("pid {} does not end", self.pid.as_raw_pid()))),
+            Ok(()) => Err(io::Error::other(format!("process {} did not exit", self.pid.as_raw_pid()))),
         }
     }
 }
@@ -146,9 +146,11 @@ pub(crate) fn command(mount: &Path, node: Option<&State>) -> Outcome<Command> {
 /// Have one run for a node that is mounted. One that runs stays, unless another address is asked for.
 pub(crate) fn start(node: &State, web: Option<&str>) {
     match have(node, web) {
-        Ok(Some(address)) => say(format_args!("its console is at {address}")),
+        Ok(Some(address)) => say(format_args!("the console is at {address}")),
         Ok(None) => {}
-        Err(failure) => complain(format_args!("it runs without its console: {}", failure.line)),
+        Err(failure) => {
+            complain(format_args!("kosfs is running, but the console did not start: {}", failure.line))
+        }
     }
 }
 
@@ -166,7 +168,7 @@ fn have(node: &State, web: Option<&str>) -> Outcome<Option<String>> {
         if is_there && web.is_none_or(|web| running.option("--web").as_deref() == Some(web)) {
             return Ok(None);
         }
-        running.end().map_err(|error| Failure::new(format!("cannot end the one before: {error}")))?;
+        running.end().map_err(|error| Failure::new(format!("cannot stop the previous console: {error}")))?;
     }
     if web == Some(OFF) { Ok(None) } else { spawn(node, &mount, web).map(Some) }
 }
@@ -199,18 +201,23 @@ fn spawn(node: &State, mount: &Path, web: Option<&str>) -> Outcome<String> {
         std::thread::spawn(move || child.wait());
         return Ok(address);
     }
-    child.kill().and_then(|()| child.wait()).map_err(|error| Failure::new(format!("it hangs: {error}")))?;
+    child
+        .kill()
+        .and_then(|()| child.wait())
+        .map_err(|error| Failure::new(format!("cannot stop the unresponsive console: {error}")))?;
     let log = fs::read(&path).map_err(failed)?;
     let why = String::from_utf8_lossy(log.get(before..).unwrap_or_default());
-    let why =
-        why.lines().next().map_or("it did not start in time", |why| why.trim_start_matches("kos serve: "));
+    let why = why
+        .lines()
+        .next()
+        .map_or("the console's startup timed out", |why| why.trim_start_matches("kos serve: "));
     Err(Failure::new(why))
 }
 
 /// End a node's console.
 pub(crate) fn stop(node: &State) {
     if let Some(Err(error)) = Running::at(beacon_of_node(node)).map(Running::end) {
-        complain(format_args!("cannot end its console: {error}"));
+        complain(format_args!("cannot stop the console: {error}"));
     }
 }
 
@@ -226,6 +233,6 @@ pub(crate) fn renew(node: &State) {
         spawn(node, &mount, web.as_deref()).map(drop)
     };
     if let Err(failure) = renewed() {
-        complain(format_args!("its console is not upgraded: {}", failure.line));
+        complain(format_args!("the console was not upgraded: {}", failure.line));
     }
 }

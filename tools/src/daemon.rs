@@ -122,7 +122,7 @@ impl Daemon {
 }
 
 fn lost(state: &State, error: &io::Error) -> Failure {
-    Failure::at("look for the daemon of", &state.path, error)
+    Failure::at("find the daemon of", &state.path, error)
 }
 
 /// Every process of a state, by looking through all there are.
@@ -156,7 +156,7 @@ pub(crate) fn end_agents(state: &State) -> io::Result<usize> {
         let waited = start.elapsed();
         if waited > AGENTS_LIMIT {
             let pids: Vec<_> = agents(state)?.iter().map(ToString::to_string).collect();
-            return Err(io::Error::other(format!("its agents do not end (pid {})", pids.join(", "))));
+            return Err(io::Error::other(format!("the agents did not exit (pid {})", pids.join(", "))));
         }
         if let Some((_, how)) = signals.next_if(|(at, _)| waited >= *at) {
             all.iter().try_for_each(|&pid| signal(pid, state, how))?;

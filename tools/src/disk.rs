@@ -36,14 +36,15 @@ pub(crate) fn of_node(given: &[State], known: Option<Disks>) -> Outcome<Disks> {
             dirs.iter().map(|dir| format!("--state {}", shell_word(dir.as_os_str()))).collect();
         let words = words.join(" ");
         return Err(Failure::new(format!(
-            "{dir} was started with other directories; give the same: {words}"
+            "{dir} was started with other data directories; use the same options again: {words}"
         )));
     }
     match given.iter().skip(1).find(|state| disks.find(&state.path).is_none()) {
         Some(other) => {
             let (other, word) = (other.path.display(), shell_word(other.path.as_os_str()));
             Err(Failure::new(format!(
-                "{other} is none of the disks of {dir}; to add it: start the node without it, then kos disk add {word}"
+                "{other} is not a data directory of the node in {dir}; to add it, start the node without \
+                 it and then run: kos disk add {word}"
             )))
         }
         None => Ok(disks),
@@ -79,7 +80,9 @@ pub(crate) fn record(disks: &Disks, states: &[State], given: &[State]) -> Outcom
     let went = |state: &&State| disks.find(&state.path).is_some_and(Disk::is_gone);
     for State { path, .. } in given.iter().skip(1).filter(went) {
         let (dir, word) = (path.display(), shell_word(path.as_os_str()));
-        complain(format_args!("{dir} was drained, and is left out; to have it again: kos disk add {word}"));
+        complain(format_args!(
+            "{dir} was drained and is not used; to use it again, run: kos disk add {word}"
+        ));
     }
     let disks = match disks.changes() {
         // By the paths that they have since they were made.
@@ -100,11 +103,15 @@ pub(crate) fn run(args: &cli::Disk) -> Outcome {
     let node = State::of_node(&args.at.place()?)?;
     let joined = Joined::of(&node)?;
     if joined.as_ref().is_some_and(|joined| !joined.keeps_data()) {
-        return Err(Failure::new("this machine only mounts: it keeps no data"));
+        return Err(Failure::new(
+            "this machine only mounts the cluster and has no data directories; \
+             run `kos disk` on a machine that stores data",
+        ));
     }
     if joined.is_some() && !recover::keeps_record(&node) {
         return Err(Failure::new(
-            "a machine that joined has one directory while the first one is not alike it; see kos status",
+            "a machine that joined can have only one data directory until the cluster supports automatic \
+             failover; see kos status",
         ));
     }
     // One that joined began with one directory, which names no others.
@@ -113,7 +120,7 @@ pub(crate) fn run(args: &cli::Disk) -> Outcome {
     let is_there = node.condition()? == Condition::Ours;
     let Some(disks) = listed.filter(|_| is_there) else {
         return Err(Failure::not_running(format!(
-            "there is no node in {}; start it: kos up",
+            "there is no node in {}; to start one, run: kos up",
             node.path.display()
         )));
     };
@@ -127,11 +134,13 @@ pub(crate) fn run(args: &cli::Disk) -> Outcome {
         |daemon: Daemon| joined.map(|joined| joined.mount().to_owned()).or_else(|| Some(daemon.run?.mount));
     let Some(mount) = daemon.and_then(mount) else {
         return Err(Failure::not_running(
-            "the node does not run, and only a running one takes and leaves disks: kos up",
+            "cannot add or drain a disk while the node is stopped; first run: kos up",
         ));
     };
     if now(&node).is_none() {
-        return Err(Failure::new("the daemon is of an earlier version; replace it first: kos upgrade"));
+        return Err(Failure::new(
+            "the running daemon is too old to add or drain disks; first run: kos upgrade",
+        ));
     }
     let dir = State::at(dir).map_err(|error| Failure::at("find", dir, &error))?;
     let _lock = node.lock()?;
@@ -146,7 +155,7 @@ pub(crate) fn run(args: &cli::Disk) -> Outcome {
 fn add(node: &State, mut disks: Disks, mut dir: State, mount: &Path) -> Outcome {
     let known = disks.find(&dir.path).filter(|disk| !disk.is_gone());
     if known.is_some_and(Disk::is_used) {
-        say(format_args!("{} is one of the disks already", dir.path.display()));
+        say(format_args!("{} is already a data directory of this node", dir.path.display()));
         return Ok(Exit::Done);
     }
     if known.is_none() {
@@ -158,14 +167,15 @@ fn add(node: &State, mut disks: Disks, mut dir: State, mount: &Path) -> Outcome 
         if dir.condition()? == Condition::Ours && !is_vacant(&dir, node)? {
             let dir = dir.path.display();
             return Err(Failure::new(format!(
-                "{dir} has data of a node; choose a new or an empty directory"
+                "{dir} already contains a node's data; choose a new or an empty directory"
             )));
         }
         dir.create()?;
     }
     if !disks.add(&dir.path) {
         return Err(Failure::new(format!(
-            "a node has at most {PLACES_MAX} places for shards, and this one has them; to make room: kos disk drain DIR"
+            "this node has reached the limit of {PLACES_MAX} directories for shards; to remove one, run: \
+             kos disk drain DIR"
         )));
     }
     disks.tell(&dir.path).map_err(|error| Failure::at("write to", &dir.path, &error))?;
@@ -173,13 +183,17 @@ fn add(node: &State, mut disks: Disks, mut dir: State, mount: &Path) -> Outcome 
     let path = dir.path.display();
     match await_state(node, &dir.path, |state| state.is_some_and(|state| state != "draining"))? {
         Some(disk) if disk["state"] == "up" => {
-            say(format_args!("{path} gets its share now; kos status says when all is evenly spread"));
+            say(format_args!(
+                "added {path}; data is being rebalanced onto it, and `kos status` shows the progress"
+            ));
             Ok(Exit::Done)
         }
         disk => {
             let why = disk.and_then(|disk| disk["why"].as_str().map(str::to_owned)).unwrap_or_default();
             let word = shell_word(dir.path.as_os_str());
-            Err(Failure::new(format!("{path} takes no data: {why}; to give it up: kos disk drain {word}")))
+            Err(Failure::new(format!(
+                "cannot store data in {path}: {why}; to remove it from the node, run: kos disk drain {word}"
+            )))
         }
     }
 }
@@ -195,7 +209,9 @@ fn remark_shared(states: &[State], dir: &Path) {
     let device = |dir: &Path| dir.ancestors().find_map(|dir| Some(dir.metadata().ok()?.dev()));
     if let Some(other) = states.iter().find(|state| device(&state.path) == device(dir)) {
         let (dir, other) = (dir.display(), other.path.display());
-        complain(format_args!("{dir} is on the same disk as {other}: when that is lost, both are"));
+        complain(format_args!(
+            "{dir} is on the same disk as {other}; if that disk fails, both directories are lost"
+        ));
     }
 }
 
@@ -203,13 +219,18 @@ fn drain(node: &State, mut disks: Disks, dir: &Path) -> Outcome {
     let path = dir.display();
     if dir == node.path {
         return Err(Failure::new(format!(
-            "{path} stays: it names the node, and has its log and its socket; to leave it, copy the files to another node"
+            "cannot drain {path}: the first data directory holds the node's identity, log and socket; to \
+             stop using it, copy the files to another node"
         )));
     }
     match disks.find(dir) {
-        None => return Err(Failure::new(format!("{path} is none of the disks; kos disk lists them"))),
+        None => {
+            return Err(Failure::new(format!(
+                "{path} is not a data directory of this node; run `kos disk` to list them"
+            )));
+        }
         Some(disk) if disk.is_gone() => {
-            say(format_args!("{path} is empty: it may go"));
+            say(format_args!("{path} is empty and can be removed"));
             return Ok(Exit::Done);
         }
         Some(disk) if disk.leaves => {}
@@ -220,7 +241,9 @@ fn drain(node: &State, mut disks: Disks, dir: &Path) -> Outcome {
         }
     }
     await_state(node, dir, |state| state.is_none_or(|state| state == "draining"))?;
-    say(format_args!("what {path} has goes to the others; kos disk says when it may go"));
+    say(format_args!(
+        "moving the data in {path} to the other disks; `kos disk` shows when the disk can be removed"
+    ));
     Ok(Exit::Done)
 }
 
@@ -240,7 +263,8 @@ fn refuse_full(node: &State, disks: &Disks, dir: &Path) -> Outcome<()> {
     }
     let (dir, has, room) = (dir.display(), gib(has), gib(room));
     Err(Failure::new(format!(
-        "{dir} has {has} GiB, and the others have room for {room}; remove files, or add a disk first: kos disk add DIR"
+        "cannot drain {dir}: it holds {has} GiB, but the other disks have only {room} GiB free; delete \
+         files, or add a disk first: kos disk add DIR"
     )))
 }
 
@@ -267,7 +291,7 @@ fn await_state(node: &State, dir: &Path, is_wanted: impl Fn(Option<&str>) -> boo
     }
     let (limit, log) = (LIMIT.as_secs(), node.log_file());
     Err(Failure::new(format!(
-        "the daemon has not said so within {limit} s, and may do it later: see kos disk, and {}",
+        "the daemon did not confirm the change within {limit} s, but may still apply it; see `kos disk` and {}",
         log.display()
     )))
 }
@@ -321,7 +345,7 @@ fn list(node: &State, disks: &Disks, runs: bool, as_json: bool) {
         let size = |key: &str| disk[key].as_u64().map_or_else(|| "-".to_owned(), gib);
         let why = disk["why"].as_str().map(|why| format!(": {why}")).unwrap_or_default();
         let state = match &*word("state") {
-            "gone" => "empty: it may go".to_owned(),
+            "gone" => "empty: can be removed".to_owned(),
             "draining" => format!("draining, {} GiB left{why}", size("bytes_shards")),
             state => format!("{state}{why}"),
         };

@@ -39,12 +39,12 @@ pub(crate) fn look<'a>(states: impl Iterator<Item = &'a State>, is_new: bool) ->
     for state in states {
         let Some(point) = unmounted(&state.path)? else { continue };
         let (dir, word) = (state.path.display(), cli::shell_word(point.as_os_str()));
-        let what = format!("{dir} lies on a filesystem that {FSTAB} has and that is not mounted");
+        let what = format!("{dir} is on a filesystem that is listed in {FSTAB} but is not mounted");
         if is_new {
-            return Err(Failure::new(format!("{what}; type: mount {word}, and start it again")));
+            return Err(Failure::new(format!("{what}; run `mount {word}` and try again")));
         }
         cli::complain(format_args!(
-            "{what}: the node goes on without that disk; to have it: kos down, mount {word}, kos up"
+            "{what}; the node starts without that disk. To use the disk, run `kos down`, `mount {word}` and `kos up`"
         ));
     }
     Ok(())

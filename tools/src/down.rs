@@ -70,7 +70,7 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
         return Ok(Exit::Done);
     }
     Err(Failure::not_running(format!(
-        "not running: no daemon serves {}; start one: kos up",
+        "not running: no daemon uses {}; to start one, run: kos up",
         node.path.display()
     )))
 }
@@ -110,14 +110,14 @@ fn flush_others(node: &State, daemon: &Daemon) {
 
 /// Mounts of other processes stay: they wait for the next daemon, and then answer EIO until it comes.
 fn name_other_mounts(node: &State, wipes: bool) {
-    let how = if wipes { "its data is gone" } else { "it waits for kos up" };
+    let how = if wipes { "its data was deleted" } else { "access waits until you run `kos up`" };
     let socket = node.path.join("kos.sock");
     // What cannot be read is not told; nothing else depends on it.
     for mount in mounts::table().unwrap_or_default().into_iter().filter(mounts::Mount::is_kosfs) {
         let source = mounts::socket_of(&mount.source);
         if source.is_some_and(|path| path == socket) {
             say(format_args!(
-                "{} is still mounted from here: {how}; to end it, type: umount {}",
+                "{} is still mounted from this node: {how}; to unmount it, run: umount {}",
                 mount.point.display(),
                 cli::shell_word(mount.point.as_os_str())
             ));
@@ -127,7 +127,7 @@ fn name_other_mounts(node: &State, wipes: bool) {
 
 fn nothing_there(node: &State, wipe: bool) -> Outcome {
     let line = format!(
-        "not running: there is no kosfs state at {}; is it another one? Say --state",
+        "not running: {} is not a kosfs data directory; select the node with --state DIR",
         node.path.display()
     );
     if wipe {
@@ -142,7 +142,7 @@ fn stop(node: &State, daemon: &Daemon) -> Outcome<()> {
     match daemon.terminate(node) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             return Err(Failure::new(format!(
-                "may not stop fabricd (pid {pid}); type: {}",
+                "no permission to stop fabricd (pid {pid}); run: {}",
                 cli::sudo_line()
             )));
         }
@@ -154,13 +154,14 @@ fn stop(node: &State, daemon: &Daemon) -> Outcome<()> {
     }
     await_end(node, daemon)?;
     // The daemon has told them; one that was just starting has not heard it.
-    daemon::end_agents(node).map_err(|error| Failure::at("end the agents of", &node.path, &error))?;
+    daemon::end_agents(node).map_err(|error| Failure::at("stop the agents of", &node.path, &error))?;
     // A clean exit takes run.json with it.
     let unclean = node.run().ok().flatten().is_some_and(|run| daemon.wrote(&run));
     clean_leftovers(node, daemon.run.as_ref().map(|run| run.mount.as_path()))?;
     if unclean {
         return Err(Failure::new(format!(
-            "fabricd (pid {pid}) ended without saying that all is flushed; what was fsynced is safe; see {}",
+            "fabricd (pid {pid}) exited without confirming that all data was flushed; data written before \
+             an fsync is safe; see {}",
             node.log_file().display()
         )));
     }
@@ -176,7 +177,8 @@ fn await_end(node: &State, daemon: &Daemon) -> Outcome<()> {
         if patience.is_over(|| Some(daemon.pid)) {
             let (pid, limit, log) = (daemon.pid, waited.as_secs(), node.log_file());
             return Err(Failure::new(format!(
-                "fabricd (pid {pid}) still flushes after {limit} s and goes on; wait with kos down; see {}",
+                "fabricd (pid {pid}) is still flushing data after {limit} s; run `kos down` again to keep \
+                 waiting; see {}",
                 log.display()
             )));
         }
@@ -201,7 +203,7 @@ pub(crate) fn clean_leftovers(node: &State, also: Option<&Path>) -> Outcome<bool
     let mut any = agents > 0;
     if any {
         let what = if agents == 1 { "an agent".to_owned() } else { format!("{agents} agents") };
-        say(format_args!("ended {what} that the last daemon left"));
+        say(format_args!("stopped {what} that the previous daemon left running"));
     }
     if let Some(run) = node.run().map_err(failed)? {
         say(format_args!(
@@ -233,7 +235,7 @@ fn unmount_dead(dir: &Path) -> Outcome<bool> {
         mounts::detach(&mount).map_err(failed)?;
         say(format_args!("unmounted the dead kosfs mount at {}", dir.display()));
     }
-    Err(failed(io::Error::other("too many mounts on one another")))
+    Err(failed(io::Error::other("too many mounts are stacked on this directory")))
 }
 
 /// What the daemon mounts its memory tier as.
@@ -257,7 +259,7 @@ fn wipe_all(node: &State, given: &[State]) -> Outcome<()> {
         // Somebody emptied it since, and began a node there.
         let has_own_node = state.path != node.path && !state.members()?.is_empty();
         if has_own_node && !given.iter().any(|given| given.path == state.path) {
-            say(format_args!("left {}: it is another node's now", state.path.display()));
+            say(format_args!("did not wipe {}: it now belongs to another node", state.path.display()));
             continue;
         }
         if has_own_node || state.belongs_to()?.is_some_and(|first| first != node.path) {
@@ -301,7 +303,9 @@ fn refuse_mounts_inside(state: &State) -> Outcome<()> {
     let inside = table.iter().find(|mount| mount.point.starts_with(&state.path) && mount.point != state.path);
     inside.map_or(Ok(()), |mount| {
         let point = mount.point.display();
-        Err(Failure::new(format!("{point} is a mount inside the state; nothing was wiped; unmount it first")))
+        Err(Failure::new(format!(
+            "{point} is a mount point inside the data directory; nothing was wiped; unmount it first"
+        )))
     })
 }
 

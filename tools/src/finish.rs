@@ -41,7 +41,7 @@ impl Upgrade {
     fn refusal(&self, without: &[String]) -> Option<String> {
         let name = |node: &u16| NodeId(*node).name();
         if let Some(node) = self.older.first() {
-            return Some(format!("{} has an older program: type kos upgrade there", name(node)));
+            return Some(format!("{} runs an older version; run `kos upgrade` on that machine", name(node)));
         }
         if self.is_raft {
             let node = name(self.silent.first()?);
@@ -53,7 +53,7 @@ impl Upgrade {
             |node: &&u16| !without.iter().any(|one| *one == name(node) || *one == node.to_string());
         let node = name(self.silent.iter().find(is_awaited)?);
         Some(format!(
-            "{node} does not say which program it has; start it, or go on without it: kos upgrade --finish --without {node}"
+            "{node} does not report its version; start it, or skip it with: kos upgrade --finish --without {node}"
         ))
     }
 }
@@ -65,24 +65,23 @@ pub(crate) fn run(node: &State, without: &[String]) -> Outcome {
     let file = mount.join(FILE);
     status::of_cluster(&mount)?;
     if !file.exists() {
-        return Err(Failure::new("the machine that leads has an older program: type kos upgrade there"));
+        return Err(Failure::new("the leader runs an older version; run `kos upgrade` on that machine"));
     }
     let Some(upgrade) = Upgrade::at(&mount)? else {
-        say("there is nothing to finish");
+        say("there is no upgrade to finish");
         return Ok(Exit::Done);
     };
     // A cluster of the older protocol first changes to Raft, and then raises its version.
     if !upgrade.is_raft {
         finish_step(&mount, without, false)?;
         if Upgrade::at(&mount)?.is_some() && !without.is_empty() {
-            say(
-                "finished: there is no way back to the program before; run this again when all machines answer",
-            );
+            say("finished the first step, and you can no longer roll back; run this command again when \
+                 all machines respond");
             return Ok(Exit::Done);
         }
     }
     finish_step(&mount, without, true)?;
-    say("finished: there is no way back to the program before");
+    say("finished the upgrade; you can no longer roll back");
     Ok(Exit::Done)
 }
 
@@ -113,7 +112,7 @@ fn finish_step(mount: &Path, without: &[String], is_raft: bool) -> Outcome<()> {
         if began.elapsed() > LIMIT {
             let limit = LIMIT.as_secs();
             return Err(Failure::new(format!(
-                "not finished within {limit} s, and it goes on: see kos status"
+                "not finished within {limit} s; the upgrade continues in the background; see kos status"
             )));
         }
         std::thread::sleep(POLL);

@@ -118,7 +118,7 @@ impl Flushed {
     /// Say who did not answer, where it goes on without them.
     pub(crate) fn name_silent(&self) {
         for mount in &self.silent {
-            complain(format_args!("no answer from {mount}: what programs there wrote last may be lost"));
+            complain(format_args!("no answer from {mount}: recent writes on that mount may be lost"));
         }
     }
 
@@ -131,7 +131,7 @@ impl Flushed {
 
 /// Have all mounts of a daemon write out what they have.
 pub(crate) fn all_mounts(node: &State, run: &Run, limit: Duration) -> Outcome<Flushed> {
-    let found = answers(node, run).map_err(|error| Failure::at("look at", &run.mount, &error))?;
+    let found = answers(node, run).map_err(|error| Failure::at("access", &run.mount, &error))?;
     // One that hangs is ended or replaced for that.
     let Some(mount) = found else { return Ok(Flushed::default()) };
     let Status { mounts: mut before, silent_mounts } = listed(&mount)?;
@@ -144,22 +144,20 @@ pub(crate) fn all_mounts(node: &State, run: &Run, limit: Duration) -> Outcome<Fl
     let flushed = probe::fsync(&mount, limit, |waited| {
         if waited >= told + PROGRESS {
             told = waited;
-            say(format_args!("waiting for all mounts to write out what they have ({} s)", waited.as_secs()));
+            say(format_args!("waiting for all mounts to flush their writes ({} s)", waited.as_secs()));
         }
     });
     match flushed.map_err(|error| Failure::at("flush", &mount, &error))? {
         Answer::Fuse | Answer::Other => {}
         Answer::Error(errno) => {
             complain(format_args!(
-                "not all that programs wrote could be flushed: {errno}; see {}/sys/events",
+                "some writes could not be flushed: {errno}; see {}/sys/events",
                 mount.display()
             ));
         }
         Answer::Silence => {
             let limit = limit.as_secs();
-            return Err(Failure::new(format!(
-                "not all mounts have written out what they have within {limit} s"
-            )));
+            return Err(Failure::new(format!("some mounts did not flush their writes within {limit} s")));
         }
     }
     let members = nodes::cluster(node)?.members;

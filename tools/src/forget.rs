@@ -13,8 +13,8 @@ use serde_json::Value;
 use std::io::IsTerminal as _;
 use std::net::{IpAddr, ToSocketAddrs as _};
 
-const NEW_KEY: &str =
-    "the cluster has a new signing key; a machine that has not come since it was upgraded needs a new token";
+const NEW_KEY: &str = "the cluster has a new signing key; any machine that has not connected since it was upgraded must \
+     join again with a new token";
 
 pub(crate) fn run(args: &cli::Forget) -> Outcome {
     let node = State::of_node(&args.place)?;
@@ -42,9 +42,9 @@ pub(crate) fn run(args: &cli::Forget) -> Outcome {
     if let Leaver::Node(_) = leaver {
         // The next daemon goes by the new list of nodes, and has a key of its own that nobody else knows.
         upgrade::replace(&first, Without::Anybody).map_err(|mut failure| {
-            failure
-                .line
-                .push_str("; until then this machine proves itself by a key that the other one may know");
+            failure.line.push_str(
+                "; until the daemon is replaced, this machine uses a key that the removed machine may know",
+            );
             failure
         })?;
         say(NEW_KEY);
@@ -72,7 +72,7 @@ fn ask_leader(args: &cli::Forget, state: &State, joined: &Joined) -> Outcome {
 
 fn tell(args: &cli::Forget, host: &str, state: &State, leaver: Leaver) -> Outcome<()> {
     forget(host, &state.path, leaver).map_err(|error| Failure::new(format!("{}: {error}", args.machine)))?;
-    say(format_args!("{} is let in no more", args.machine));
+    say(format_args!("{} was removed from the cluster and can no longer connect", args.machine));
     Ok(())
 }
 
@@ -90,8 +90,10 @@ fn nodes_on(status: &Value, host: &str) -> Vec<u16> {
 fn loss_without(status: &Value, id: NodeId) -> Option<String> {
     nodes(status).find(|node| node["id"] == id.0).filter(|node| node["spare"] != true)?;
     Some(match status["lost_stripes"].as_u64().unwrap_or_default() {
-        0 => format!("node {} may have shards of files that the others lack", id.0),
-        lost => format!("{lost} stripes of files cannot be read now, and may be whole with node {}", id.0),
+        0 => format!("node {} may hold shards that exist on no other node", id.0),
+        lost => {
+            format!("{lost} stripes cannot be read now, and may become readable if node {} returns", id.0)
+        }
     })
 }
 
@@ -103,13 +105,15 @@ fn find(said: &str, named: &[u16], cluster: &Cluster) -> Outcome<Leaver> {
         _ if number.is_some() => number,
         [] => None,
         all if all.iter().all(is_here) => {
-            return Err(Failure::new(format!("{said} is this machine, which the cluster cannot forget")));
+            return Err(Failure::new(format!(
+                "{said} is this machine, which cannot remove itself from the cluster"
+            )));
         }
         [one] => Some(*one),
         several => {
             let names: Vec<_> = several.iter().map(|id| NodeId(*id).name()).collect();
             return Err(Failure::new(format!(
-                "{said} is the name of several nodes' machines: say which, {}",
+                "several nodes have the host name {said}; specify {}",
                 names.join(" or ")
             )));
         }
@@ -126,13 +130,13 @@ fn find(said: &str, named: &[u16], cluster: &Cluster) -> Outcome<Leaver> {
     }
     let number = number.ok_or_else(|| {
         Failure::new(format!(
-            "{said:?} is no machine: say its node, as node-3, or an address; kos status has both"
+            "unknown machine {said:?}; give a node name such as node-3 or an address, as shown by `kos status`"
         ))
     })?;
     match cluster.members.iter().find(|member| member.id == number) {
-        Some(here) if here.state.is_some() => {
-            Err(Failure::new(format!("node {number} is on this machine, which the cluster cannot forget")))
-        }
+        Some(here) if here.state.is_some() => Err(Failure::new(format!(
+            "node {number} is on this machine, which cannot remove itself from the cluster"
+        ))),
         _ => Ok(Leaver::Node(NodeId(number))),
     }
 }
@@ -148,11 +152,12 @@ fn refuse_loss(status: &Value, leaver: Leaver, accepts: bool) -> Outcome<()> {
     let Some(loss) = loss_without(status, id).filter(|_| !accepts) else { return Ok(()) };
     cli::complain(&loss);
     let may_answer = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-    if may_answer && cli::confirms(&format!("forget node {} all the same?", id.0)) {
+    if may_answer && cli::confirms(&format!("forget node {} anyway?", id.0)) {
         return Ok(());
     }
     Err(Failure::new(format!(
-        "nothing was done; to move what it has: echo drain > /kos/nodes/{}/ctl; to go on without it: --accept-loss",
+        "nothing was done; run `kos drain {}` to move the node's data first, or add --accept-loss to give \
+         the data up",
         id.name()
     )))
 }
@@ -180,6 +185,6 @@ mod tests {
         assert!(find("").is_err());
         assert_eq!(named("box", &[3]), Ok(Leaver::Node(NodeId(3))));
         assert!(named("box", &[1, 2]).is_err_and(|line| line.contains("is this machine")));
-        assert!(named("box", &[1, 3]).is_err_and(|line| line.contains("say which, node-1 or node-3")));
+        assert!(named("box", &[1, 3]).is_err_and(|line| line.contains("specify node-1 or node-3")));
     }
 }

@@ -15,29 +15,32 @@ const LIMIT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(args: &cli::GoOn) -> Outcome {
-    let state = State::at(&args.state).map_err(|error| Failure::at("find the state", &args.state, &error))?;
+    let state = State::at(&args.state)
+        .map_err(|error| Failure::at("find the data directory", &args.state, &error))?;
     if args.prepare {
         return prepare(args, &state);
     }
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::new(
-            "another machine has taken its place, and only root has a machine join others",
+            "another machine is now the leader, and only root can join this machine to it",
         ));
     }
     // What that starts is to be no child of the mount's process.
     let own = std::env::current_exe();
-    let own = own.map_err(|error| Failure::new(format!("find this program: {error}")))?;
+    let own = own.map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
     let mut prepare = Command::new(&own);
     prepare.args(std::env::args_os().skip(1)).arg("--prepare").stdin(Stdio::null());
     let began = Instant::now();
     while !prepare.status().map_err(|error| Failure::at("run", &own, &error))?.success() {
         if began.elapsed() > LIMIT {
-            return Err(Failure::new("the mount cannot go on: no other machine can be joined"));
+            return Err(Failure::new(
+                "cannot keep the mount running: joining the cluster timed out; see kos status",
+            ));
         }
         thread::sleep(PAUSE);
     }
     let joined = Joined::of(&state)?;
-    joined.ok_or_else(|| Failure::new("this machine belongs to no other one's cluster"))?.take_over(&state)
+    joined.ok_or_else(|| Failure::new("this machine has not joined a cluster"))?.take_over(&state)
 }
 
 fn prepare(args: &cli::GoOn, state: &State) -> Outcome {

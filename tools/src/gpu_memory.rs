@@ -36,12 +36,12 @@ fn has_gpu() -> bool {
 
 /// Have one run that holds so many bytes of each GPU.
 pub(crate) fn start(state: &State, bytes: u64) -> Outcome<()> {
-    let failed = |error: io::Error| Failure::at("hold GPU memory for", &state.path, &error);
+    let failed = |error: io::Error| Failure::at("reserve GPU memory for", &state.path, &error);
     if let Some(&pid) = daemon::gpu_memory(state).map_err(failed)?.first() {
         let has = daemon::option(pid, TIER).and_then(|bytes| bytes.parse::<u64>().ok());
         if let Some(has) = has.filter(|&has| bytes > 0 && has != bytes) {
             say(format_args!(
-                "its tier of GPU memory stays at {} MiB; to change it: kos down, then kos up {TIER} SIZE",
+                "the GPU memory tier stays at {} MiB; to change it, run kos down, then kos up {TIER} SIZE",
                 has >> 20
             ));
         }
@@ -64,7 +64,7 @@ pub(crate) fn start(state: &State, bytes: u64) -> Outcome<()> {
         if ended || began.elapsed() > START_LIMIT {
             // Files are read without it.
             let (what, tail) = (if ended { "ended" } else { "does not answer" }, state.log_tail(log_end));
-            complain(format_args!("the process that holds GPU memory {what}; its log:{tail}"));
+            complain(format_args!("the process that holds GPU memory {what}; the log ends with:{tail}"));
             break;
         }
         thread::sleep(POLL);
@@ -74,7 +74,7 @@ pub(crate) fn start(state: &State, bytes: u64) -> Outcome<()> {
 
 /// End it, and with it what only it held. Answers whether there was one.
 pub(crate) fn stop(state: &State) -> Outcome<bool> {
-    let failed = |error: io::Error| Failure::at("let go of the GPU memory of", &state.path, &error);
+    let failed = |error: io::Error| Failure::at("release the GPU memory of", &state.path, &error);
     let pids = daemon::gpu_memory(state).map_err(failed)?;
     if pids.is_empty() {
         return Ok(false);
@@ -84,12 +84,12 @@ pub(crate) fn stop(state: &State) -> Outcome<bool> {
     while !daemon::gpu_memory(state).map_err(failed)?.is_empty() {
         if began.elapsed() > STOP_LIMIT {
             return Err(Failure::new(format!(
-                "the process that holds GPU memory (pid {}) does not end; see its log",
+                "the process that holds GPU memory (pid {}) did not exit; see the node's log",
                 pids[0]
             )));
         }
         thread::sleep(POLL);
     }
-    say("let go of GPU memory");
+    say("released the GPU memory");
     Ok(true)
 }

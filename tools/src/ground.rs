@@ -27,7 +27,7 @@ enum Found {
 }
 
 fn look(dir: &Path) -> Outcome<Found> {
-    let failed = |error: io::Error| Failure::at("look at the mount directory", dir, &error);
+    let failed = |error: io::Error| Failure::at("access the mount directory", dir, &error);
     let shown = dir.display();
     if let Some(found) = mounts::at(dir).map_err(failed)? {
         if !found.is_kosfs() {
@@ -40,7 +40,8 @@ fn look(dir: &Path) -> Outcome<Found> {
             return Ok(Found::DeadMount);
         }
         return Err(Failure::new(format!(
-            "{shown} is the mount of another kosfs state; choose another directory with --mount, or stop that one first"
+            "{shown} is the mount point of another kosfs node; choose another directory with --mount, or \
+             stop that node first"
         )));
     }
     match names(dir) {
@@ -54,7 +55,7 @@ fn look(dir: &Path) -> Outcome<Found> {
                 .map_err(|error| Failure::at("make the mount directory", dir, &error))
         }
         Err(_) => Err(Failure::new(format!(
-            "the directory above {shown} is missing; make it first, or choose another --mount"
+            "the parent directory of {shown} is missing; create it first, or choose another --mount"
         ))),
     }
 }
@@ -81,8 +82,9 @@ fn in_the_way(dir: &Path, names: Vec<String>, exists: impl Fn(&Path) -> bool) ->
     let aside = (0..).map(beside).find(|aside| !exists(aside)).unwrap_or_else(|| beside(0));
     let word = |path: &Path| shell_word(path.as_os_str());
     format!(
-        "{} is not empty: it holds {}{more}, written while nothing was mounted there. Choose an empty directory with --mount, or type: mv {} {}\n\
-         then start it again; to have them in the mount then: cp -a {} {}",
+        "{} is not empty: it holds {}{more}, written while nothing was mounted there. Choose an empty \
+         directory with --mount, or run: mv {} {}\nThen start kosfs again, and copy the files into the \
+         mount with: cp -a {} {}",
         dir.display(),
         named.join(", "),
         word(dir),
@@ -175,7 +177,8 @@ fn close(node: &State, dir: &Path, below: &File) {
     };
     if let Err(error) = closed() {
         cli::complain(format_args!(
-            "programs may write below the mount, in {}, while it is not there: {error}",
+            "cannot write-protect the mount point {}: {error}; programs can write to the local disk there \
+             while kosfs is not mounted",
             dir.display()
         ));
     }
@@ -200,7 +203,7 @@ fn release(node: &State) -> io::Result<bool> {
     }
     let opened = open(&dir).and_then(|below| Ok(fchmod(below, Mode::from_raw_mode(mode))?));
     if let Err(error) = unless_gone(opened) {
-        say(format_args!("{} still takes no files: {error}", dir.display()));
+        say(format_args!("cannot make the mount point {} writable again: {error}", dir.display()));
     }
     node.forget_closed_mount_dir()?;
     Ok(true)
@@ -213,7 +216,7 @@ fn remove(node: &State) -> io::Result<bool> {
     }
     let removed = open(&dir).and_then(|_below| std::fs::remove_dir(&dir));
     if let Err(error) = unless_gone(removed) {
-        say(format_args!("left the mount directory {}: {error}", dir.display()));
+        say(format_args!("cannot remove the mount directory {}: {error}", dir.display()));
     }
     node.forget_made_mount_dir()?;
     Ok(true)
@@ -248,11 +251,11 @@ mod tests {
     fn what_is_in_the_way_is_named_with_what_to_type() {
         let line = said("/kos", &["a", "b", "c", "d", "mem"], &[]);
         assert!(line.starts_with("/kos is not empty: it holds \"a\", \"b\", \"c\" and 2 more, "), "{line}");
-        assert!(line.contains("type: mv /kos /kos.aside\n"), "{line}");
+        assert!(line.contains("run: mv /kos /kos.aside\n"), "{line}");
         assert!(line.ends_with(": cp -a /kos.aside/mem/. /kos/mem"), "{line}");
         let line = said("/my kos", &["x"], &["/my kos.aside", "/my kos.aside1"]);
         assert!(
-            line.contains("it holds \"x\", ") && line.contains("type: mv '/my kos' '/my kos.aside2'\n"),
+            line.contains("it holds \"x\", ") && line.contains("run: mv '/my kos' '/my kos.aside2'\n"),
             "{line}"
         );
         assert!(line.ends_with(": cp -a '/my kos.aside2/.' '/my kos/mem'"), "{line}");

@@ -33,7 +33,7 @@ pub(crate) fn run(args: &cli::Init) -> Outcome {
     let given = Some(listen.ip()).filter(|ip| !ip.is_unspecified());
     let host = given.or_else(address::own).ok_or_else(|| {
         Failure::new(
-            "this machine has no address that others could reach; say one: kos init --listen ADDRESS",
+            "this machine has no address that other machines can reach; give one with: kos init --listen ADDRESS",
         )
     })?;
     up::run(&args.up)?;
@@ -64,10 +64,11 @@ fn issue(
     let token = token(guest).map_err(|error| Failure::new(error.to_string()))?;
     match args.joins {
         1 => say(
-            "to have another machine belong to it, type there, within a day (for one more machine: kos init again):",
+            "to add a machine, run this command on it within a day (run `kos init` again for each further machine):",
         ),
         joins => say(format_args!(
-            "to have other machines belong to it, type on each, within a day (up to {joins}; kos status says how many are left):"
+            "to add up to {joins} machines, run this command on each within a day (`kos status` shows how \
+             many can still join):"
         )),
     }
     say(format_args!("  sudo kos join {only}{at} {token}"));
@@ -80,7 +81,11 @@ fn rights(mount: &Path, dir: &Path, root: bool) -> Outcome<Rights> {
     let whole = dir.canonicalize().map_err(failed)?;
     let path = whole.strip_prefix(mount).ok().filter(|_| whole.is_dir());
     let path = path.ok_or_else(|| {
-        Failure::new(format!("{} is no directory below {}", dir.display(), mount.display()))
+        Failure::new(format!(
+            "cannot share {}: it is not a directory under {}",
+            dir.display(),
+            mount.display()
+        ))
     })?;
     let ino = std::fs::metadata(&whole).map_err(failed)?.ino();
     Ok(Rights { path: Path::new("/").join(path).display().to_string(), dir: ino, root })
@@ -91,7 +96,10 @@ fn await_listening(node: &State, addr: SocketAddr) -> Outcome<()> {
     while let Err(error) = TcpStream::connect_timeout(&addr, LISTEN_LIMIT) {
         if begun.elapsed() > LISTEN_LIMIT {
             let log = node.log_file();
-            return Err(Failure::new(format!("nobody listens at {addr} ({error}); see {}", log.display())));
+            return Err(Failure::new(format!(
+                "the daemon is not listening on {addr} ({error}); see {}",
+                log.display()
+            )));
         }
         std::thread::sleep(POLL);
     }

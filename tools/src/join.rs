@@ -72,14 +72,16 @@ pub(crate) fn run(args: &cli::Join) -> Outcome {
 
 fn join_cluster(args: &cli::Join) -> Outcome {
     if !rustix::process::geteuid().is_root() {
-        return Err(Failure::new(format!("only root may mount for all; type: {}", cli::sudo_line())));
+        return Err(Failure::new(format!("only root can join a cluster; run: {}", cli::sudo_line())));
     }
     let mut state = State::of_node(&args.place)?;
     let dir = state.path.display().to_string();
     let host = hosts(&args.host).map_err(Failure::new)?;
     if let Some(joined) = Joined::of(&state)? {
         if args.token.is_some() {
-            return Err(Failure::new(format!("{dir} belongs to a cluster already; to mount it: kos up")));
+            return Err(Failure::new(format!(
+                "{dir} already belongs to a cluster; to mount that cluster, run: kos up"
+            )));
         }
         let _lock = state.lock()?;
         rack::put(&state, args.rack.as_deref())?;
@@ -91,18 +93,19 @@ fn join_cluster(args: &cli::Join) -> Outcome {
         if has_node && nodes::cluster(&state)?.listen.is_some() {
             return again(&state, &host, args);
         }
-        let why = "a TOKEN is missing: kos init says it on the first machine";
+        let why = "a TOKEN is missing; to get one, run `kos init` on a machine of the cluster";
         Args::command().error(ErrorKind::MissingRequiredArgument, why).exit();
     };
     if has_node {
         return Err(Failure::new(format!(
-            "{dir} has a node of its own; choose another directory with --state"
+            "{dir} already contains a node; choose another directory with --state"
         )));
     }
     if let [_, other, ..] = &args.place.states[..] {
         let other = shell_word(other.as_os_str());
         return Err(Failure::new(format!(
-            "a machine joins with one directory: leave out --state {other}, and then type kos disk add {other}"
+            "a machine joins with one data directory; omit --state {other}, and after joining run: kos \
+             disk add {other}"
         )));
     }
     let mount = mount_dir(args.mount.as_deref())?;
@@ -127,12 +130,14 @@ fn again(state: &State, host: &str, args: &cli::Join) -> Outcome {
     let _lock = state.lock()?;
     if Daemon::find(state)?.is_some() {
         return Err(Failure::new(format!(
-            "{dir} has a first node itself; if another one leads: kos down, then this"
+            "the node in {dir} is running as a leader; if another machine has replaced it, run `kos down` \
+             and repeat this command"
         )));
     }
     if state.members().is_ok_and(|members| members.len() > 1) {
         return Err(Failure::new(format!(
-            "{dir} is one of several directories, and a machine joins with one: kos down --wipe, then join by a token"
+            "the node in {dir} has several data directories, but a machine joins with only one; delete \
+             the node's data with `kos down --wipe`, then join with a token"
         )));
     }
     nodes::stop(nodes::here(state)?)?;
@@ -145,7 +150,9 @@ fn resolve(hosts: &str) -> Outcome<Vec<SocketAddr>> {
     for host in hosts.split(',') {
         match host.to_socket_addrs().map(|mut addresses| addresses.next()) {
             Ok(Some(addr)) => found.push(addr),
-            Ok(None) => failed = Some(Failure::new(format!("{host}: the name has no address"))),
+            Ok(None) => {
+                failed = Some(Failure::new(format!("{host}: the host name does not resolve to an address")))
+            }
             Err(error) => failed = Some(Failure::new(format!("{host}: {error}"))),
         }
     }
@@ -178,11 +185,13 @@ impl Joined {
     /// This machine had the metadata, and others join it: from now on it is one of them. Another call goes on where this was cut
     /// short.
     pub(crate) fn of_own(state: &State, mount: PathBuf) -> Outcome<Self> {
-        let failed = |error: io::Error| Failure::at("make one of a cluster of", &state.path, &error);
-        let listen =
-            nodes::cluster(state)?.listen.ok_or_else(|| Failure::new("no other machine joins it"))?;
+        let failed = |error: io::Error| Failure::at("create a cluster member from", &state.path, &error);
+        let listen = nodes::cluster(state)?
+            .listen
+            .ok_or_else(|| Failure::new("this node does not accept other machines; run `kos init` first"))?;
         let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(address::own);
-        let ip = ip.ok_or_else(|| Failure::new("this machine has no address that others could reach"))?;
+        let ip =
+            ip.ok_or_else(|| Failure::new("this machine has no address that other machines can reach"))?;
         // Those that joined know it.
         let addr = SocketAddr::new(ip, listen.port());
         let mut copy = State::at(&state.path.join(site::COPY)).map_err(failed)?;
@@ -266,7 +275,7 @@ impl Joined {
         nodes::stop(self.node(state))?;
         let joined = Self { addr: Some(address::free(None, ip)?), ..self };
         joined.write(state).map_err(|error| Failure::at("write to", &state.path, &error))?;
-        say(format_args!("this machine is at {ip} now"));
+        say(format_args!("this machine's address is now {ip}"));
         Ok(joined)
     }
 
@@ -309,8 +318,9 @@ impl Joined {
                 })?;
                 ground.covered(state, &self.mount);
                 self.work(state)?;
-                let kept = self.node.map(|_| format!(" (data for it in {})", state.path.display()));
-                say(format_args!("{dir} shows the cluster of {host}{}", kept.unwrap_or_default()));
+                let kept =
+                    self.node.map(|_| format!(" (this machine stores data in {})", state.path.display()));
+                say(format_args!("mounted the cluster of {host} at {dir}{}", kept.unwrap_or_default()));
             }
         }
         Ok(Exit::Done)
@@ -336,10 +346,10 @@ impl Joined {
             remarks.push(why);
         } else if mounted != Some(true) {
             let what = if mounted.is_some() { "does not answer" } else { "is not mounted" };
-            remarks.push(format!("{} {what}; start it: kos up", self.mount.display()));
+            remarks.push(format!("{} {what}; run: kos up", self.mount.display()));
         }
         if !runs {
-            remarks.push("the node of this machine does not run; start it: kos up".to_owned());
+            remarks.push("the node on this machine is not running; run: kos up".to_owned());
         }
         remarks.extend(self.without_jobs(state)?);
         let set_aside = crate::status::written(state).and_then(|mut own| own.remove("set_aside"));
@@ -348,7 +358,8 @@ impl Joined {
         remarks.extend(rejoin::old(state)?.iter().map(|old| {
             let word = shell_word(old.as_os_str());
             format!(
-                "it was the first machine once; when all is well, what it had then can go: sudo rm -r {word}"
+                "this machine still has old data from when it was the leader; once you have checked your \
+                 files, delete it with: sudo rm -r {word}"
             )
         }));
         let health = match (mounted, runs) {
@@ -365,9 +376,9 @@ impl Joined {
                 let (dir, listen) = (shell_word(first.path.as_os_str()), nodes::cluster(&first)?.listen);
                 let at = self.addr.zip(listen).map(|(own, listen)| SocketAddr::new(own.ip(), listen.port()));
                 let at = at.map_or_else(String::new, |at| format!(", at {at}"));
-                format!("it has the first node of its cluster{at}: kos status --state {dir} says how that is")
+                format!("this machine runs the cluster's leader{at}; for the leader's status, run: kos status --state {dir}")
             }
-            None => format!("it belongs to the cluster of {}", self.first(state)),
+            None => format!("this machine belongs to the cluster of {}", self.first(state)),
         });
         Ok(Standing { health, mounted, remarks })
     }
@@ -383,12 +394,12 @@ impl Joined {
             Some(first) => {
                 let dir = shell_word(first.path.as_os_str());
                 format!(
-                    "the first node of this machine's cluster has a state of its own: kos {command} --state {dir}"
+                    "the leader on this machine has its own data directory; run: kos {command} --state {dir}"
                 )
             }
             None => {
                 let first = self.first(state);
-                format!("this machine belongs to the cluster of {first}: type kos {command} there")
+                format!("this machine belongs to the cluster of {first}; run `kos {command}` on that machine")
             }
         }))
     }

@@ -119,10 +119,10 @@ impl MountServer {
                 }
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 Err(_) if ends_within(&self.handle, POLL)? => {
-                    return Ok(Some("its process has ended".to_owned()));
+                    return Ok(Some("the mount process has exited".to_owned()));
                 }
                 Err(_) if Instant::now() > until => {
-                    return Ok(Some("its process does not answer".to_owned()));
+                    return Ok(Some("the mount process does not answer".to_owned()));
                 }
                 Err(_) => {}
             }
@@ -140,7 +140,9 @@ pub(crate) fn upgrade(state: &State, program: &Path) -> io::Result<Vec<(PathBuf,
     }
     let until = Instant::now() + UPGRADE_LIMIT;
     let answer = |server: MountServer| server.await_answer(state, until).map(|why| (server.dir, why));
-    let stays = |server: MountServer| Ok((server.dir, Some("its program cannot hand it over".to_owned())));
+    let stays = |server: MountServer| {
+        Ok((server.dir, Some("the mount process is too old to be replaced while it runs".to_owned())))
+    };
     let answers = asked.into_iter().map(answer).chain(earlier.into_iter().map(stays)).collect();
     state.remove(NEXT_MOUNT).and(answers)
 }

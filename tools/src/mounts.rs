@@ -147,7 +147,7 @@ fn settle_parent(path: &Path) -> io::Result<PathBuf> {
 
 /// Detaches a kosfs mount; anything else is refused.
 pub(crate) fn detach(mount: &Mount) -> io::Result<()> {
-    assert!(mount.is_kosfs(), "only kosfs mounts are ever unmounted");
+    assert!(mount.is_kosfs(), "refusing to unmount a filesystem that is not kosfs");
     kos_fuse::detach_dead(&mount.point)
 }
 

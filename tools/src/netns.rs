@@ -16,7 +16,7 @@ const FIRST: u8 = 247;
 /// Where `ip` keeps namespaces.
 const DIR: &str = "/run/netns";
 const MAKE: &str = r#"
-command -v ip >/dev/null || { echo "there is no ip; install iproute2" >&2; exit 1; }
+command -v ip >/dev/null || { echo "the ip command is missing; install iproute2" >&2; exit 1; }
 if ip link show "$1" >/dev/null 2>&1; then exit; fi
 taken=$(ip route show root 247.0.0.0/8 match "$3")
 [ -z "$taken" ] || { echo "this machine has another route to $3: $taken" >&2; exit 1; }
@@ -45,14 +45,19 @@ pub(crate) fn network(members: &[Member], wanted: bool) -> Outcome<Option<Ipv4Ad
         return Ok(known);
     }
     if here.is_some() {
-        return Err(Failure::new("its nodes have no namespaces, and get none later: leave --netns out"));
+        return Err(Failure::new(
+            "the existing nodes were created without network namespaces, which cannot be added later; omit --netns",
+        ));
     }
     if !rustix::process::geteuid().is_root() {
-        return Err(Failure::new(format!("only root may make namespaces; type: {}", cli::sudo_line())));
+        return Err(Failure::new(format!(
+            "only root can create network namespaces; run: {}",
+            cli::sudo_line()
+        )));
     }
     let mut bytes = [0; 2];
     getrandom(&mut bytes, GetRandomFlags::empty())
-        .map_err(|errno| Failure::new(format!("no random numbers: {errno}")))?;
+        .map_err(|errno| Failure::new(format!("cannot get random numbers: {errno}")))?;
     let own = Ipv4Addr::new(FIRST, bytes[0], bytes[1], 1);
     // Whether one can be made must be known before nodes depend on it for good. No cluster has a node 0.
     let tried = SocketAddr::from((node(own, 0), 0));
@@ -124,6 +129,6 @@ mod tests {
         let network = |members: &[Member], wanted| network(members, wanted).map_err(|failure| failure.line);
         assert_eq!(network(&[member("10.0.0.1:4", None), own], false), Ok(known));
         assert_eq!(network(&[], false), Ok(None));
-        assert!(network(&[plain], true).is_err_and(|line| line.contains("leave --netns out")));
+        assert!(network(&[plain], true).is_err_and(|line| line.contains("omit --netns")));
     }
 }

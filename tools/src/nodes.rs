@@ -54,7 +54,8 @@ pub(crate) fn take(first: &State, wanted: u32, in_namespaces: bool) -> Outcome<(
     let there = cluster.members.len() as u32 + 1;
     if wanted > 1 && wanted < there {
         return Err(Failure::new(format!(
-            "{} has {there} nodes, and none can leave yet: leave --nodes out, or say --nodes {there} or more",
+            "{} has {there} nodes, and --nodes cannot reduce that number; omit --nodes, or use --nodes \
+             {there} or more",
             first.path.display()
         )));
     }
@@ -127,7 +128,10 @@ fn await_start(
         if ended || begun.elapsed() > START_LIMIT {
             let what = if ended { "ended" } else { "does not answer" };
             let (id, log, tail) = (member.id, state.log_file(), state.log_tail(log_end));
-            return Err(Failure::new(format!("node {id} {what}; its log, {}:{tail}", log.display())));
+            return Err(Failure::new(format!(
+                "node {id} {what}; the log {} ends with:{tail}",
+                log.display()
+            )));
         }
         std::thread::sleep(POLL);
     }
@@ -181,7 +185,7 @@ fn end(nodes: &[(u16, State, Daemon)], how: Signal) -> Outcome<()> {
             if patience.is_over(|| Some(daemon.pid)) {
                 let (limit, log) = (begun.elapsed().as_secs(), state.log_file());
                 return Err(Failure::new(format!(
-                    "node {id} (pid {}) does not end within {limit} s; wait with kos down; see {}",
+                    "node {id} (pid {}) did not exit within {limit} s; run `kos down` again to keep waiting; see {}",
                     daemon.pid,
                     log.display()
                 )));

@@ -65,7 +65,7 @@ impl Patience {
             self.see(moved(&io.and_then(Result::ok).unwrap_or_default()));
             let left = self.limit.saturating_sub(self.since.elapsed()) + LOOK;
             if let Err(error) = tell(&format!("EXTEND_TIMEOUT_USEC={}", left.as_micros())) {
-                cli::complain(format_args!("cannot tell the service manager that this goes on: {error}"));
+                cli::complain(format_args!("cannot ask the service manager for more time: {error}"));
             }
         }
         self.since.elapsed() > self.limit

@@ -7,8 +7,11 @@ use crate::state::State;
 /// Reads what a rack is called.
 pub(crate) fn parse(text: &str) -> Result<String, String> {
     let name = text.trim();
-    let wrong =
-        || format!("{text:?} is no rack; write up to 63 letters, digits, - _ . or /, as R3 or hall-2/R3");
+    let wrong = || {
+        format!(
+            "{text:?} is not a valid rack name; use up to 63 letters, digits, - _ . or /, such as R3 or hall-2/R3"
+        )
+    };
     if name.is_empty() || kos_rpc::is_rack(name) { Ok(name.to_owned()) } else { Err(wrong()) }
 }
 
@@ -19,7 +22,7 @@ pub(crate) fn put(state: &State, name: Option<&str>) -> Outcome<()> {
     };
     kos_rpc::put_in_rack(&state.path, name).map_err(|error| Failure::at("write to", &state.path, &error))?;
     if Daemon::find_store(state)?.or(Daemon::find(state)?).is_some() {
-        say("its rack counts from the next start of its node on: kos down, then kos up");
+        say("the new rack takes effect when the node restarts; run kos down, then kos up");
     }
     Ok(())
 }
@@ -35,7 +38,7 @@ mod tests {
         }
         assert_eq!(parse(" R3 ").as_deref(), Ok("R3"));
         for wrong in ["R 3", "R3,R4", "a\nb", &"r".repeat(64)] {
-            assert!(parse(wrong).is_err_and(|said| said.contains("is no rack")), "{wrong}");
+            assert!(parse(wrong).is_err_and(|said| said.contains("is not a valid rack name")), "{wrong}");
         }
     }
 }

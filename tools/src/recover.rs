@@ -22,7 +22,7 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
     let state = State::of_node(&args.place)?;
     let joined = if state.condition()? == Condition::Ours { Joined::of(&state)? } else { None };
     let joined = joined.filter(Joined::keeps_data).ok_or_else(|| {
-        let what = "keeps no data for another machine: there is nothing to recover";
+        let what = "does not store data for a cluster of several machines, so there is nothing to recover";
         Failure::new(format!("{} {what}", state.path.display()))
     })?;
     let _lock = state.lock()?;
@@ -56,14 +56,14 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
         joined.stop_node(&state)?;
         copy.write(WANTED, b"").map_err(|error| Failure::at("write to", &copy.path, &error))?;
         joined.start_node(&state)?;
-        await_start(&state, "this machine does not lead", || Ok(copy.path.join(LEADS).exists()))?;
-        say("this machine leads now; the others that keep data follow by themselves");
+        await_start(&state, "this machine did not become the leader", || Ok(copy.path.join(LEADS).exists()))?;
+        say("this machine is now the leader; the other machines that store data reconnect automatically");
         return Ok(Exit::Done);
     }
     joined.start_node(&state)?;
     copy.write(WANTED, b"").map_err(|error| Failure::at("write to", &copy.path, &error))?;
     await_first(&copy)?;
-    say("this machine has the first node now; the others that keep data follow by themselves");
+    say("this machine is now the leader; the other machines that store data reconnect automatically");
     Ok(Exit::Done)
 }
 
@@ -102,7 +102,7 @@ pub(crate) fn keeps_record(state: &State) -> bool {
 
 /// Wait until it serves: the node of this machine starts it.
 pub(crate) fn await_first(first: &State) -> Outcome<()> {
-    await_start(first, "no first node has begun here", || {
+    await_start(first, "the leader on this machine did not start", || {
         // Where another machine has taken its place none begins.
         Ok(first.path.join(REPLACED).exists()
             || nodes::cluster(first)?.listen.is_none()
@@ -116,7 +116,7 @@ fn await_start(state: &State, missing: &str, has_begun: impl Fn() -> Outcome<boo
     while !has_begun()? {
         if began.elapsed() > START_LIMIT {
             let (log, tail) = (state.log_file(), state.log_tail(0));
-            return Err(Failure::new(format!("{missing}; its log, {}:{tail}", log.display())));
+            return Err(Failure::new(format!("{missing}; the log {} ends with:{tail}", log.display())));
         }
         std::thread::sleep(POLL);
     }
@@ -128,7 +128,9 @@ fn refuse_living(state: &State, host: &str) -> Outcome<()> {
     let first = Identity::of(&state.path).and_then(|identity| Address::machine(host, identity));
     let first = first.map_err(|error| Failure::new(error.to_string()))?;
     if (0..TRIES).any(|_| first.answers()) {
-        return Err(Failure::new(format!("the first machine answers ({host}): there is nothing to recover")));
+        return Err(Failure::new(format!(
+            "the leader is responding ({host}), so there is nothing to recover"
+        )));
     }
     Ok(())
 }
@@ -142,6 +144,6 @@ fn look_at_copy(state: &State, copy: &State) -> Outcome<()> {
     if epochs.is_some_and(|epochs| epochs["unfinished"] == false) && copy.path.join(SITE).exists() {
         return Ok(());
     }
-    let what = "has no whole copy of the metadata: try it on the other machines that keep data";
+    let what = "has no complete metadata replica; run `kos recover` on another machine that stores data";
     Err(Failure::new(format!("{} {what}", state.path.display())))
 }

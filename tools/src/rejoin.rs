@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// Said where the first node is not found.
-pub(crate) const ELSEWHERE: &str = "; where the first node has moved, say its address: kos join ADDRESS:PORT";
+pub(crate) const ELSEWHERE: &str = "; if the leader has a new address, run: kos join ADDRESS:PORT";
 /// What the new node begins with, until all of it is in place.
 const NEW: &str = "joins-again";
 /// How directories begin that have what the machine had before it was this node.
@@ -46,7 +46,7 @@ pub(crate) fn at(state: &State, mount: &Path, known: &[SocketAddr]) -> Outcome<J
     let (first, node, seen_as) = join_again(&state.path, &new, known).map_err(|error| {
         let advice = if known.is_empty() { ELSEWHERE } else { "" };
         Failure::new(format!(
-            "another machine has taken its place as the first one, and cannot be joined: {error}{advice}"
+            "another machine is now the leader, and this machine cannot join it: {error}{advice}"
         ))
     })?;
     let joined = Joined::again(first, mount.to_owned(), node, seen_as)?;
@@ -54,7 +54,7 @@ pub(crate) fn at(state: &State, mount: &Path, known: &[SocketAddr]) -> Outcome<J
         .and_then(|new| joined.write(&new))
         .map_err(|error| Failure::at("write to", &new, &error))?;
     finish(state)?;
-    say(format_args!("{first} has the first node now: this machine joins it, as node {}", node.0));
+    say(format_args!("{first} is now the leader; this machine joins it as node {}", node.0));
     Ok(joined)
 }
 
@@ -76,7 +76,7 @@ fn finish(state: &State) -> Outcome<()> {
     }
     give_memory_back(state)?;
     let old = state.path.join(format!("{BEFORE}{}", joined.number()));
-    replace(&state.path, &new, &old).map_err(|error| Failure::at("make a node of", &state.path, &error))
+    replace(&state.path, &new, &old).map_err(|error| Failure::at("set up a node in", &state.path, &error))
 }
 
 fn replace(state: &Path, new: &Path, old: &Path) -> io::Result<()> {

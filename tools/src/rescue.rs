@@ -21,13 +21,13 @@ pub(crate) fn run(args: &cli::Rescue) -> Outcome {
         std::fs::read_dir(&state.path).map_err(|error| Failure::at("read", &state.path, &error))?;
         if to.path.starts_with(&state.path) {
             return Err(Failure::new(
-                "--to lies in a state directory, where nothing is changed: name another place",
+                "--to is inside a data directory, which `kos rescue` never changes; choose another destination",
             ));
         }
         if !may_run && Daemon::find(&state)?.or(Daemon::find_store(&state)?).is_some() {
             let (dir, word) = (state.path.display(), shell_word(state.path.as_os_str()));
             return Err(Failure::new(format!(
-                "a node runs on {dir}: copy from its mount, or stop it: kos down --state {word}"
+                "a node is running in {dir}; copy the files from its mount, or stop it with: kos down --state {word}"
             )));
         }
     }

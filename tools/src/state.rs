@@ -79,7 +79,7 @@ impl State {
 
     /// What the directory is; one with somebody else's files is refused by name.
     pub(crate) fn condition(&self) -> Outcome<Condition> {
-        let failed = |error: io::Error| Failure::at("read the state directory", &self.path, &error);
+        let failed = |error: io::Error| Failure::at("read the data directory", &self.path, &error);
         let entries = match std::fs::read_dir(&self.path) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Condition::Missing),
@@ -90,7 +90,8 @@ impl State {
             Ok(text) => {
                 let (dir, text) = (self.path.display(), text.trim_end());
                 return Err(Failure::new(format!(
-                    "{dir} says {text:?}, which this version cannot read; use the one that wrote it"
+                    "{dir} has the format {text:?}, which this version cannot read; use the kosfs version \
+                     that wrote it"
                 )));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -106,7 +107,8 @@ impl State {
                     return self.condition();
                 }
                 return Err(Failure::new(format!(
-                    "{} is not empty and no kosfs state (it holds {name:?}); choose an empty directory with --state",
+                    "{} is not empty and is not a kosfs data directory (it holds {name:?}); choose an \
+                     empty directory with --state",
                     self.path.display()
                 )));
             }
@@ -120,7 +122,7 @@ impl State {
             self.path = self.path.canonicalize()?;
             self.write(MARKER, MARKER_TEXT.as_bytes())
         });
-        made.map_err(|error| Failure::at("make the state directory", &self.path, &error))
+        made.map_err(|error| Failure::at("create the data directory", &self.path, &error))
     }
 
     /// Writes a small file so that it is there, whole, after a power cut.
@@ -164,14 +166,14 @@ impl State {
                 Err(TryLockError::WouldBlock) if start.elapsed() < LOCK_WAIT => {}
                 Err(TryLockError::WouldBlock) => {
                     return Err(Failure::new(format!(
-                        "another kos holds {}; wait for it to end",
+                        "another kos command has locked {}; wait for it to finish",
                         path.display()
                     )));
                 }
                 Err(TryLockError::Error(error)) => return Err(failed(error)),
             }
             if !told && start.elapsed() > Duration::from_secs(1) {
-                crate::cli::say("waiting for another kos up or down to end");
+                crate::cli::say("waiting for another `kos up` or `kos down` to finish");
                 told = true;
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -326,7 +328,7 @@ mod tests {
     fn a_directory_of_somebody_else_is_refused_by_name() {
         let Ok(state) = State::at(Path::new("/proc/self")) else { panic!("no /proc/self") };
         let Err(failure) = state.condition() else { panic!("taken as ours") };
-        assert!(failure.line.contains("is not empty and no kosfs state"), "{}", failure.line);
+        assert!(failure.line.contains("is not empty and is not a kosfs data directory"), "{}", failure.line);
         let Ok(missing) = State::at(Path::new("/no-such-dir/kosfs")) else { panic!("no path") };
         assert!(matches!(missing.condition(), Ok(Condition::Missing)));
     }

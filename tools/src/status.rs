@@ -76,7 +76,9 @@ fn add_gpus(report: &mut Report, node: &State) {
             report.body.insert("gpus".to_owned(), gpus.into_iter().map(one).collect());
         }
         Err(error) => {
-            report.remarks.push(format!("nobody holds GPU memory any more ({error}); start it: kos up"));
+            report
+                .remarks
+                .push(format!("the process that holds GPU memory is not running ({error}); run: kos up"));
             report.body.insert("remarks".to_owned(), report.remarks.clone().into());
         }
     }
@@ -96,8 +98,12 @@ fn of_mount(mount: &Path) -> Option<Report> {
 
 /// What whoever leads says below a mount, if that answers.
 pub(crate) fn of_cluster(mount: &Path) -> Outcome<Map<String, Value>> {
-    let silent =
-        || Failure::new(format!("{} does not say how the cluster is; see kos status", mount.display()));
+    let silent = || {
+        Failure::new(format!(
+            "cannot read the cluster's status from the mount {}; see kos status",
+            mount.display()
+        ))
+    };
     of_mount(mount).map(|report| report.body).ok_or_else(silent)
 }
 
@@ -181,7 +187,7 @@ fn of_living(node: &State, daemon: &Daemon) -> io::Result<Report> {
     } else if std::fs::metadata(&path)?.modified()?.elapsed().is_ok_and(|age| age > AGE_MAX) {
         let (pid, limit) = (daemon.pid, AGE_MAX.as_secs());
         remarks.push(format!(
-            "fabricd (pid {pid}) has not said how it is for more than {limit} s; it hangs or is stopped"
+            "fabricd (pid {pid}) has not updated its status for more than {limit} s; it hangs or is stopped"
         ));
     }
     if let Some(run) = &daemon.run {
@@ -245,7 +251,7 @@ fn of_joined(state: &State, joined: &Joined) -> Outcome<Report> {
         }
         Ok(Some(None)) => {
             health = "degraded";
-            remarks.push("the first node does not say how the cluster is".to_owned());
+            remarks.push("the leader did not report the cluster's status".to_owned());
         }
         Ok(None) => {}
     }
@@ -263,14 +269,16 @@ fn of_joined(state: &State, joined: &Joined) -> Outcome<Report> {
 
 fn of_stopped(node: &State) -> io::Result<Report> {
     let mut body = blank("down");
-    let mut remarks = vec![format!("no daemon serves {}; start one: kos up", node.path.display())];
+    let mut remarks = vec![format!("no daemon uses {}; to start one, run: kos up", node.path.display())];
     if let Some(run) = node.run()? {
         let dir = mounts::resolve(&run.mount)?;
         let mount = mounts::at(&dir)?.filter(mounts::Mount::is_kosfs);
         if let Some(mount) = mount.filter(|_| probe::statfs(&dir, PROBE_LIMIT).is_ok_and(Answer::is_dead)) {
             let dead = json!({ "dir": dir.to_string_lossy(), "source": mount.source, "pid": null, "state": "stale" });
             body.insert("mounts".to_owned(), json!([dead]));
-            remarks.push("the daemon died and left a dead mount; kos up and kos down remove it".to_owned());
+            remarks.push(
+                "the daemon died and left a dead mount; run `kos up` or `kos down` to remove it".to_owned(),
+            );
         }
     }
     body.insert("remarks".to_owned(), remarks.clone().into());
@@ -302,16 +310,16 @@ fn as_text(body: &Value, remarks: &[String]) -> String {
     }
     if let Some(count) = body["nodes_may_fail"].as_u64() {
         let which = if body["leader_may_fail"] == true {
-            "nodes, the leader too,"
+            "of the nodes (leader included)"
         } else {
-            "nodes beside the leader"
+            "of the nodes (leader excluded)"
         };
-        lines.push(format!("spare    {count} {which} may fail now without a loss"));
+        lines.push(format!("spare    {count} {which} can fail without data loss"));
     }
     let copies = body["nodes"].as_array().into_iter().flatten().filter(|node| node["copy"].is_string());
     let copies: Vec<_> = copies.map(|node| format!("{} {}", node["id"], word(&node["copy"]))).collect();
     if !copies.is_empty() {
-        lines.push(format!("copies   of the metadata on node {}", copies.join(", ")));
+        lines.push(format!("copies   metadata replicas on node {}", copies.join(", ")));
     }
     for worker in body["workers"].as_array().into_iter().flatten() {
         let [name, pid, state, busy, slots] =
@@ -326,15 +334,15 @@ fn as_text(body: &Value, remarks: &[String]) -> String {
         let [free, total, used, ram] =
             ["bytes_free", "bytes_total", "ram_bytes_used", "ram_bytes_total"].map(gib);
         lines.push(format!(
-            "space    {free} of {total} GiB free; {used} of {ram} GiB of the memory tier taken"
+            "space    {free} of {total} GiB free; {used} of {ram} GiB of the memory tier used"
         ));
     }
     for gpu in body["gpus"].as_array().into_iter().flatten() {
         let [used, total] =
             ["bytes_used", "bytes_total"].map(|key| gpu[key].as_u64().unwrap_or_default() >> 20);
-        let drained = if gpu["drained"] == true { "; it takes no more" } else { "" };
+        let drained = if gpu["drained"] == true { "; drained, accepts no new files" } else { "" };
         let [number, files] = ["gpu", "files"].map(|key| word(&gpu[key]));
-        lines.push(format!("gpu      {number}  {used} of {total} MiB taken by {files} files{drained}"));
+        lines.push(format!("gpu      {number}  {used} of {total} MiB used by {files} files{drained}"));
     }
     if body["health"] != "down" {
         let [leader, pid, replicas, spread] =
@@ -425,7 +433,7 @@ mod tests {
         assert_eq!(
             text,
             "health   ok\nmount    /kos  up  (source kosfs, pid 7)\nnode     1  up  (box, rack R3, local, pid 7)\n\
-             space    2.5 of 8.0 GiB free; 0.0 of 1.0 GiB of the memory tier taken\n\
+             space    2.5 of 8.0 GiB free; 0.0 of 1.0 GiB of the memory tier used\n\
              leader   1  (pid 7)\nstripes  0 under-replicated, 0 under-spread\nnote     hello"
         );
     }

@@ -36,7 +36,9 @@ fn mount_of(args: &cli::Sync) -> Outcome<(State, PathBuf)> {
     };
     let Some(run) = daemon.and_then(|daemon| daemon.run) else {
         let dir = node.path.display();
-        return Err(Failure::not_running(format!("not running: nothing to sync in {dir}; start it: kos up")));
+        return Err(Failure::not_running(format!(
+            "not running: nothing to sync in {dir}; to start kosfs, run: kos up"
+        )));
     };
     Ok((node, run.mount))
 }
@@ -81,7 +83,7 @@ fn sync(mount: &Path, node: Option<&State>) -> Outcome {
             say(format_args!("all data written to {shown} is flushed and synced"));
             Ok(Exit::Done)
         }
-        Answer::Other => Err(Failure::new(format!("{shown} was unmounted meanwhile; see kos status"))),
+        Answer::Other => Err(Failure::new(format!("{shown} was unmounted during the sync; see kos status"))),
         Answer::Error(errno) => {
             let log = node.map_or_else(String::new, |node| format!("; see {}", node.log_file().display()));
             let lost = discarded_writes(&dir);

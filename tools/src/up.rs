@@ -53,7 +53,7 @@ pub(crate) fn run(args: &cli::Up) -> Outcome {
     }
     // The node runs all the same: whoever waits for the news will say that it did not come.
     if let Err(error) = notify::ready(&node) {
-        cli::complain(format_args!("cannot tell the service manager that the node is ready: {error}"));
+        cli::complain(format_args!("cannot notify the service manager that the node is ready: {error}"));
     }
     Ok(done)
 }
@@ -69,7 +69,9 @@ fn up(args: &cli::Up) -> Outcome {
     rejoin::resume(&states[0])?;
     if Joined::of(&states[0])?.is_some() {
         if args.from_backup {
-            return Err(Failure::new("this machine is one of several; type: kos recover --from-backup"));
+            return Err(Failure::new(
+                "this machine is a member of a cluster; to restore a backup, run: kos recover --from-backup",
+            ));
         }
         rack::put(&states[0], args.rack.as_deref())?;
         failure_timeout::put(&states[0], args.failure_timeout)?;
@@ -88,7 +90,9 @@ fn up(args: &cli::Up) -> Outcome {
     let members = nodes::cluster(node)?.members.len();
     let daemon = Daemon::find(node)?;
     if daemon.is_some() && args.nodes > members as u32 + 1 {
-        return Err(Failure::new("it runs with fewer nodes; to add some: kos down, then kos up --nodes N"));
+        return Err(Failure::new(
+            "kosfs is already running with fewer nodes; to add nodes, run kos down, then kos up --nodes N",
+        ));
     }
     nodes::take(node, args.nodes, args.netns)?;
     let here = nodes::here(node)?;
@@ -100,13 +104,13 @@ fn up(args: &cli::Up) -> Outcome {
             let has = daemon::option(daemon.pid, "--tier-ram").and_then(|bytes| bytes.parse::<u64>().ok());
             if let Some(has) = has.filter(|&has| args.tier_ram.is_some() && has != tier_ram) {
                 say(format_args!(
-                    "its memory tier stays at {} MiB; to change it: kos down, then kos up --tier-ram SIZE",
+                    "the memory tier stays at {} MiB; to change it, run kos down, then kos up --tier-ram SIZE",
                     has >> 20
                 ));
             }
             if args.agents > 0 {
                 say(format_args!(
-                    "its agents stay as they are; to change them: kos down, then kos up --agents N"
+                    "the number of agents is unchanged; to change it, run kos down, then kos up --agents N"
                 ));
             }
             return Ok(exit);
@@ -151,10 +155,10 @@ fn refuse_without_rights() -> Outcome<()> {
                 )
             }
             io::ErrorKind::PermissionDenied => format!(
-                "/dev/fuse: {error}; type: {}, or let users mount: sudo chmod a+rw /dev/fuse",
+                "/dev/fuse: {error}; run: {}, or let users mount: sudo chmod a+rw /dev/fuse",
                 cli::sudo_line()
             ),
-            _ => format!("/dev/fuse: {error}; the kernel's FUSE module is missing; type: sudo modprobe fuse"),
+            _ => format!("/dev/fuse: {error}; the kernel's FUSE module is missing; run: sudo modprobe fuse"),
         }));
     }
     if is_root {
@@ -172,7 +176,7 @@ pub(crate) fn refuse_overlaps(states: &[State], mount: &Path) -> Outcome<()> {
             if one.starts_with(other) || other.starts_with(one) {
                 let (one, other) = (one.display(), other.display());
                 return Err(Failure::new(format!(
-                    "{one} and {other} lie in one another; choose separate directories"
+                    "{one} and {other} overlap, because one contains the other; choose separate directories"
                 )));
             }
         }
@@ -188,7 +192,8 @@ fn take(states: &mut Vec<State>, mount: &Path) -> Outcome<File> {
         if let Some(first) = states[0].belongs_to()? {
             let (dir, first) = (states[0].path.display(), first.display());
             return Err(Failure::new(format!(
-                "{dir} belongs to the node of {first}; name that first: --state {first}"
+                "{dir} is an additional data directory of the node in {first}; give that directory first: \
+                 --state {first}"
             )));
         }
         // Before the states: another up of them marks them first and mounts then, so that its mount
@@ -273,7 +278,7 @@ fn start(states: &[State], mount: &Path, args: &[OsString]) -> Outcome {
             // What it said is more use than anything said here about leftovers.
             let _cleaned = clean_leftovers(node, Some(mount));
             Err(Failure::new(format!(
-                "fabricd ended ({why}) before {shown} answered; its log, {}:{tail}",
+                "fabricd exited ({why}) before {shown} was mounted; the log {} ends with:{tail}",
                 log.display()
             )))
         }
@@ -281,7 +286,8 @@ fn start(states: &[State], mount: &Path, args: &[OsString]) -> Outcome {
             let (limit, tail) = (begun.elapsed().as_secs(), node.log_tail(log_end));
             let log = log.display();
             Err(Failure::new(format!(
-                "{shown} does not answer after {limit} s; fabricd (pid {pid}) goes on: wait with kos up, stop it with kos down; its log, {log}:{tail}"
+                "{shown} does not answer after {limit} s; fabricd (pid {pid}) is still starting. Run `kos \
+                 up` again to keep waiting, or `kos down` to stop it; the log {log} ends with:{tail}"
             )))
         }
     }
@@ -360,7 +366,7 @@ fn await_mount(
     lives: &mut dyn FnMut() -> bool,
     limit: Duration,
 ) -> Outcome<Waited> {
-    let failed = |error: io::Error| Failure::at("watch the start in", &node.path, &error);
+    let failed = |error: io::Error| Failure::at("monitor the startup of the node in", &node.path, &error);
     let start = Instant::now();
     let mut patience = Patience::new(limit);
     let mut told = Duration::ZERO;
@@ -402,14 +408,16 @@ pub(crate) fn tier_ram(asked: Option<u64>) -> Outcome<u64> {
             cli::complain(remark);
         }
         if bytes > 0 && !rustix::process::geteuid().is_root() {
-            cli::complain("--tier-ram: only root's nodes have a memory tier; all is kept on disk");
+            cli::complain(
+                "--tier-ram: only a node that runs as root has a memory tier; all data is stored on disk",
+            );
         }
         return Ok(bytes);
     }
     let available = memory(&meminfo, "MemAvailable:");
     available
         .map(|bytes| bytes.min(limit) / 4)
-        .ok_or_else(|| Failure::new("cannot tell the available memory; give --tier-ram SIZE"))
+        .ok_or_else(|| Failure::new("cannot determine the available memory; give --tier-ram SIZE"))
 }
 
 /// What a container may have, or a control group of the machine.
@@ -425,11 +433,11 @@ fn group_limit() -> Option<u64> {
 
 fn odd_size(bytes: u64, total: Option<u64>) -> Option<String> {
     match total {
-        _ if (1..1 << 20).contains(&bytes) => {
-            Some(format!("--tier-ram: {bytes} bytes hold nothing; {bytes}M are so many MiB"))
-        }
+        _ if (1..1 << 20).contains(&bytes) => Some(format!(
+            "--tier-ram: {bytes} bytes is too small to hold data; for {bytes} MiB, write {bytes}M"
+        )),
         Some(total) if bytes > total => Some(format!(
-            "--tier-ram: {} MiB are more than the {} MiB of this machine",
+            "--tier-ram: {} MiB is more than the {} MiB of RAM in this machine",
             bytes >> 20,
             total >> 20
         )),
@@ -498,8 +506,11 @@ mod tests {
     #[test]
     fn sizes_that_nobody_means_are_remarked() {
         let said = |bytes| odd_size(bytes, Some(8 << 30)).unwrap_or_default();
-        assert_eq!(said(512), "--tier-ram: 512 bytes hold nothing; 512M are so many MiB");
-        assert_eq!(said(100 << 30), "--tier-ram: 102400 MiB are more than the 8192 MiB of this machine");
+        assert_eq!(said(512), "--tier-ram: 512 bytes is too small to hold data; for 512 MiB, write 512M");
+        assert_eq!(
+            said(100 << 30),
+            "--tier-ram: 102400 MiB is more than the 8192 MiB of RAM in this machine"
+        );
         assert_eq!([0, 1 << 20, 8 << 30].map(said), [""; 3]);
     }
 }

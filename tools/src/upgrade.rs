@@ -54,7 +54,8 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
             None if args.without.is_empty() || recover::keeps_record(&node) => {}
             None => {
                 return Err(Failure::new(
-                    "--without is for the first machine: no other one waits for others",
+                    "--without applies only on the leader, because no other machine waits for mounts \
+                     during an upgrade",
                 ));
             }
         }
@@ -82,18 +83,20 @@ fn allow_restarts(node: &State) -> Outcome<()> {
         return Ok(());
     }
     cli::complain(format_args!(
-        "{count} running jobs start again from their beginning; from then on they outlive an upgrade"
+        "this upgrade restarts {count} running jobs from the beginning; later upgrades will not interrupt jobs"
     ));
     if cli::confirms("upgrade now?") {
         Ok(())
     } else {
-        Err(Failure::new("not upgraded; to wait for a job: kos wait JOB"))
+        Err(Failure::new("not upgraded; to wait for a job, run: kos wait JOB"))
     }
 }
 
 pub(crate) fn not_running(node: &State) -> Failure {
     let dir = node.path.display();
-    Failure::not_running(format!("not running: there is nothing to upgrade in {dir}; start it: kos up"))
+    Failure::not_running(format!(
+        "not running: there is nothing to upgrade in {dir}; to start kosfs, run: kos up"
+    ))
 }
 
 /// Whose mounts need not answer before a daemon is replaced.
@@ -112,7 +115,8 @@ fn refuse_unknown(node: &State, without: &[String]) -> Outcome<()> {
         let is_it = |member: &Member| *name == NodeId(member.id).name() || *name == member.id.to_string();
         if !members.iter().any(is_it) {
             return Err(Failure::new(format!(
-                "--without {name}: there is no such node; kos status lists them, and a machine's address does too"
+                "--without {name}: there is no such node; give a node that `kos status` lists, or a \
+                 machine's IP address"
             )));
         }
     }
@@ -136,7 +140,8 @@ fn flush_all(node: &State, run: &Run, without: Without<'_>) -> Outcome<Flushed> 
     let mounts: Vec<_> = silent.iter().map(ToString::to_string).collect();
     let options: BTreeSet<_> = silent.iter().map(|mount| format!(" --without {}", mount.name())).collect();
     Err(Failure::new(format!(
-        "no answer from {}, and nothing was changed; to go on without what programs there wrote last, type: kos upgrade{}",
+        "no answer from {}, and nothing was changed; to upgrade anyway and risk losing recent writes on \
+         those mounts, run: kos upgrade{}",
         mounts.join(", "),
         options.into_iter().collect::<String>()
     )))
@@ -154,19 +159,21 @@ pub(crate) fn replace(node: &State, without: Without<'_>) -> Outcome<(i32, i32, 
     node.name_upgrade(&program).map_err(failed)?;
     flushed.again().map_err(failed)?;
     daemon::signal(supervisor, node, Signal::HUP)
-        .map_err(|error| Failure::at("ask the supervisor of", &node.path, &error))?;
+        .map_err(|error| Failure::at("signal the supervisor of", &node.path, &error))?;
     let (old, log) = (run.pid, node.log_file());
     let Some(new) = await_next(node, &daemon, run).map_err(failed)? else {
         let (limit, tail) = (LIMIT.as_secs(), node.log_tail(log_end));
         return Err(Failure::new(format!(
-            "fabricd (pid {old}) was not replaced within {limit} s by one that answers; see kos status; its log, {}:{tail}",
+            "fabricd (pid {old}) was not replaced by a working daemon within {limit} s; see kos status; \
+             the log {} ends with:{tail}",
             log.display()
         )));
     };
     if !daemon::is_of(new, &program) {
         let tail = node.log_tail(log_end);
         return Err(Failure::new(format!(
-            "the new program did not come to serve: fabricd (pid {new}) is of the previous one; its log, {}:{tail}",
+            "the new version failed to start, so fabricd (pid {new}) runs the previous version; the log \
+             {} ends with:{tail}",
             log.display()
         )));
     }
@@ -183,12 +190,12 @@ fn supervised(daemon: &Daemon) -> Outcome<(&Run, i32)> {
     };
     let supervisor = daemon.supervisor.ok_or_else(|| {
         Failure::new(format!(
-            "fabricd (pid {pid}) has no supervisor to replace it by; type: kos down; kos up"
+            "cannot upgrade while mounted: fabricd (pid {pid}) has no supervisor; run: kos down; kos up"
         ))
     })?;
     if run.outlives == Some(false) {
         return Err(Failure::new(format!(
-            "the mount of fabricd (pid {pid}) ends with it: to outlive it takes session=dev; type: kos down; kos up"
+            "cannot upgrade while mounted: fabricd (pid {pid}) does not use session=dev; run: kos down; kos up"
         )));
     }
     Ok((run, supervisor))
@@ -213,7 +220,7 @@ fn version_of(program: &Path) -> Outcome<String> {
         stdout.read_to_string(&mut said).map_err(failed)?;
     }
     let version = said.trim().strip_prefix("fabricd ").map(str::to_owned);
-    version.ok_or_else(|| Failure::new(format!("{} does not say its version", program.display())))
+    version.ok_or_else(|| Failure::new(format!("{} did not report its version", program.display())))
 }
 
 /// The next daemon, once its mount answers.

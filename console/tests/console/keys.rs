@@ -138,7 +138,7 @@ fn a_users_own_node_shows_nothing_without_his_login() {
     // In this test's mounts alone users may open the device.
     let own = "mkdir dev; mount -t tmpfs none dev; mknod -m 666 dev/fuse c 10 229; mount --bind dev/fuse /dev/fuse; umount dev; chown ann .";
     expect(Command::new("sh").args(["-ec", own]).current_dir(node.dir.path()));
-    assert!(node.kos("ann", &["up"]).contains("its console is at"));
+    assert!(node.kos("ann", &["up"]).contains("the console is at"));
     for path in [
         "/",
         "/jobs",

@@ -12,7 +12,7 @@ use crate::node::{ADDRESS, Node, OUTSIDE, by, curl, expect, run};
 #[test]
 fn it_comes_and_goes_with_its_node() {
     let node = Node::unstarted();
-    assert!(node.kos("root", &["up"]).contains(&format!("its console is at {ADDRESS}/\n")));
+    assert!(node.kos("root", &["up"]).contains(&format!("the console is at {ADDRESS}/\n")));
     curl(&[], "/").is(200).says("The node is up");
     for user in ["root", "ann"] {
         assert!(node.kos(user, &["status"]).contains(&format!("\nweb      {ADDRESS}/")), "{user}");
@@ -56,7 +56,7 @@ fn a_node_starts_whatever_happens_to_its_console() {
     ] {
         let (code, _, said) = run(node.command("root", "kos").args(["up", "--web", web]));
         assert!(
-            code == Some(0) && said.contains("without its console") && said.contains(why),
+            code == Some(0) && said.contains("the console did not start") && said.contains(why),
             "{web}: {said}"
         );
     }
@@ -88,7 +88,7 @@ fn a_user_who_takes_its_names_keeps_nobody_from_it() {
     let taken = BufReader::new(bob.stdout.take().expect("its words")).lines().next();
     assert_eq!(taken.expect("a line").expect("a line"), "2");
 
-    assert!(node.kos("root", &["up"]).contains(&format!("its console is at {ADDRESS}/\n")));
+    assert!(node.kos("root", &["up"]).contains(&format!("the console is at {ADDRESS}/\n")));
     assert!(node.kos("ann", &["status"]).contains(&format!("\nweb      {ADDRESS}/")));
     by(&node.token("ann"), &[], "/").is(200).says("<b>ann</b>");
     node.kos("root", &["down"]);

@@ -182,7 +182,7 @@ fn files_are_copied_out_after_the_loss_of_two_machines() {
     fs::write(files.join("later"), Rng::new(32).bytes(3 << 20)).expect("write");
     let before = tree(&files);
     let (state, to) = (place.state(), place.root.path().join("out"));
-    assert!(rescue(place, &[&state], &to, &[], 1).contains("a node runs on"));
+    assert!(rescue(place, &[&state], &to, &[], 1).contains("a node is running in"));
     place.expect(&["down"], 0);
 
     let aside = place.root.path().join("burnt");

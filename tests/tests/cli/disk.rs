@@ -69,9 +69,9 @@ fn a_disk_comes_and_goes_while_programs_write() {
     assert!(kos_disk(&place, &["add"], &new, 0).contains("already"));
 
     let said = kos_disk(&place, &["drain"], &new, 0);
-    assert!(said.contains("goes to the others"), "{said}");
+    assert!(said.contains("to the other disks"), "{said}");
     wait_for("its end", || state_of(&place, &new).as_deref() == Some("gone"));
-    assert!(place.on(&[&place.states[0]], &["disk"], 0).contains("it may go"));
+    assert!(place.on(&[&place.states[0]], &["disk"], 0).contains("can be removed"));
     assert!(entries(&new).is_empty(), "{:?}", entries(&new));
     // The processes that other tests begin have what is open here until they are another program.
     let at = new.parent().expect("a mount").to_owned();
@@ -155,10 +155,10 @@ fn what_cannot_be_a_disk_is_refused_by_name() {
     place.on(&[&one], &["disk", "add"], 2);
     fs::create_dir(&other).and_then(|()| fs::write(other.join("x"), "")).expect("somebody's file");
     refused(&["add"], &other, "is not empty");
-    refused(&["add"], &one.join("below"), "lie in one another");
-    refused(&["add"], &place.mem("below"), "lie in one another");
-    refused(&["drain"], &one, "it names the node");
-    refused(&["drain"], &other, "is none of the disks");
+    refused(&["add"], &one.join("below"), "one contains the other");
+    refused(&["add"], &place.mem("below"), "one contains the other");
+    refused(&["drain"], &one, "holds the node's identity");
+    refused(&["drain"], &other, "is not a data directory of this node");
     place.expect(&["down"], 0);
     kos_disk(&place, &["drain"], &two, 3);
     assert!(place.on(&[&one], &["disk"], 3).contains("down"));

@@ -400,11 +400,16 @@ fn what_lies_there_is_shown_and_let_go() {
     assert!(read("gpus").contains(&(used + &held)), "{}", read("gpus"));
     let metrics = fs::read_to_string(machine.place.mount().join("sys/metrics")).expect("metrics");
     assert!(metrics.contains(&format!("kos_gpu_tier_bytes_used{{gpu=\"0\"}} {UNIT}\n")), "{metrics}");
-    assert!(machine.place.expect(&["status"], 0).contains("gpu      0  2 of 8 MiB taken by 1 files"));
+    assert!(machine.place.expect(&["status"], 0).contains("gpu      0  2 of 8 MiB used by 1 files"));
 
     fs::write(own.path().join("ctl"), "drain-gpu 0").expect("ctl");
     assert!(program.refused(&file).contains("undrain-gpu"));
-    assert!(machine.place.expect(&["status"], 0).contains("0 of 8 MiB taken by 0 files; it takes no more"));
+    assert!(
+        machine
+            .place
+            .expect(&["status"], 0)
+            .contains("0 of 8 MiB used by 0 files; drained, accepts no new files")
+    );
     assert!(fs::write(own.path().join("ctl"), "drain-gpu 7").is_err());
     fs::write(own.path().join("ctl"), "undrain-gpu 0").expect("ctl");
     program.take(&file);

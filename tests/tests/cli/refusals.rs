@@ -78,7 +78,7 @@ fn a_running_node_keeps_its_mount() {
     let said = place.expect(&["up", "--mount", &other.to_string_lossy()], 1);
     assert!(names(&said, &place.mount()) && names(&said, &other), "{said}");
     let said = place.on(&[&place.root.path().join("second")], &["up"], 1);
-    assert!(names(&said, &place.mount()) && said.contains("another kosfs state"), "{said}");
+    assert!(names(&said, &place.mount()) && said.contains("another kosfs node"), "{said}");
     assert!(!other.exists() && !place.root.path().join("second").exists());
     place.answers();
     assert_eq!(place.read("file"), b"data");

@@ -94,7 +94,7 @@ fn a_name_in_no_directory_is_a_socket_too_and_a_daemon_alone_is_the_main_process
 fn a_manager_that_does_not_listen_keeps_nothing_from_starting() {
     let place = Place::new();
     let said = expect(up(&place, "/nowhere/notify"), 0);
-    assert!(said.contains("cannot tell the service manager"), "{said}");
+    assert!(said.contains("cannot notify the service manager"), "{said}");
     place.answers();
     place.expect(&["down"], 0);
     let failing = place.root.path().join("notify");
@@ -149,7 +149,7 @@ fn a_disk_that_is_not_mounted_gets_no_new_state() {
         expect(command, code)
     };
     let said = kos(&["up"], &place.states, 1);
-    assert!(said.contains(&format!("type: mount {}", disk.display())), "{said}");
+    assert!(said.contains(&format!("run `mount {}`", disk.display())), "{said}");
     assert!(entries(&disk).is_empty() && !place.states[1].exists() && !place.mount().exists());
 }
 

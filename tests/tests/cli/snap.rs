@@ -113,7 +113,11 @@ fn all_arrives_as_it_was_and_then_only_what_has_changed() {
     sites.sh("kos snap receive $COPY < stream", 0);
     sites.has("two");
     assert_eq!((seals(["large", "new"]), blocks(&copy)), (["1", "0"].map(String::from), blocks(&mem)));
-    assert!(sites.sh("kos snap send two | kos snap receive $COPY", 0).contains("has two already"));
+    assert!(
+        sites
+            .sh("kos snap send two | kos snap receive $COPY", 0)
+            .contains("already contains the snapshot two")
+    );
 
     // Somebody has changed what he should not.
     open(&mem.join("text")).write_all_at(b"here", 9).expect("write");
@@ -129,7 +133,10 @@ fn all_arrives_as_it_was_and_then_only_what_has_changed() {
         ("kos snap send ..", "no snapshot .."),
         ("kos snap send one --mount /etc", "/etc is not a full kosfs mount"),
         ("kos snap send one --resume 999:0", "--resume position belongs to another stream"),
-        ("kos snap send one | kos snap receive $COPY", "has three; run: kos snap send one --since three"),
+        (
+            "kos snap send one | kos snap receive $COPY",
+            "contains the snapshot three; run: kos snap send one --since three",
+        ),
         (
             "kos snap send one | kos snap receive $COPY/files",
             "is not empty and has never received a snapshot",

@@ -208,7 +208,7 @@ fn a_program_that_does_not_come_to_serve_gives_way_to_the_one_before() {
         let (old, above) = (place.pid().expect("running"), supervisor(&place));
         let said = upgrade(&place, &broken, 1);
         let now = place.pid().expect("running");
-        assert!(said.contains("the new program did not come to serve"), "{said}");
+        assert!(said.contains("the new version failed to start"), "{said}");
         assert!(said.contains("rolling back to the previous version"), "{said}");
         assert_ne!(now, old);
         assert_eq!((place.daemons(), supervisor(&place)), (vec![now], above));
@@ -227,7 +227,7 @@ fn a_program_that_does_not_come_to_serve_gives_way_to_the_one_before() {
     let silent = beside(&place, "silent", |program| kos_tests::copy_binary("mount-kosfs", program));
     let serving = place.pid();
     let said = upgrade(&place, &silent, 1);
-    assert!(said.contains("does not say its version"), "{said}");
+    assert!(said.contains("did not report its version"), "{said}");
     assert_eq!(place.pid(), serving);
     place.expect(&["down"], 0);
     place.is_gone();
@@ -294,7 +294,7 @@ fn between_two_daemons_up_waits_and_down_ends_the_supervisor() {
     let mut above = alone(&place);
     let reaped = thread::spawn(move || above.wait().expect("bash").code());
     let said = place.expect(&["down"], 1);
-    assert!(said.contains("without saying that all is flushed"), "{said}");
+    assert!(said.contains("without confirming that all data was flushed"), "{said}");
     assert_eq!(reaped.join().expect("bash"), Some(0), "asked to, and not killed");
     place.is_gone();
 }

@@ -32,7 +32,7 @@ fn the_helper_refuses_by_name() {
         (good.as_str(), "rw,subvol=x", 1, "subvol=x"),
         (&good, "remount,ro", 1, "remount"),
         (&good, "timeout=soon", 1, "timeout="),
-        ("host:/mem", "rw,state=/nowhere", 32, "type kos join"),
+        ("host:/mem", "rw,state=/nowhere", 32, "run `kos join`"),
         ("one,two:7000/", "rw", 1, "use HOST"),
         ("/dev/sda1", "rw", 1, "STATE/kos.sock"),
         ("/nowhere/kos.sock", "rw", 32, "kos up"),

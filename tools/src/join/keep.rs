@@ -24,7 +24,7 @@ const TRY_LIMIT: Duration = Duration::from_secs(300);
 
 fn tell(news: &str) {
     if let Err(error) = notify::tell(news) {
-        cli::complain(format_args!("cannot tell the service manager how this machine is: {error}"));
+        cli::complain(format_args!("cannot notify the service manager: {error}"));
     }
 }
 
@@ -35,14 +35,12 @@ impl Joined {
         loop {
             let lock = state.lock()?;
             let Some(joined) = Self::of(state)? else {
-                return Err(Failure::new(
-                    "this machine belongs to no other one's cluster any more; type: kos up",
-                ));
+                return Err(Failure::new("this machine is no longer a member of a cluster; run: kos up"));
             };
             match joined.up(state, tier_ram) {
                 // Its node runs meanwhile: the others may need it to begin.
                 Err(failure) if notify::socket().is_some() && begun.elapsed() < OTHERS_LIMIT => {
-                    cli::complain(format_args!("{}; it goes on trying", failure.line));
+                    cli::complain(format_args!("{}; retrying", failure.line));
                 }
                 done => return done,
             }
@@ -98,11 +96,11 @@ impl Joined {
 
     /// Whether all runs that belongs to this machine. A mount whose first machine is away only waits.
     fn is_whole(&self, state: &State) -> Outcome<bool> {
-        let failed = |error| Failure::at("look at", &self.mount, &error);
+        let failed = |error| Failure::at("access", &self.mount, &error);
         if matches!(probe::statfs(&self.mount, PROBE_LIMIT).map_err(failed)?, Answer::Error(_)) {
             return Ok(false);
         }
-        let agents = daemon::agents(state).map_err(|error| Failure::at("look at", &state.path, &error))?;
+        let agents = daemon::agents(state).map_err(|error| Failure::at("access", &state.path, &error))?;
         Ok(self.node.is_none() || (nodes::run(&self.node(state))? && !agents.is_empty()))
     }
 }

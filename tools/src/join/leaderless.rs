@@ -43,13 +43,14 @@ fn decide(copies: &[(&Copy, bool)]) -> Option<String> {
             (whole, "no other machine has all of the metadata".to_owned())
         }
         () if of > 0 && 2 * voters.len() >= of => {
-            (voters, format!("it takes {} of the {of} that elect the leader", of / 2 + 1))
+            (voters, format!("an election needs {} of the {of} voting machines", of / 2 + 1))
         }
         () => return None,
     };
     let away = away.join(", ");
     Some(format!(
-        "nobody leads: no answer from {away}, and {what}; type kos up there, or where they are gone for good: kos recover"
+        "the cluster has no leader: no answer from {away}, and {what}; run `kos up` on those machines, or \
+         if they are permanently lost, run: kos recover"
     ))
 }
 
@@ -74,7 +75,7 @@ mod tests {
         assert_eq!(why(&[(true, true, true), (true, true, true), (true, true, false)]), "");
         let two_gone = why(&[(true, true, true), (true, true, false), (true, false, false)]);
         assert!(
-            two_gone.contains("from node-2 (box2), node-3 (box3), and it takes 2 of the 3"),
+            two_gone.contains("from node-2 (box2), node-3 (box3), and an election needs 2 of the 3"),
             "{two_gone}"
         );
         let last = why(&[(false, false, true), (true, true, false)]);

@@ -18,14 +18,14 @@ const NEXT: &str = "--next";
 
 fn end_agent(state: &State) -> Outcome<()> {
     let ended = state.remove(NEXT_AGENT).and_then(|()| daemon::end_agents(state));
-    ended.map(drop).map_err(|error| Failure::at("end the agent of", &state.path, &error))
+    ended.map(drop).map_err(|error| Failure::at("stop the agent of", &state.path, &error))
 }
 
 impl Joined {
     /// Have a node of this machine run jobs, beside its mount. An agent that is there keeps those that it has, and takes this
     /// program then.
     pub(crate) fn work(&self, state: &State) -> Outcome<()> {
-        let failed = |error| Failure::at("look for the agent of", &state.path, &error);
+        let failed = |error| Failure::at("find the agent of", &state.path, &error);
         let Some(node) = self.node else { return Ok(()) };
         let (agents, program) = (daemon::agents(state).map_err(failed)?, up::program()?);
         let name = NodeId(node).name();
@@ -105,7 +105,7 @@ impl Joined {
         }
         let path = state.path.join(NO_JOBS);
         match std::fs::read_to_string(&path) {
-            Ok(why) => Ok(Some(format!("it runs no jobs: {}", why.trim_end()))),
+            Ok(why) => Ok(Some(format!("this machine runs no jobs: {}", why.trim_end()))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(Failure::at("read", &path, &error)),
         }

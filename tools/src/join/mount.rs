@@ -28,7 +28,8 @@ const LEAVE_LIMIT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(20);
 
 fn mount_program() -> Outcome<PathBuf> {
-    let own = std::env::current_exe().map_err(|error| Failure::new(format!("find this program: {error}")))?;
+    let own = std::env::current_exe()
+        .map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
     let found =
         MOUNT_PROGRAMS.into_iter().map(|name| own.with_file_name(name)).find(|program| program.is_file());
     found.ok_or_else(|| Failure::new("mount.kosfs is missing; install it: make install"))
@@ -37,7 +38,7 @@ fn mount_program() -> Outcome<PathBuf> {
 impl Joined {
     pub(super) fn is_mounted(&self) -> Outcome<bool> {
         let found = mounts::at(&self.mount);
-        let found = found.map_err(|error| Failure::at("look at the mount directory", &self.mount, &error))?;
+        let found = found.map_err(|error| Failure::at("access the mount directory", &self.mount, &error))?;
         Ok(found.is_some_and(|mount| mount.is_kosfs()))
     }
 
@@ -49,7 +50,7 @@ impl Joined {
     /// What the mount says, if it is there.
     fn answer(&self) -> Outcome<Option<Answer>> {
         let answer = self.is_mounted()?.then(|| probe::statfs(&self.mount, PROBE_LIMIT)).transpose();
-        answer.map_err(|error| Failure::at("look at", &self.mount, &error))
+        answer.map_err(|error| Failure::at("access", &self.mount, &error))
     }
 
     /// [`Self::mounted`], while the leader answers: one that never will again is taken away. Nobody serves it, or it is of
@@ -62,7 +63,7 @@ impl Joined {
         self.cut_off()?;
         let dir = self.mount.display();
         say(format_args!(
-            "{dir} was dead: what programs had open there, and what they wrote last, is lost to them"
+            "removed the dead mount at {dir}: programs must reopen their files, and their most recent writes are lost"
         ));
         Ok(None)
     }
@@ -75,7 +76,7 @@ impl Joined {
 
     /// Have what programs wrote flushed, and take the mount away. Those that still use it are cut off.
     pub(super) fn detach(&self, state: &State) -> Outcome<()> {
-        let failed = |error| Failure::at("end the mount at", &self.mount, &error);
+        let failed = |error| Failure::at("stop the mount at", &self.mount, &error);
         let mut servers = MountServer::all(state).map_err(failed)?;
         servers.retain(|server| server.dir == self.mount);
         self.take_away(state, &servers)?;
@@ -90,16 +91,12 @@ impl Joined {
             Answer::Fuse | Answer::Other => true,
             Answer::Error(errno) => {
                 let log = log.display();
-                complain(format_args!(
-                    "not all that programs wrote in {dir} could be flushed: {errno}; see {log}"
-                ));
+                complain(format_args!("some writes to {dir} could not be flushed: {errno}; see {log}"));
                 false
             }
             Answer::Silence => {
                 let log = log.display();
-                complain(format_args!(
-                    "{dir} does not answer: what programs wrote last may be lost; see {log}"
-                ));
+                complain(format_args!("{dir} does not answer: recent writes may be lost; see {log}"));
                 // Who asked it still uses it.
                 return self.cut_off();
             }
@@ -108,13 +105,13 @@ impl Joined {
             Err(Errno::BUSY) => {}
             other => return other.map_err(|errno| Failure::at("unmount", &self.mount, &errno.into())),
         }
-        say(format_args!("{dir} is in use: its open files are cut off"));
+        say(format_args!("{dir} is in use: programs lose access to the files that they have open there"));
         if serves {
             // It takes what programs have written and still map, too.
             servers
                 .iter()
                 .try_for_each(MountServer::end)
-                .map_err(|error| Failure::at("end the mount at", &self.mount, &error))?;
+                .map_err(|error| Failure::at("stop the mount at", &self.mount, &error))?;
             let began = Instant::now();
             while self.is_mounted()? && began.elapsed() < FLUSH_LIMIT {
                 thread::sleep(POLL);
@@ -128,11 +125,12 @@ impl Joined {
         let answers = mount_servers::upgrade(state, &mount_program()?);
         let answers = answers.map_err(|error| Failure::at("upgrade the mounts of", &state.path, &error))?;
         for (dir, why) in &answers {
-            let how = if *dir == self.mount { "type: kos down; kos up" } else { "mount it anew" };
+            let how =
+                if *dir == self.mount { "run: kos down; kos up" } else { "unmount it and mount it again" };
             let dir = dir.display();
             match why {
                 None => say(format_args!("upgraded {dir}")),
-                Some(why) => say(format_args!("{dir} keeps its program: {why}; for the new one {how}")),
+                Some(why) => say(format_args!("{dir} was not upgraded: {why}; to upgrade the mount, {how}")),
             }
         }
         Ok(!answers.is_empty())

@@ -37,7 +37,7 @@ impl Link for Socket {
     fn open(&self) -> Result<Opened> {
         if mem::replace(&mut *lock(&self.current), Current::None) != Current::None {
             if let Err(e) = self.client.leave() {
-                kos_types::log!("mount.kosfs: the lost session ends by itself: {e}");
+                kos_types::log!("mount.kosfs: cannot close the lost session, which will expire instead: {e}");
             }
             self.client.renew_session()?;
             self.link.reconnect();

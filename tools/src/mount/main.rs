@@ -75,7 +75,7 @@ fn main() -> ExitCode {
         };
     }
     if !rustix::process::geteuid().is_root() {
-        return fail(USAGE, "only root may mount; type: sudo mount -t kosfs …");
+        return fail(USAGE, "only root may mount; run: sudo mount -t kosfs …");
     }
     if args.fake {
         return ExitCode::SUCCESS;
@@ -97,15 +97,17 @@ fn start(words: &[std::ffi::OsString], args: &Args) -> Result<(), String> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("mount.kosfs").arg(SERVE).args(words);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
-    let mut child = command.spawn().map_err(|e| format!("cannot start the serving process: {e}"))?;
+    let mut child = command.spawn().map_err(|e| format!("cannot start the mount process: {e}"))?;
     let deadline = START_DEADLINE + serve::connect_wait(args);
     match hear(&mut child, deadline) {
         Some(said) if said == READY => Ok(()),
-        Some(said) if said.is_empty() => Err("the serving process ended without a word".to_owned()),
+        Some(said) if said.is_empty() => Err("the mount process exited without an error message".to_owned()),
         Some(said) => Err(said),
         None => {
             // It is ours and has mounted nothing that anybody uses.
-            let killed = child.kill().map_or_else(|e| format!("; it lives on: {e}"), |()| String::new());
+            let killed = child
+                .kill()
+                .map_or_else(|e| format!("; cannot stop the mount process: {e}"), |()| String::new());
             Err(format!("no answer within {} s{killed}", deadline.as_secs()))
         }
     }

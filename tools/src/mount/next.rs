@@ -59,7 +59,7 @@ pub(crate) struct Serving<'a> {
 /// Tell `kos` why this process has not become the program; nothing where it has.
 pub(crate) fn answer(state: &Path, why: &str) {
     if let Err(e) = whole_file::write(state, &format!("{NEXT_MOUNT}.{}", std::process::id()), why) {
-        kos_types::log!("mount.kosfs: no answer to kos upgrade in {}: {e}", state.display());
+        kos_types::log!("mount.kosfs: cannot write the reply to `kos upgrade` in {}: {e}", state.display());
     }
 }
 
@@ -73,7 +73,8 @@ fn check(program: &Path) -> Result<()> {
         thread::sleep(POLL);
     }
     let ended = child.kill().and_then(|()| child.wait()).map_err(failed)?;
-    let other = || Error::new(Kind::Unsupported, format!("{} cannot go on with it", program.display()));
+    let other =
+        || Error::new(Kind::Unsupported, format!("{} cannot take over this mount", program.display()));
     ended.success().then_some(()).ok_or_else(other)
 }
 
@@ -90,10 +91,13 @@ impl Serving<'_> {
 
     fn program(&self) -> Result<PathBuf> {
         if !self.client.is_far() {
-            return Err(Error::new(Kind::Unsupported, "its session would end with its connections"));
+            return Err(Error::new(
+                Kind::Unsupported,
+                "a mount that uses the local socket cannot keep its session during an upgrade",
+            ));
         }
         if self.state.is_relative() {
-            return Err(Error::new(Kind::Unsupported, "its state is named by a relative path"));
+            return Err(Error::new(Kind::Unsupported, "the mount option state= is a relative path"));
         }
         let named = fs::read(self.state.join(NEXT_MOUNT)).map_err(|e| Error::io(NEXT_MOUNT, &e))?;
         let program = PathBuf::from(OsStr::from_bytes(&named));
@@ -120,7 +124,7 @@ impl Serving<'_> {
             self.leases.while_still(|holdings| self.client.while_still(|standing| exec(holdings, standing)));
         match tried.flatten().and_then(std::io::Result::err) {
             Some(e) => Error::new(Kind::Io, format!("{}: {e}", program.display())),
-            None => Error::new(Kind::Busy, "no leader answers"),
+            None => Error::new(Kind::Busy, "the leader does not respond"),
         }
     }
 }

@@ -79,7 +79,10 @@ pub(crate) fn run(args: &Args, origin: Origin) -> Outcome {
     let (client, beginning) = if origin == Origin::GoesOn { go_on(args)? } else { begin(args, origin)? };
     let outcome = serve(args, &client, beginning);
     if let Err(e) = client.leave() {
-        eprintln!("mount.kosfs: {}: {e}; its session ends by itself", args.dir.display());
+        eprintln!(
+            "mount.kosfs: {}: cannot close the session, which will expire instead: {e}",
+            args.dir.display()
+        );
     }
     outcome
 }
@@ -91,8 +94,12 @@ fn options(args: &Args, dir: &Path) -> Outcome<Options> {
             Address::beside(path).map_err(|e| e.to_string())?
         }
         Server::Machine(name) => {
-            let joins =
-                |e| format!("this machine belongs to no cluster ({e}): type kos join, or say state=DIR");
+            let joins = |e| {
+                format!(
+                    "this machine has not joined a cluster ({e}); run `kos join`, \
+                     or give its data directory with -o state=DIR"
+                )
+            };
             let identity = Identity::of(&args.state).map_err(joins)?;
             Address::machine(name, identity).map_err(|e| e.to_string())?
         }
@@ -113,7 +120,7 @@ fn begin(args: &Args, origin: Origin) -> Outcome<(Arc<Client>, Beginning)> {
     let supervised = if is_new {
         (start_watchdog().map_err(|e| format!("cannot start the watchdog: {e}"))?, Kept::default())
     } else {
-        Link::take().map_err(|e| format!("supervisor: {e}"))?
+        Link::take().map_err(|e| format!("cannot connect to the supervisor: {e}"))?
     };
     let client = Client::connect(options(args, &dir)?, connect_wait(args)).map_err(|e| e.to_string())?;
     let control = client.control_files().map_err(|e| e.to_string())?;
@@ -122,7 +129,7 @@ fn begin(args: &Args, origin: Origin) -> Outcome<(Arc<Client>, Beginning)> {
 }
 
 fn go_on(args: &Args) -> Outcome<(Arc<Client>, Beginning)> {
-    let failed = |e: io::Error| format!("what the program before has left: {e}");
+    let failed = |e: io::Error| format!("cannot take over the state of the previous mount process: {e}");
     let (link, kept) = Link::take().map_err(failed)?;
     let Note { dir, control, standing, holdings, leftovers } =
         serde_json::from_str(&kept.note).map_err(|e| failed(e.into()))?;
@@ -139,11 +146,11 @@ fn directory(given: &Path) -> Outcome<PathBuf> {
 fn serve(args: &Args, client: &Arc<Client>, beginning: Beginning) -> Outcome {
     let Beginning { origin, dir, supervised: (link, kept), control, leases } = beginning;
     let (tells, news) = mpsc::channel();
-    watch_signals(tells.clone()).map_err(|e| format!("signals: {e}"))?;
+    watch_signals(tells.clone()).map_err(|e| format!("cannot install the signal handlers: {e}"))?;
     let (own, state) = (args.subtree.as_os_str().is_empty(), args.own_state());
     let is_hidden = !own && origin == Origin::New;
     let first = if is_hidden { hidden_dir()? } else { dir.clone() };
-    let wanted_on_gpus = gpu_memory::loads(state, &dir).map_err(|e| format!("thread: {e}"))?;
+    let wanted_on_gpus = gpu_memory::loads(state, &dir).map_err(|e| format!("cannot start a thread: {e}"))?;
     let options = MountOptions {
         dir: first.clone(),
         source: args.source.to_string_lossy().into_owned(),
@@ -174,7 +181,7 @@ fn serve(args: &Args, client: &Arc<Client>, beginning: Beginning) -> Outcome {
     }
     if let Err(e) = say_ready(args, origin, &link) {
         end(mounted, &dir)?;
-        return Err(format!("cannot say that it is ready: {e}"));
+        return Err(format!("cannot report that the mount is ready: {e}"));
     }
     let control = Arc::new(Mutex::new(control));
     control::follow(Arc::clone(client), state.to_owned(), Arc::clone(&control), mounted.add_control());
@@ -215,7 +222,7 @@ fn hidden_dir() -> Outcome<PathBuf> {
 /// Show one directory of the tree at `whole` at `dir`, and the whole tree nowhere.
 fn show_subtree(whole: &Path, subtree: &Path, dir: &Path) -> Outcome {
     let shown = bind(whole, subtree, dir).map_err(|e| match e.kind() {
-        io::ErrorKind::NotFound => format!("there is no directory /{} in the tree", subtree.display()),
+        io::ErrorKind::NotFound => format!("there is no directory /{} in the filesystem", subtree.display()),
         _ => format!("subtree /{}: {e}", subtree.display()),
     });
     let hidden = unmount(whole, UnmountFlags::DETACH).map_err(io::Error::from);
@@ -255,7 +262,7 @@ fn tell_starter() -> io::Result<()> {
 /// A signal: flush, and take the mount away.
 fn end(mounted: Mounted, dir: &Path) -> Outcome {
     let flushed = mounted.flush_all();
-    unmount(dir, UnmountFlags::DETACH).map_err(|e| format!("unmount {}: {e}", dir.display()))?;
+    unmount(dir, UnmountFlags::DETACH).map_err(|e| format!("cannot unmount {}: {e}", dir.display()))?;
     flushed.map_err(|e| e.to_string())
 }
 

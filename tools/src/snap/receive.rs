@@ -57,7 +57,9 @@ fn judge(mark: Option<&Mark>, is_empty: bool, head: &Head) -> Verdict {
             )
         }
         (Some(Mark::Has(has)), since) if since.as_ref() != Some(has) => {
-            format!("has {has}; run: kos snap send {snapshot} --since {has}, or use a new directory")
+            format!(
+                "contains the snapshot {has}; run: kos snap send {snapshot} --since {has}, or use a new directory"
+            )
         }
         (None, _) if !is_empty => {
             "is not empty and has never received a snapshot; use a new directory".to_owned()
@@ -81,7 +83,7 @@ pub(super) fn run(dir: &Path) -> Outcome {
             Ok(Some(Mark::Gets(begun))) => {
                 format!("; {shown} has an incomplete transfer of {}; {}", begun.snapshot, resume(&begun))
             }
-            Ok(Some(Mark::Has(has))) => format!("; {shown} has {has}"),
+            Ok(Some(Mark::Has(has))) => format!("; {shown} contains the snapshot {has}"),
             _ => String::new(),
         };
         Failure::new(format!("cannot read the standard input: {error}{more}"))
@@ -94,7 +96,7 @@ pub(super) fn run(dir: &Path) -> Outcome {
             // The sender has not failed either.
             drop(stream);
             io::copy(&mut io::stdin(), &mut io::sink()).map_err(failed)?;
-            say(format_args!("{shown} has {} already", head.snapshot));
+            say(format_args!("{shown} already contains the snapshot {}", head.snapshot));
             return Ok(Exit::Done);
         }
         Verdict::Refuse(why) => return Err(Failure::new(format!("{shown} {why}"))),

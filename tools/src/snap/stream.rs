@@ -56,7 +56,7 @@ impl FromStr for Position {
         let numbers = text.split_once(':').and_then(|(step, byte)| step.parse().ok().zip(byte.parse().ok()));
         numbers
             .map(|(step, byte)| Self { step, byte })
-            .ok_or("two numbers, as kos snap receive says them: 12:4096")
+            .ok_or("use the position that `kos snap receive` printed, such as 12:4096")
     }
 }
 

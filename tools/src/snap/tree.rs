@@ -40,7 +40,7 @@ fn entry(parent: usize, name: Vec<u8>, found: &Metadata) -> Entry {
 
 impl Tree {
     pub(super) fn read(top: &Path) -> Outcome<Self> {
-        let found = fs::metadata(top).map_err(|error| Failure::at("look at", top, &error))?;
+        let found = fs::metadata(top).map_err(|error| Failure::at("access", top, &error))?;
         let mut tree = Self { top: top.to_owned(), entries: vec![entry(0, Vec::new(), &found)] };
         let mut left = vec![0];
         while let Some(dir) = left.pop() {
@@ -56,7 +56,7 @@ impl Tree {
         for found in fs::read_dir(path)? {
             if self.entries.len() >= NAMES_MAX {
                 return Err(io::Error::other(format!(
-                    "a snapshot that is sent has at most {NAMES_MAX} names"
+                    "cannot send a snapshot with more than {NAMES_MAX} files and directories"
                 )));
             }
             let found = found?;

@@ -39,7 +39,7 @@ fn disks_come_and_go_on_any_machine() {
 
     second.plug("/two", "1G");
     write_through(&machines, || {
-        assert!(second.kos(&["disk", "add", "/two/kosfs"]).contains("gets its share"));
+        assert!(second.kos(&["disk", "add", "/two/kosfs"]).contains("being rebalanced onto it"));
         first.kos(&["disk", "drain", "/two/kosfs"]);
     });
     third.write("new", &data[3..]);

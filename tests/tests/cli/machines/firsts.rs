@@ -372,7 +372,7 @@ fn the_only_other_machine_goes_on_when_it_is_told_to() {
     let data = Rng::new(9).bytes(LEN);
     machines[0].write("file", &data);
     let (code, said) = machines[1].try_kos(&["recover"]);
-    assert!(code == Some(1) && said.contains("the first machine answers"), "{said}");
+    assert!(code == Some(1) && said.contains("the leader is responding"), "{said}");
     drop(machines.remove(0));
     machines[0].kos(&["recover"]);
     assert!(machines[0].read("file") == data);

@@ -151,7 +151,7 @@ fn mounts_take_another_program_while_theirs_hold_files_locks_and_mappings() {
     assert!(
         second
             .other_kos(&["upgrade"])
-            .contains("/kos keeps its program: /opt/other/mount-kosfs cannot go on")
+            .contains("/kos was not upgraded: /opt/other/mount-kosfs cannot take over")
     );
 
     let is_free = |at: u32| {
@@ -232,7 +232,7 @@ fn a_machine_whose_mount_was_killed_runs_no_jobs_until_it_has_another() {
     wait_for("the reason", || why().contains("no node has the label node=node-2"));
     assert!(why().contains("run `kos status` on its machine"), "{}", why());
     wait_for("the word of its agent", || {
-        second.try_kos(&["status"]).1.contains("it runs no jobs: /kos is not responding")
+        second.try_kos(&["status"]).1.contains("this machine runs no jobs: /kos is not responding")
     });
     second.kos(&["up"]);
     for number in 0..5 {
@@ -243,7 +243,7 @@ fn a_machine_whose_mount_was_killed_runs_no_jobs_until_it_has_another() {
     let mut holds = second.begin("exec 3> /kos/mem/more; echo words >&3; cd /kos/mem; exec sleep 1000");
     wait_for("the file", || first.run(&["test", "-e", "/kos/mem/more"]).0 == Some(0));
     let said = second.kos(&["down"]);
-    assert!(said.contains("its open files are cut off"), "{said}");
+    assert!(said.contains("programs lose access to the files"), "{said}");
     assert_eq!(first.expect(&["cat", "/kos/mem/more"]), "words\n");
     holds.kill().and_then(|()| holds.wait()).expect("a shell");
     second.kos(&["up"]);

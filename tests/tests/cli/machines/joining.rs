@@ -23,7 +23,7 @@ fn machines_join_and_one_may_be_cut_off() {
         let said = said.replace("10.77.1.1", &address);
         let words = line(&said);
         let joined = other.kos(&[&words[..], &["--tier-ram", "64M"]].concat());
-        assert!(joined.contains(&format!("/kos shows the cluster of {address}:7660")), "{joined}");
+        assert!(joined.contains(&format!("mounted the cluster of {address}:7660 at /kos")), "{joined}");
     }
     assert!(!notes().contains("may still join"), "{}", notes());
     let said = said.replace("10.77.1.1", "10.77.2.1");

@@ -26,12 +26,15 @@ fn a_machine_that_joined_says_how_the_cluster_is() {
     assert!(code == Some(4) && said.contains("no answer from node 2"), "{said}");
     let away = said.lines().find(|line| line.starts_with("node     2  down")).unwrap_or_default();
     assert!(away.contains(&second.name()) && away.contains(" for ") && away.contains("refused"), "{said}");
-    assert!(said.contains("1 in sync, 2 behind, 3 in sync") && said.contains("0 nodes beside"), "{said}");
+    assert!(
+        said.contains("1 in sync, 2 behind, 3 in sync") && said.contains("0 of the nodes (leader excluded)"),
+        "{said}"
+    );
     second.kos(&["up"]);
     wait_for("all to be well", || {
         third.status()["leader_may_fail"] == true && third.status()["health"] == "ok"
     });
-    assert!(second.kos(&["status"]).contains("1 nodes, the leader too, may fail"));
+    assert!(second.kos(&["status"]).contains("1 of the nodes (leader included) can fail"));
     assert!(third.expect(&["cat", "/kos/nodes/node-1/status"]).contains("\nleads yes\ncopy in sync\n"));
     assert_eq!(third.kos(&["status", "--mount", "/kos"]).lines().next(), Some("health   ok"));
 
@@ -47,13 +50,16 @@ fn a_machine_that_joined_says_how_the_cluster_is() {
 
     let two = ["join", "10.77.0.1", &"0".repeat(64), "--state", "/var/lib/a", "--state", "/var/lib/b"];
     let (code, said) = third.try_kos(&two);
-    assert!(code == Some(1) && said.contains("leave out --state /var/lib/b"), "{said}");
+    assert!(code == Some(1) && said.contains("omit --state /var/lib/b"), "{said}");
 
     // Without the others it says whom it waits for.
     [first, second].into_iter().for_each(Machine::reboot);
     let (code, said) = third.try_kos(&["status"]);
-    let awaited =
-        format!("nobody leads: no answer from node-1 ({}), node-2 ({})", first.name(), second.name());
+    let awaited = format!(
+        "the cluster has no leader: no answer from node-1 ({}), node-2 ({})",
+        first.name(),
+        second.name()
+    );
     assert!(code == Some(4) && said.contains(&awaited) && said.contains("kos recover"), "{said}");
     third.kos(&["down"]);
 }
@@ -187,7 +193,7 @@ fn what_changes_while_machines_run_is_known_to_all() {
     };
     wait_for("all to be well", is_whole);
     move_to(third, 77, 33);
-    assert!(third.kos(&["up", "--tier-ram", "64M"]).contains("this machine is at 10.77.0.33 now"));
+    assert!(third.kos(&["up", "--tier-ram", "64M"]).contains("this machine's address is now 10.77.0.33"));
     wait_for("the third one", is_whole);
     assert!(third.read("file") == data);
     move_to(third, 77, 3);

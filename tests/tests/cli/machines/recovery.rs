@@ -73,7 +73,7 @@ fn each_line_for_one_machine_does_what_it_says() {
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk1/kosfs kos down && rm -r /disk2/kosfs"]);
     machine.kos(&["up", "--state", first, "--tier-ram", "64M"]);
     machine.types(&lines[..2], first);
-    let is_gone = || machine.kos(&["disk", "--state", first]).contains("it may go");
+    let is_gone = || machine.kos(&["disk", "--state", first]).contains("can be removed");
     wait_for("the disk's end", is_gone);
     wait_for("all to be well", is_well);
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk1/kosfs kos down && rm -r /disk1/kosfs"]);

@@ -92,7 +92,7 @@ fn machines_of_an_earlier_program_are_alike_once_the_upgrade_is_finished_and_pro
             scope.spawn(|| third.expect(&["flock", "/kos/mem/numbers", "wc", "-l", "/kos/mem/numbers"]));
         let finished = std::panic::catch_unwind(|| {
             write_through(&machines, || {
-                assert!(second.kos(&["upgrade", "--finish"]).contains("no way back"))
+                assert!(second.kos(&["upgrade", "--finish"]).contains("you can no longer roll back"))
             });
         });
         fs::write(first.root().join("var/lib/stop"), b"").expect("a word to the program");
@@ -129,7 +129,7 @@ fn machines_of_an_earlier_program_are_alike_once_the_upgrade_is_finished_and_pro
     first.expect(&["umount", "/mnt"]);
     wait_for("three copies", || machines.iter().all(|machine| machine.copies() == 3));
     machines.iter().for_each(Machine::assert_whole);
-    assert!(third.kos(&["upgrade", "--finish"]).contains("nothing to finish"));
+    assert!(third.kos(&["upgrade", "--finish"]).contains("no upgrade to finish"));
     machines.iter().for_each(|machine| drop(machine.kos(&["down"])));
 }
 
@@ -146,7 +146,7 @@ fn a_machine_that_speaks_the_older_version_serves_and_holds_up_the_finish() {
     });
     assert!(first.status()["upgrade"]["seconds_left"].is_null(), "no week runs while one has gone back");
     let (code, said) = second.try_kos(&["upgrade", "--finish"]);
-    assert!(code == Some(1) && said.contains("older program") && said.contains("node-3"), "{said}");
+    assert!(code == Some(1) && said.contains("older version") && said.contains("node-3"), "{said}");
     wait_for("all to be well", || third.status()["health"] == "ok");
     third.assert_whole();
     assert!(!machines.iter().any(Machine::keeps_record));
