@@ -36,7 +36,8 @@ pub(crate) fn run(args: &cli::Restore) -> Outcome {
         return all(&from, &past.path);
     }
     let to = args.to.as_ref().unwrap_or(&past.path);
-    if let Some(before) = one(&from, to)? {
+    let to = std::path::absolute(to).map_err(|error| Failure::at("restore to", to, &error))?;
+    if let Some(before) = one(&from, &to)? {
         say(format_args!("renamed the current version to {}", before.display()));
     }
     say(format_args!("restored {} from the snapshot {}", to.display(), snapshot.to_string_lossy()));

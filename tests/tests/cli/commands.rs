@@ -55,6 +55,8 @@ fn snapshots_are_managed_and_restore_defaults_to_the_newest_with_the_file() {
     assert_eq!(manual(), [unnamed.trim(), "two", "one"]);
     assert!(kos(&place, "restore file", 0).contains("from the snapshot two"));
     assert_eq!(place.read("file"), b"two");
+    kos(&place, "restore file --from one --to older", 0);
+    assert_eq!(place.read("older"), b"one");
 
     assert_fails(&place, "restore never", 1, "no snapshot contains");
     assert_fails(&place, "snap create one", 1, "already exists");
