@@ -1,6 +1,8 @@
 //! Going on from a backup of the metadata, where nothing newer is left: its tables are put where the next start looks for some.
 //! Nothing is deleted here.
 
+mod newer_shards;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
@@ -8,8 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use kos_core::numbers::{self, Lost};
-use kos_core::record::State;
-use kos_core::{Changes, Pair, Tables as _, keys, read};
+use kos_core::{Changes, Pair, Tables as _, read};
 use kos_rpc::backups::{self, Backup};
 use kos_rpc::{Cluster, Disks, site};
 use kos_store::Location;
@@ -21,6 +22,7 @@ use crate::maintenance::copying;
 use crate::metadata::backup;
 use crate::rescue::shards::{Shards, segment_number};
 use crate::rescue::tables::Frozen;
+use crate::storage::abandoned;
 use crate::storage::location::{ShardLocation, TierId};
 use crate::storage::shards;
 
@@ -114,7 +116,7 @@ impl Bereft {
             let age = u64::try_from(now().secs.saturating_sub(backup.taken)).unwrap_or(SECS_MAX);
             tables.write(skip_numbers(&tables, age)?)?;
             tables.write(OF_ONE_COPY.map(|key| (key.to_vec(), None)))?;
-            find_shards(&tables, self.disks.as_ref(), say)?;
+            find_shards(&tables, self.disks.as_ref(), dir, say)?;
             tables.close()?;
             match self.disks {
                 Some(_) => backup::set_apart(&draft)?,
@@ -153,12 +155,13 @@ impl Bereft {
 fn skip_numbers(tables: &Frozen, age: u64) -> Result<Changes> {
     let secs = age.saturating_add(SECS_MIN).min(SECS_MAX);
     let state = read::state(tables)?;
-    tables.write([(keys::STATE.to_vec(), Some(State { batch: state.batch + secs, ..state }.encode()))])?;
+    tables.write(abandoned::recovery(state, secs, 0))?;
     numbers::begin(tables, Lost::Any, secs / SECS_OF_A_START)
 }
 
 /// Have the index say where the shards on these disks are now: a start deletes what it does not name, and they may have moved.
-fn find_shards(tables: &Frozen, disks: Option<&Disks>, say: &dyn Fn(&str)) -> Result<()> {
+/// The shards that it does not name are set aside in `state`.
+fn find_shards(tables: &Frozen, disks: Option<&Disks>, state: &Path, say: &dyn Fn(&str)) -> Result<()> {
     let (mut segments, mut unread) = (BTreeMap::new(), Vec::new());
     for (place, dir) in disks.iter().flat_map(|disks| disks.all()).flat_map(kos_rpc::disks::Disk::places) {
         let Ok(entries) = fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) else {
@@ -199,7 +202,7 @@ fn find_shards(tables: &Frozen, disks: Option<&Disks>, say: &dyn Fn(&str)) -> Re
         tables
             .write(own.filter(|&index| stripe.placement.node(index) == NodeId::FIRST).filter_map(record))?;
     }
-    Ok(())
+    newer_shards::set_aside(tables, &found, state, say)
 }
 
 /// Give the directory of a copy what belongs to the tables, where it has nothing newer: who was forgotten since is to stay out.

@@ -44,6 +44,11 @@ pub(crate) fn tables(dir: &Path) -> Result<PathBuf> {
     Ok(tables)
 }
 
+/// The directory of a replica that was downloaded and is not in use yet.
+pub(crate) fn downloaded(dir: &Path) -> PathBuf {
+    dir.join(NEW)
+}
+
 /// Tables of no known history make way for others. They stay until those are whole.
 pub(crate) fn set_aside(dir: &Path) -> Result<()> {
     let set_aside = || {

@@ -6,15 +6,16 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Instant;
 
-use kos_core::cluster::{At, Copy, Has, History, Replaced, Request, Task};
+use kos_core::cluster::{Copy, Has, History, Replaced, Request, Task};
 use kos_raft::{Position, Raft};
 use kos_types::state_files::SITE;
 use kos_types::{Error, Kind, NodeId, Result, lock, whole_file};
 
+use crate::lineage::{ABANDONED, was_abandoned};
 use crate::member::{Inner, LET_GO, PAUSE};
 use crate::messages::{Answer, Envelope, Message, unpack};
-use crate::summary::{Report, was_abandoned};
-use crate::{SyncedNote, Tables, anew, offline};
+use crate::summary::Report;
+use crate::{Lineage, SyncedNote, Tables, anew, offline, set_aside};
 
 /// Says since which start of the machine the copy has all that it should: a power cut may take what was in memory.
 const SURE: &str = "sure-since";
@@ -38,7 +39,7 @@ impl Inner {
         let boot = boot()?;
         let (is_known, history) = match tables.history()? {
             Some(history) => (true, history),
-            None if begins => (true, History::default().then(At { term: 0, number: tables.last() })),
+            None if begins => (true, tables.begin_history()?),
             None => (false, History::default()),
         };
         if !is_known {
@@ -81,10 +82,15 @@ impl Inner {
         }
         let answer = match message {
             Message::Raft(message) => Answer::Raft(self.raft().hear(&message)?),
-            Message::Ask { term, request } => match self.act(term, request, data, from)? {
-                Ok(has) => Answer::Has(has),
-                Err(replaced) => Answer::Replaced(replaced.0),
-            },
+            Message::Ask { term, request } => {
+                // A leader that has not begun sends the highest number.
+                let settled = if let Request::Add { settled, .. } = request { settled } else { u64::MAX };
+                let acted = self.act(term, request, data, from)?;
+                if acted.is_ok_and(|has| has.last.number >= settled && has.last.term == term) {
+                    lock(&self.state).followed_at = Some(kos_raft::now());
+                }
+                acted.map_or_else(|replaced| Answer::Replaced(replaced.0), Answer::Has)
+            }
             Message::Fetch(after) => {
                 let (next, has) = {
                     let state = lock(&self.state);
@@ -122,11 +128,19 @@ impl Inner {
     }
 
     /// Describes this replica to a machine that starts or recovers.
-    fn summary(&self) -> Result<(Answer, Vec<u8>)> {
+    pub(crate) fn summary(&self) -> Result<(Answer, Vec<u8>)> {
         let record =
             self.record().ok_or_else(|| Error::new(Kind::NotFound, "this machine has no record yet"))?;
         let (tables, last) = (self.tables()?, lock(&self.state).copy.has().last);
+        // A damaged replica must still be described.
+        let lineage = tables
+            .lineage()
+            .or_else(|e| if tables.is_damaged() { Ok(Lineage::default()) } else { Err(e) })?;
+        // Listed last: an exchange sets the old replica aside before it reports the new one.
+        let items = set_aside::list(&self.dir).map_err(|e| Error::io("list set-aside data", &e))?;
         let report = Report {
+            lineage,
+            has_abandoned: items.iter().any(|item| item.reason == ABANDONED),
             record: record.to_text()?,
             position: Position::read(&self.dir)?,
             last,
@@ -188,9 +202,9 @@ impl Inner {
     /// Have those take the place of the own ones.
     fn exchange(&self, new: &History) -> Result<()> {
         let last = lock(&self.state).copy.has().last;
-        // A much shorter history means that the leader lost its own replica.
-        let reason = (was_abandoned(last, new) || !new.has(last) && new.last().number < last.number / 2)
-            .then_some("a metadata replica with changes that the cluster does not have");
+        let (_, lineage) = Tables::last_change_in(&anew::downloaded(&self.dir), &self.options)?;
+        let own = self.tables()?.lineage();
+        let reason = own.map_or(true, |own| was_abandoned((last, own), (new, lineage))).then_some(ABANDONED);
         let old = self.tables.write().unwrap_or_else(PoisonError::into_inner).take();
         let until = Instant::now() + LET_GO;
         let mut old = old.ok_or_else(|| Error::new(Kind::Busy, "metadata: the copy is being made anew"))?;

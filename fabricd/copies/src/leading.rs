@@ -197,7 +197,8 @@ impl Inner {
             let why = "it is empty, and no machine with a replica answers; start those machines, or run kos recover";
             return self.tell(Role::Failed(why.to_owned()));
         }
-        let begun = Tables::term_begins(&history, term).and_then(|batch| {
+        let lineage = crate::Lineage::for_leader(term, lock(&self.state).followed_at, now());
+        let begun = Tables::term_begins(&history, term, lineage).and_then(|batch| {
             let tables = self.tables()?;
             self.write(term, batch, |batch| {
                 tables.db().write(batch).map_err(|e| Error::new(Kind::Io, format!("metadata: write: {e}")))

@@ -71,6 +71,8 @@ pub(crate) struct State {
     /// The term in which Raft elected this machine.
     pub(crate) elected: Option<u64>,
     pub(crate) leads_since: u64,
+    /// When this replica last had everything that another leader had acknowledged.
+    pub(crate) followed_at: Option<u64>,
     /// Those who wait for an answer.
     pub(crate) waits: BTreeMap<u64, SyncSender<()>>,
     pub(crate) last_wait: u64,
@@ -141,6 +143,7 @@ impl Member {
                 leader: None,
                 elected: None,
                 leads_since: 0,
+                followed_at: None,
                 waits: BTreeMap::new(),
                 last_wait: 0,
                 rebooted: BTreeSet::new(),

@@ -52,9 +52,9 @@ impl Offline<'_> {
             let (Answer::Summary(report), site) = self.ask(node, Message::Summary, SURVEY_LIMIT).ok()? else {
                 return None;
             };
-            let Report { record, position, last, changed, is_damaged } = report;
+            let Report { record, position, last, lineage, changed, is_damaged, .. } = report;
             let record = Record::of_text(&record).ok()?;
-            Some(Summary { node, record, position, last, changed, is_damaged, site })
+            Some(Summary { node, record, position, last, lineage, changed, is_damaged, site })
         };
         thread::scope(|scope| {
             let others = record.there().map(|(node, _)| node).filter(|node| *node != self.own);
@@ -70,13 +70,16 @@ impl Offline<'_> {
     /// `Io` if the Raft log cannot be read.
     pub fn summary(&self, record: Record) -> Result<Summary> {
         let tables = self.dir.join(TABLES);
-        let last = Tables::last_change_in(&tables, self.options);
+        let read = Tables::last_change_in(&tables, self.options);
+        let is_damaged = self.is_damaged() || read.is_err() && tables.exists();
+        let (last, lineage) = read.unwrap_or_default();
         Ok(Summary {
             node: self.own,
             record,
             position: Position::read(self.dir)?,
-            is_damaged: self.is_damaged() || last.is_err() && tables.exists(),
-            last: last.unwrap_or_default(),
+            is_damaged,
+            last,
+            lineage,
             changed: SyncedNote::changed(&tables),
             site: Vec::new(),
         })
@@ -104,6 +107,14 @@ impl Offline<'_> {
     pub fn set_aside(&self, reason: &str) -> Result<()> {
         let moved = set_aside::replica(self.dir, &anew::tables(self.dir)?, reason);
         moved.map(drop).map_err(|e| Error::io("set the metadata replica aside", &e))
+    }
+
+    /// Sets the machine's replica aside because the cluster has continued from an older state.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn abandon(&self) -> Result<()> {
+        self.set_aside(crate::lineage::ABANDONED)
     }
 
     /// Replaces the machine's replica, which ends at `own_last`, with that of `source`. The old replica is set aside unless the

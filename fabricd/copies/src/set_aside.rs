@@ -1,7 +1,7 @@
 //! Replicas and shards that the cluster no longer uses, but that may hold the only copy of some files.
 //!
 //! Each item is a directory named `KIND.before-SECONDS`, next to the metadata replica. An item expires after a week, or earlier
-//! if the disk is nearly full. Expiry always follows a warning.
+//! if the disk is full. Expiry always follows a warning.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,6 +22,9 @@ const DAY: u64 = 24 * 3600;
 const RETENTION: u64 = 7 * DAY;
 /// The shortest time between the warning and a deletion for lack of space.
 const NOTICE_WHEN_FULL: u64 = 60;
+const LOW_BYTES: u64 = 10 << 30;
+/// A node refuses shards when 64 MiB are free.
+const FULL_BYTES: u64 = 256 << 20;
 
 /// One set-aside directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,6 +36,31 @@ pub struct Item {
     /// When the data was set aside, in seconds since 1970.
     pub since: u64,
     warned: Option<u64>,
+}
+
+/// How much space is left on the disk that holds the items.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Space {
+    /// There is enough.
+    Enough,
+    /// Less than 5% and less than 10 GiB are free. Writes still succeed, so this only causes the warning.
+    Low,
+    /// Space is low, and writes fail or are about to.
+    Full,
+}
+
+impl Space {
+    /// Judges a disk by its free and total bytes.
+    #[must_use]
+    pub const fn of(free: u64, total: u64) -> Self {
+        if free >= total / 20 || free >= LOW_BYTES {
+            Self::Enough
+        } else if free >= FULL_BYTES {
+            Self::Low
+        } else {
+            Self::Full
+        }
+    }
 }
 
 /// The next step in the expiry of an item.
@@ -78,13 +106,20 @@ pub fn list(dir: &Path) -> io::Result<Vec<Item>> {
     Ok(items)
 }
 
+/// Describes the items of the node whose first state directory is `state` and whose replica is in `replica_dir`. Items in `state`
+/// are from the time when the node was standalone.
+#[must_use]
+pub fn describe_all(state: &Path, replica_dir: &str) -> Vec<String> {
+    [describe(state), describe(&state.join(replica_dir))].concat()
+}
+
 /// Describes the items in `dir` for the user, one line each.
 #[must_use]
 pub fn describe(dir: &Path) -> Vec<String> {
     let line = |item: &Item| {
         let until = kos_types::utc(item.expires().cast_signed());
         let state = if item.warned.is_some() {
-            format!("about to be deleted, by {until}Z or within a minute if the disk is nearly full")
+            format!("about to be deleted, by {until}Z or as soon as the disk is full")
         } else {
             format!("set aside until {until}Z")
         };
@@ -145,9 +180,10 @@ impl Item {
 
     /// Decides what is due at time `now`.
     #[must_use]
-    pub fn expiry(&self, now: u64, is_disk_full: bool) -> Expiry {
+    pub fn expiry(&self, now: u64, space: Space) -> Expiry {
+        let is_disk_full = space == Space::Full;
         match self.warned {
-            None if is_disk_full || now + DAY >= self.expires() => Expiry::Warn,
+            None if space != Space::Enough || now + DAY >= self.expires() => Expiry::Warn,
             Some(warned) if now >= self.expires() || is_disk_full && now >= warned + NOTICE_WHEN_FULL => {
                 Expiry::Delete
             }
@@ -179,16 +215,20 @@ mod tests {
         };
         let (item, since) = (only(), only().since);
         assert_eq!(shard_dir(dir.path()).expect("reuses"), path);
-        assert_eq!(item.expiry(since + 5 * DAY, false), Expiry::Keep);
-        assert_eq!(item.expiry(since + 6 * DAY, false), Expiry::Warn);
-        assert_eq!(item.expiry(since, true), Expiry::Warn);
+        assert_eq!(item.expiry(since + 5 * DAY, Space::Enough), Expiry::Keep);
+        assert_eq!(item.expiry(since + 6 * DAY, Space::Enough), Expiry::Warn);
+        assert_eq!(item.expiry(since, Space::Full), Expiry::Warn);
         // The machine was off for a month, or its clock jumped.
         let late = since + 30 * DAY;
-        assert_eq!(item.expiry(late, false), Expiry::Warn);
+        assert_eq!(item.expiry(late, Space::Enough), Expiry::Warn);
         item.mark_warned(late).expect("writes");
-        assert_eq!(only().expiry(late + DAY - 1, false), Expiry::Keep);
-        assert_eq!(only().expiry(late + DAY, false), Expiry::Delete);
-        assert_eq!(only().expiry(late + 1, true), Expiry::Keep);
-        assert_eq!(only().expiry(late + NOTICE_WHEN_FULL, true), Expiry::Delete);
+        assert_eq!(only().expiry(late + DAY - 1, Space::Enough), Expiry::Keep);
+        assert_eq!(only().expiry(late + DAY, Space::Enough), Expiry::Delete);
+        let [enough, low, full] = [6 << 30, 4 << 30, 100 << 20].map(|free| Space::of(free, 100 << 30));
+        assert_eq!([enough, low, full], [Space::Enough, Space::Low, Space::Full]);
+        assert_eq!(item.expiry(since, low), Expiry::Warn);
+        assert_eq!(only().expiry(late + DAY - 1, low), Expiry::Keep, "nothing needs the space yet");
+        assert_eq!(only().expiry(late + 1, Space::Full), Expiry::Keep);
+        assert_eq!(only().expiry(late + NOTICE_WHEN_FULL, Space::Full), Expiry::Delete);
     }
 }

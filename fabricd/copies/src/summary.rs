@@ -1,9 +1,11 @@
 //! What a machine reports about its replica, and the recovery decisions that follow from such reports. No I/O happens here.
 
-use kos_core::cluster::{At, History, Record};
+use kos_core::cluster::{At, Record};
 use kos_raft::Position;
 use kos_types::NodeId;
 use serde::{Deserialize, Serialize};
+
+use crate::Lineage;
 
 /// A recovery skips this many terms. The abandoned machines may have held elections of their own, and a change is identified by
 /// its term and number, so no term may be used twice.
@@ -18,6 +20,9 @@ pub(crate) struct Report {
     pub(crate) last: At,
     pub(crate) changed: Option<u64>,
     pub(crate) is_damaged: bool,
+    pub(crate) lineage: Lineage,
+    /// The machine has set aside a replica that may hold acknowledged changes.
+    pub(crate) has_abandoned: bool,
 }
 
 /// The state of one machine's replica.
@@ -31,6 +36,8 @@ pub struct Summary {
     pub position: Position,
     /// The replica's last change.
     pub last: At,
+    /// The replica's lineage.
+    pub lineage: Lineage,
     /// When the replica last synced a change, in seconds since 1970.
     pub changed: Option<u64>,
     /// Part of the replica cannot be read.
@@ -76,13 +83,6 @@ pub fn newest<'a>(replicas: impl IntoIterator<Item = &'a Summary>) -> Option<&'a
     replicas.into_iter().filter(|one| one.is_usable()).min_by_key(|one| std::cmp::Reverse(one.last))
 }
 
-/// Whether a replica that ends at `old` may hold acknowledged changes that a recovery dropped from the history `new`.
-///
-/// After an ordinary failover the former leader often has a few extra changes, but no client saw those acknowledged.
-pub(crate) fn was_abandoned(old: At, new: &History) -> bool {
-    old.number > 0 && !new.has(old) && new.last().term >= old.term + RECOVERY_TERMS / 2
-}
-
 #[cfg(test)]
 mod tests {
     use kos_core::cluster::About;
@@ -91,15 +91,6 @@ mod tests {
 
     const fn at(term: u64, number: u64) -> At {
         At { term, number }
-    }
-
-    #[test]
-    fn only_changes_dropped_by_a_recovery_count_as_abandoned() {
-        let failover: History = [at(3, 10), at(4, 20)].into_iter().collect();
-        assert!(!was_abandoned(at(3, 11), &failover));
-        let recovered: History = [at(3, 10), at(4 + RECOVERY_TERMS, 20)].into_iter().collect();
-        assert!(was_abandoned(at(3, 11), &recovered) && was_abandoned(at(9, 15), &recovered));
-        assert!(!was_abandoned(at(3, 9), &recovered) && !was_abandoned(at(0, 0), &recovered));
     }
 
     #[test]
@@ -112,6 +103,7 @@ mod tests {
             record: record.clone(),
             position: Position { last, applied, ..position.clone() },
             last: at(1, 5),
+            lineage: Lineage::default(),
             changed: None,
             is_damaged: false,
             site: Vec::new(),

@@ -12,7 +12,7 @@ use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{DB, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions};
 
 use crate::messages::{DATA_BYTES, pack};
-use crate::{SyncedNote, damage};
+use crate::{Lineage, SyncedNote, damage, lineage};
 
 /// Where the tables have their history: as it was when the last term in it began, and that term. Keys of the state machine begin
 /// with capital letters.
@@ -74,14 +74,32 @@ impl Tables {
         Ok(Self { dir: dir.to_owned(), db, note, recent: Mutex::default(), damaged_since: OnceLock::new() })
     }
 
-    /// Reads the last change of the replica in `dir`, which another process may have open. A replica without a history has term 0.
-    pub(crate) fn last_change_in(dir: &Path, options: &Options) -> Result<At> {
+    /// Reads the last change and the lineage of the replica in `dir`, which another process may have open. A replica without a
+    /// history has term 0.
+    pub(crate) fn last_change_in(dir: &Path, options: &Options) -> Result<(At, Lineage)> {
         let mut options = options.clone();
         options.create_if_missing(false);
         let db = DB::open_for_read_only(&options, dir, false).map_err(io("metadata: open"))?;
         let stored = db.get(HISTORY).map_err(io("metadata: history"))?;
         let term = stored.map(|bytes| decode_history(&bytes)).transpose()?.map_or(0, |(_, term)| term);
-        Ok(At { term, number: db.latest_sequence_number() })
+        let lineage = db.get(lineage::KEY).map_err(io("metadata: lineage"))?;
+        Ok((At { term, number: db.latest_sequence_number() }, Lineage::decode(lineage.as_deref())))
+    }
+
+    /// The replica's lineage.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn lineage(&self) -> Result<Lineage> {
+        let stored = self.db.get(lineage::KEY).inspect_err(|e| self.note_error(e));
+        Ok(Lineage::decode(stored.map_err(io("metadata: lineage"))?.as_deref()))
+    }
+
+    /// Durably records that all existing changes are of term 0. A replica without a history is discarded at the next start.
+    pub(crate) fn begin_history(&self) -> Result<History> {
+        self.db.write(Self::term_begins(&History::default(), 0, None)?).map_err(io("metadata: history"))?;
+        self.sync(self.last())?;
+        Ok(History::default().then(At { term: 0, number: self.last() }))
     }
 
     /// Marks the replica as damaged if `error` reports corruption.
@@ -152,11 +170,14 @@ impl Tables {
     }
 
     /// The change by which another term begins.
-    pub(crate) fn term_begins(before: &History, term: u64) -> Result<WriteBatch> {
+    pub(crate) fn term_begins(before: &History, term: u64, lineage: Option<Lineage>) -> Result<WriteBatch> {
         let text = serde_json::to_vec(&(before, term))
             .map_err(|e| Error::new(Kind::Invalid, format!("metadata: history: {e}")))?;
         let mut batch = WriteBatch::default();
         batch.put(HISTORY, text);
+        if let Some(lineage) = lineage {
+            batch.put(lineage::KEY, lineage.encode());
+        }
         Ok(batch)
     }
 
@@ -301,11 +322,11 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let tables = Tables::open(dir.path(), &options()).expect("opens");
         assert_eq!(tables.history(), Ok(Some(History::default())));
-        tables.db.write(Tables::term_begins(&History::default(), 4).expect("encodes")).expect("writes");
+        tables.db.write(Tables::term_begins(&History::default(), 4, None).expect("encodes")).expect("writes");
         tables.db.write(change(1)).expect("writes");
         let history = tables.history().expect("reads").expect("a history");
         assert_eq!(history.last(), At { term: 4, number: 3 });
-        tables.db.write(Tables::term_begins(&history, 6).expect("encodes")).expect("writes");
+        tables.db.write(Tables::term_begins(&history, 6, None).expect("encodes")).expect("writes");
         let history = tables.history().expect("reads").expect("a history");
         assert!(history.has(At { term: 4, number: 3 }) && !history.has(At { term: 4, number: 4 }));
         assert_eq!(history.last(), At { term: 6, number: 4 });

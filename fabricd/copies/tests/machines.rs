@@ -234,6 +234,19 @@ fn what_was_answered_is_there_whoever_ends() {
 }
 
 #[test]
+fn ordinary_failover_sets_no_replica_aside() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let old = change(&mut machines, None, 1000);
+    lock(&switch.cut_off).insert(machines[old].node);
+    assert!(machines[old].change(1001).is_err(), "no other machine has the change");
+    change(&mut machines, Some(old), 1002);
+    lock(&switch.cut_off).clear();
+    in_sync(&mut machines, 3);
+    assert_eq!(kos_copies::set_aside::list(machines[old].dir.path()).expect("lists"), []);
+}
+
+#[test]
 fn a_synced_change_outlives_all_and_two_machines_follow_each_other() {
     let switch = Arc::default();
     let mut machines = cluster(2, &switch);
@@ -340,4 +353,19 @@ fn a_leader_whose_clock_stood_still_does_not_trust_its_lease() {
     let (later, limit) = (clock(3_600_000_000), Duration::from_millis(500));
     assert!(lead.settle_for(Some(later), limit).is_err(), "it answers a read");
     assert!(lead.confirm(later, limit).is_err(), "it renews a session");
+}
+
+#[test]
+fn first_replica_survives_a_restart_before_its_first_term() {
+    let (switch, dir) = (Arc::<Switch>::default(), tempfile::tempdir().expect("a directory"));
+    let standalone = rocksdb::DB::open(&options(), dir.path().join("meta")).expect("opens");
+    standalone.put(5_u64.to_be_bytes(), b"value").expect("writes");
+    drop(standalone);
+    let network = Arc::new(Cable { own: NodeId::FIRST, switch: Arc::clone(&switch) });
+    let config =
+        Config { own: NodeId::FIRST, dir: dir.path().into(), options: options(), network, begins: true };
+    drop(Member::start(config).expect("starts"));
+    let mut machine = Machine { node: NodeId::FIRST, dir, member: None, roles: None, leads: None };
+    machine.start(&switch);
+    assert_eq!(machine.keys(), Some(vec![5]));
 }

@@ -122,7 +122,8 @@ impl View {
     /// What people are to know of the cluster, and may have to type.
     fn cluster_remarks(&self) -> Vec<String> {
         let Some(record) = self.record() else {
-            return self.finish.iter().filter_map(Finish::remark).collect();
+            let set_aside = kos_copies::set_aside::describe(&self.state);
+            return self.finish.iter().filter_map(Finish::remark).chain(set_aside).collect();
         };
         let answers = self.node.others().into_iter().filter(|other| other.answers).map(|other| other.id);
         let behind = numbers(answers.filter(|&id| copy_of(&record, id) == Some("behind")));

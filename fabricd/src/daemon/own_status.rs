@@ -49,7 +49,7 @@ fn status(state: &Path, store: &ShardStore, member: &Member) -> Status {
     Status {
         disks: store.disks(),
         copies: copies.collect(),
-        set_aside: kos_copies::set_aside::describe(&state.join(kos_rpc::site::COPY)),
+        set_aside: kos_copies::set_aside::describe_all(state, kos_rpc::site::COPY),
     }
 }
 

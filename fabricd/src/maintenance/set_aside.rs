@@ -1,12 +1,17 @@
-//! Reports the set-aside data of all machines, and the warnings before it expires, in the cluster's events.
+//! Expires set-aside data. Reports the set-aside data of all machines, and the warnings before it expires, in the cluster's events.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
-use kos_types::{Kind, Result};
+use kos_copies::set_aside::{self, Expiry, Space};
+use kos_types::{Error, Kind, Result};
+use rustix::fs::statvfs;
 
 use crate::committer::NodeState;
+use crate::events::Events;
 use crate::sync::thread::Worker;
 
 /// Shorter than the time between a warning and the deletion that follows it.
@@ -38,4 +43,57 @@ pub(crate) fn start(state: Arc<NodeState>) -> Result<Worker> {
             }
         }
     })
+}
+
+/// The space that is left on the disk of `dir`.
+pub(crate) fn space(dir: &Path) -> io::Result<Space> {
+    let disk = statvfs(dir)?;
+    Ok(Space::of(disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
+}
+
+/// Expires the items that a restored backup has left on a standalone node. In a cluster, each shard store expires its own.
+pub(crate) fn start_expiry(state: &NodeState, dir: &Path) -> Result<Option<Worker>> {
+    if state.db.is_elected()
+        || set_aside::list(dir).map_err(|e| Error::io("list set-aside data", &e))?.is_empty()
+    {
+        return Ok(None);
+    }
+    expire_in(vec![dir.to_owned()], Arc::clone(&state.events)).map(Some)
+}
+
+/// Starts a worker that expires the items in these directories.
+pub(crate) fn expire_in(dirs: Vec<PathBuf>, events: Arc<Events>) -> Result<Worker> {
+    Worker::start("set-aside", move |stop| {
+        while stop.sleep(PERIOD) {
+            for dir in dirs.iter().filter(|dir| dir.exists()) {
+                if let Err(e) = expire(dir, &events) {
+                    kos_types::log!("fabricd: cannot expire set-aside data: {e}; retrying in {PERIOD:?}");
+                }
+            }
+        }
+    })
+}
+
+/// Handles the oldest item first, and checks the space again for each: no more is deleted than is needed.
+fn expire(dir: &Path, events: &Events) -> io::Result<()> {
+    for item in set_aside::list(dir)? {
+        let (now, space, path) = (set_aside::now(), space(dir)?, item.path.display());
+        match item.expiry(now, space) {
+            Expiry::Keep => {}
+            Expiry::Warn => {
+                let when = if space == Space::Enough {
+                    "in a day"
+                } else {
+                    "if the disk fills up, and it is nearly full"
+                };
+                events.add("set-aside", &format!("{path} will be deleted {when}; see kos rescue"));
+                item.mark_warned(now)?;
+            }
+            Expiry::Delete => {
+                fs::remove_dir_all(&item.path)?;
+                events.add("set-aside", &format!("{path} expired and was deleted"));
+            }
+        }
+    }
+    Ok(())
 }

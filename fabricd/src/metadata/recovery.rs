@@ -96,6 +96,17 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             );
             return Err(Error::new(Kind::Stale, why));
         }
+        // Changes are identified by term and number, so the leader would take this replica for a prefix of its own.
+        if peers.iter().any(Summary::is_in_sync) {
+            let own = replica.summary(record.clone())?;
+            let conflicts =
+                |peer: &Summary| peer.is_in_sync() && peer.lineage.reuses_term_of(own.last, own.lineage);
+            if own.is_usable() && peers.iter().any(conflicts) {
+                kos_types::log!("fabricd: the cluster has continued from an older state; joining it again");
+                replica.abandon()?;
+                return forget_record(replica.dir).map_err(failed);
+            }
+        }
         match replica.is_damaged() {
             true if peers.iter().any(Summary::is_in_sync) => replica.set_aside("a damaged metadata replica"),
             true => replica.keep_damaged(),

@@ -276,6 +276,7 @@ impl Node {
         workers.extend([keeper, watch.start()?]);
         workers.extend(nodes::start(&state, options.cluster.listen.map(|listen| listen.port()))?);
         workers.extend(near::start(&state)?);
+        workers.extend(crate::maintenance::set_aside::start_expiry(&state, first)?);
         workers.extend([disks::start(&state, disks, copied)?, backups::start(&state, first)?]);
         Ok(Self { state, figures, workers, unnamed, own: leads.map(|leads| leads.own) })
     }
@@ -317,8 +318,8 @@ impl Node {
         } else {
             index
         };
-        if leads.is_some_and(|begins| begins.terms >= kos_copies::RECOVERY_TERMS) {
-            crate::storage::abandoned::note_recovery(db)?;
+        crate::storage::abandoned::note_lineage(db)?;
+        if crate::storage::abandoned::note_recovery(db)? {
             events.add(
                 "recovered",
                 "the cluster continues from this replica; newer data on other machines is set aside",

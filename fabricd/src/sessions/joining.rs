@@ -56,6 +56,7 @@ impl Sessions {
         let is_far = who.addr.is_some();
         let mut table = lock(&self.table);
         table.silent.returned(&who);
+        table.fenced_opens.joined(&who, claim.map(|claim| claim.session), Instant::now());
         claim.inspect(|claim| table.losses.returned(claim.session, who.node, Instant::now()));
         table.others.insert(number, who);
         lent.iter().for_each(|&ino| _ = table.loans.begin(number, ino));

@@ -58,8 +58,11 @@ impl Log for LeaseLog {
                 }
                 if let Some(gone) = gone {
                     whose = self.given_up(gone.number);
-                    gone.end();
+                    gone.end_fenced();
                 } else {
+                    // This leader does not know which of the files that had no name at its start the mount has open.
+                    let unnamed = self.node.unnamed.iter().copied().filter(|_| self.node.is_elected());
+                    lock(&self.table).fenced_opens.add(session, None, unnamed.collect(), Instant::now());
                     lock(&self.table).losses.add_unknown(session, Instant::now());
                 }
                 let what = format!(

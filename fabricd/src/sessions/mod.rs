@@ -7,6 +7,7 @@
 mod border;
 mod changes;
 mod fabric;
+mod fenced_opens;
 mod file_locks;
 mod joining;
 mod lease_log;
@@ -38,6 +39,7 @@ use kos_types::{
 use kos_core::lease::Limits;
 
 use self::border::Border;
+use self::fenced_opens::FencedOpens;
 use self::file_locks::Locks;
 use self::lease_log::LeaseLog;
 use self::lent_copies::LentCopies;
@@ -105,6 +107,7 @@ struct Table {
     left: Vec<Ino>,
     /// Until then one that was given up may come back, and open what was deleted meanwhile.
     awaited_until: Option<Instant>,
+    fenced_opens: FencedOpens,
     loans: LentCopies,
     silent: SilentMounts,
     losses: Losses,
@@ -430,7 +433,7 @@ impl Sessions {
         }
         if opens.is_empty() {
             table.opens.remove(&ino);
-            if !table.orphans.remove(&ino) {
+            if !table.orphans.remove(&ino) || table.fenced_opens.spare(ino) {
                 return;
             }
             if table.awaited_until.is_some_and(|until| Instant::now() < until) {

@@ -33,6 +33,9 @@ impl Sessions {
             table.orphans.insert(ino);
             return true;
         }
+        if table.fenced_opens.spare(ino) {
+            return true;
+        }
         let is_new = self.had_mounts && now.saturating_duration_since(self.since) < PATIENCE;
         let may_return = is_new || table.awaited_until.is_some_and(|until| now < until);
         if may_return {
@@ -43,6 +46,11 @@ impl Sessions {
 
     /// Drop what nobody has come back to who may have had it open when this daemon began.
     pub(super) fn drop_left(&self, now: Instant) -> Result<()> {
+        let is_any_machine_down = self.node.others().iter().any(|other| !other.answers && !other.is_drained);
+        {
+            let table = &mut *lock(&self.table);
+            table.left.extend(table.fenced_opens.expire(now, is_any_machine_down));
+        }
         while now.saturating_duration_since(self.since) >= PATIENCE {
             // Held to the end: an open that comes meanwhile finds them gone.
             let mut table = lock(&self.table);
@@ -54,9 +62,10 @@ impl Sessions {
             if left.is_empty() {
                 break;
             }
-            let (open, gone): (Vec<_>, Vec<_>) =
+            let (open, mut gone): (Vec<_>, Vec<_>) =
                 left.into_iter().partition(|ino| table.opens.contains_key(ino));
             table.orphans.extend(open);
+            gone.retain(|&ino| !table.fenced_opens.spare(ino));
             let replies = self.node.propose_all(gone.iter().map(|&ino| Op::Reap { ino }).collect());
             if let Err(e) = replies.into_iter().collect::<Result<Vec<_>>>() {
                 // Once more is harmless.
@@ -111,6 +120,19 @@ impl Session {
         if self.is_remote() {
             lock(&self.made).remove(&ino);
         }
+    }
+
+    /// Ends the session of a mount on another machine that may only be cut off, and remembers the files that it has open.
+    pub(super) fn end_fenced(&self) {
+        let mut files = lock(&self.made).clone();
+        {
+            let table = &mut *lock(&self.sessions.table);
+            let open = table.opens.iter().filter(|(_, sessions)| sessions.contains_key(&self.number));
+            files.extend(open.map(|(&ino, _)| ino));
+            let who = table.others.get(&self.number).cloned();
+            table.fenced_opens.add(self.origin.session, who, files, Instant::now());
+        }
+        self.end();
     }
 
     /// The mount is gone: `held` it had open. Before they are closed.

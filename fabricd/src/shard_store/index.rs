@@ -1,4 +1,4 @@
-//! Opens a node's shard index, and rebuilds a damaged or missing one from the headers in the segment files.
+//! Opens a node's shard index, and rebuilds a damaged, missing or outdated one from the headers in the segment files.
 //!
 //! The store deletes every shard that the index does not name, so an empty index could destroy the last good shards.
 
@@ -14,6 +14,7 @@ use kos_types::state_files::TABLES;
 use kos_types::{Error, Kind, Result, gone};
 use rustix::fs::{FlockOperation, flock};
 
+use super::generation::OnDisks;
 use crate::events::Events;
 use crate::metadata::{self, db::Db};
 use crate::node::Options;
@@ -36,21 +37,27 @@ const BATCH: usize = 8192;
 /// The index and all its entries. `first` is the first state directory.
 pub(super) fn open(options: &Options, first: &Path, events: &Events) -> Result<(Db, Vec<Indexed>)> {
     let say = |what: &str| events.add("index", what);
+    let generations = OnDisks::read(&listed(options)?)?;
     let read = || -> Result<_> {
         let db = metadata::open(&options.state, (&[], None), options.accepts_loss, say)?;
         check_mark(&db, options)?;
+        if generations.is_ahead_of(&db)? {
+            return Err(Error::new(Kind::Io, "the shard index is older than the shards"));
+        }
         let index = shards::all(&db)?;
         Ok((db, index))
     };
     match read() {
         Err(e) if e.kind() == Kind::Io => {
-            let count = rebuild(options, first, &say).map_err(|failed| {
+            let count = rebuild(options, first, &generations, &say).map_err(|failed| {
                 Error::new(
                     failed.kind(),
                     format!("cannot rebuild the shard index: {failed}; it failed with: {e}"),
                 )
             })?;
-            say(&format!("the shard index was unreadable and was rebuilt from {count} shard headers"));
+            say(&format!(
+                "the shard index was unreadable or outdated and was rebuilt from {count} shard headers"
+            ));
             read()
         }
         opened => opened,
@@ -62,7 +69,7 @@ fn at(path: &Path) -> impl Fn(io::Error) -> Error {
 }
 
 /// Replaces the index and returns the number of shards in it. Changes no segment file.
-fn rebuild(options: &Options, first: &Path, say: &dyn Fn(&str)) -> Result<usize> {
+fn rebuild(options: &Options, first: &Path, generations: &OnDisks, say: &dyn Fn(&str)) -> Result<usize> {
     let (mut locks, mut segments) = (Vec::new(), BTreeMap::new());
     for (tier, place, dir) in shard_dirs(options, first)? {
         // The shards of a disk that is not mounted would be deleted when it is mounted again.
@@ -100,7 +107,7 @@ fn rebuild(options: &Options, first: &Path, say: &dyn Fn(&str)) -> Result<usize>
     gone(fs::remove_dir_all(&draft)).and_then(|()| fs::create_dir(&draft)).map_err(at(&draft))?;
     let db = metadata::open(std::slice::from_ref(&draft), (&[], None), false, say)?;
     records.chunks(BATCH).try_for_each(|batch| db.write(batch.iter().cloned()))?;
-    db.write([(MARK.to_vec(), Some(FORMAT.to_vec()))])?;
+    db.write(generations.records().chain([(MARK.to_vec(), Some(FORMAT.to_vec()))]))?;
     db.sync_alone()?;
     db.close(&[]);
     drop(db);

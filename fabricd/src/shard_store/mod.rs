@@ -2,6 +2,7 @@
 //! knows no files; what it has is another node's to name and to free.
 
 mod disks;
+mod generation;
 mod index;
 mod near;
 pub(crate) mod older;
@@ -159,7 +160,8 @@ impl ShardStore {
         let workers = vec![
             spill::start(Arc::clone(&inner))?,
             near::start(Arc::clone(&inner))?,
-            set_aside::start(Arc::clone(&inner))?,
+            set_aside::start(&inner)?,
+            generation::start(Arc::clone(&inner))?,
             disks,
         ];
         events.add("start", &format!("this node stores {} shards", index.len() - lost.len()));
@@ -442,7 +444,7 @@ impl ShardHost for Inner {
     }
 
     fn list_set_aside(&self) -> Vec<String> {
-        kos_copies::set_aside::describe(&self.state.join(kos_rpc::site::COPY))
+        kos_copies::set_aside::describe_all(&self.state, kos_rpc::site::COPY)
     }
 
     fn list(&self, after: Option<ShardName>, max: usize) -> Result<Vec<ShardName>> {
@@ -671,6 +673,52 @@ mod tests {
         assert_eq!(store.inner.sync(&names).expect("syncs"), names[..1]);
         assert!(!whole.exists(), "it is in a file that was synced");
         assert_eq!(store.inner.sync(&names[1..]).expect("syncs"), []);
+        store.close().expect("closes");
+    }
+
+    #[test]
+    fn index_from_an_old_image_is_rebuilt_and_keeps_newer_shards() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (options, index, image) = (options(&dir), dir.path().join("meta"), dir.path().join("image"));
+        let run = |ids| {
+            let store = ShardStore::open(&options).expect("opens");
+            put(&store, ids);
+            let count = store.inner.list(None, 100).expect("lists").len() as u64;
+            (0..count).for_each(|id| _ = store.inner.shards.check(StripeId(id), 0).expect("intact"));
+            store.close().expect("closes");
+            count
+        };
+        run(0..10);
+        assert!(
+            std::process::Command::new("cp").arg("-a").args([&index, &image]).status().expect("cp").success()
+        );
+        run(10..20);
+        let rebuilt = dir.path().join("index.damaged");
+        assert!(!rebuilt.exists(), "a current index is not rebuilt");
+        std::fs::remove_dir_all(&index).and_then(|()| std::fs::rename(&image, &index)).expect("restores");
+        assert_eq!(run(20..20), 20);
+        std::fs::remove_dir_all(&rebuilt).expect("the old index");
+        assert!(run(20..21) == 21 && !rebuilt.exists(), "the rebuilt index is current");
+    }
+
+    #[test]
+    fn unreadable_shard_stays_while_the_rest_of_its_batch_is_set_aside() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let options = options(&dir);
+        let store = ShardStore::open(&options).expect("opens");
+        put(&store, 0..3);
+        let segment = options.places()[1].join("seg-0000000000000000.kos");
+        std::fs::File::create(segment).expect("truncates the segment");
+        let names = store.inner.list(None, 100).expect("lists");
+        let error = store.inner.set_aside(&names).expect_err("one shard is unreadable");
+        assert_eq!(error.kind(), Kind::Io, "{error}");
+        assert_eq!(store.inner.list(None, 100).expect("lists"), [(StripeId(1), 0)]);
+        let items = kos_copies::set_aside::list(&dir.path().join(kos_rpc::site::COPY)).expect("lists");
+        let found = crate::rescue::shards::Shards::find(
+            vec![items[0].path.join("seg-0000000000000000.kos")],
+            &|_| (),
+        );
+        assert_eq!(found.stripes().collect::<Vec<_>>(), [StripeId(0), StripeId(2)]);
         store.close().expect("closes");
     }
 }

@@ -1,10 +1,11 @@
-//! Shards that only metadata abandoned by a recovery may reference. They are set aside instead of freed.
+//! Shards that only metadata abandoned by a recovery or by a rolled-back leader may reference. They are set aside instead of freed.
 
 use std::time::Duration;
 
 use kos_copies::set_aside::now;
+use kos_copies::{Divergence, RECOVERY_TERMS};
 use kos_core::record::State;
-use kos_core::{Tables, keys, read};
+use kos_core::{Changes, Tables, keys, read};
 use kos_rpc::ShardName;
 use kos_types::{Kind, Result};
 
@@ -12,8 +13,12 @@ use super::nodes::OtherNode;
 use super::stripes::Stripes;
 use crate::metadata::db::Db;
 
-/// The key of the last batch of stripe ids that the abandoned metadata may have used, followed by the time of the recovery.
+/// The key of the last batch of stripe ids that the abandoned metadata may have used, followed by the time of the recovery and
+/// the id of the cluster that it began.
 const LAST_BATCH: &[u8] = b"r";
+/// The key of what was noted when the current [`kos_copies::Lineage`] began: the last batch that was opened, the last batch that
+/// was skipped, the time, and the lineage's id.
+const LINEAGE: &[u8] = b"v";
 /// A recovery skips this many batches. A leader opens one when it starts, and one for each million stripes.
 const BATCHES_SKIPPED: u64 = 4096;
 /// For this many seconds after a recovery, surplus shards of known stripes are set aside too. A restored backup does not know
@@ -22,39 +27,102 @@ const PLACEMENT_DOUBT_SECS: u64 = 7 * 24 * 3600;
 /// The number of shards that a node copies for one request.
 const SHARDS_MAX: usize = 32;
 
-/// Records a recovery. Stripe ids of the abandoned metadata are not used again, so new shards cannot replace its shards.
-pub(crate) fn note_recovery(db: &Db) -> Result<()> {
-    let state = read::state(db)?;
-    let batch = state.batch + BATCHES_SKIPPED;
-    db.write([
+fn fields<const N: usize>(tables: &impl Tables, key: &[u8]) -> Result<Option<[u64; N]>> {
+    Ok(tables.get(key)?.map(|value| std::array::from_fn(|nth| keys::field(&value, 8 * nth))))
+}
+
+/// The changes that skip all batches up to `batch` and store `note` under `key`.
+fn skip_to(state: State, batch: u64, key: &[u8], note: &[u64]) -> Changes {
+    let note = note.iter().flat_map(|field| field.to_be_bytes()).collect();
+    Changes::from([
         (keys::STATE.to_vec(), Some(State { batch, ..state }.encode())),
-        (LAST_BATCH.to_vec(), Some([batch, now()].map(u64::to_be_bytes).concat())),
+        (key.to_vec(), Some(note)),
     ])
 }
 
+/// The changes that record a recovery. They skip stripe ids, so that new shards cannot replace those of the abandoned metadata.
+pub(crate) fn recovery(state: State, skipped: u64, cluster: u64) -> Changes {
+    let batch = state.batch + skipped;
+    skip_to(state, batch, LAST_BATCH, &[batch, now(), cluster])
+}
+
+/// Records the recovery that began this cluster, unless a leader has done so already. Returns whether it recorded one.
+pub(crate) fn note_recovery(db: &Db) -> Result<bool> {
+    let Some(record) = db.leadership().and_then(kos_copies::Lead::record) else { return Ok(false) };
+    // A recovery by release 0.1.0 skipped no terms, and has deleted what it abandoned.
+    let is_recovered = !record.before.is_empty() && record.term(0) >= RECOVERY_TERMS;
+    if !is_recovered || fields(db, LAST_BATCH)?.is_some_and(|[_, _, cluster]| cluster == record.id) {
+        return Ok(false);
+    }
+    db.write(recovery(read::state(db)?, BATCHES_SKIPPED, record.id))?;
+    Ok(true)
+}
+
+/// Skips stripe ids if a new lineage has begun: the metadata may be older than the shards.
+///
+/// The number of skipped batches follows the clock. Two starts from the same disk image therefore use different batches, and a
+/// node that restarts in a loop uses at most one for each second.
+pub(crate) fn note_lineage(db: &Db) -> Result<()> {
+    let Some(lead) = db.leadership() else { return Ok(()) };
+    let (id, [_, _, time, noted]) = (lead.tables()?.lineage()?.id, fields(db, LINEAGE)?.unwrap_or_default());
+    if id == noted {
+        return Ok(());
+    }
+    let state = read::state(db)?;
+    let (opened, batch) = (state.batch, state.batch + now().abs_diff(time) % BATCHES_SKIPPED);
+    db.write(skip_to(state, batch, LINEAGE, &[opened, batch, now(), id]))
+}
+
 impl Stripes {
-    /// Removes surplus shards from a node. Shards from before the last recovery are set aside if they may still be needed.
-    pub(super) fn release(&self, node: &OtherNode, shards: &[ShardName], limit: Duration) -> Result<()> {
-        let Some(recovery) = self.db.get(LAST_BATCH)? else { return node.client.free(shards, limit) };
-        let (last_batch, is_recent) =
-            (keys::field(&recovery, 0), now() < keys::field(&recovery, 8) + PLACEMENT_DOUBT_SECS);
-        let (mut abandoned, mut surplus) = (Vec::new(), Vec::new());
+    /// Removes surplus shards from a node, and sets aside those that abandoned metadata may need. Returns the shards that must
+    /// stay until every machine has answered.
+    pub(super) fn release(
+        &self,
+        node: &OtherNode,
+        shards: &[ShardName],
+        limit: Duration,
+    ) -> Result<Vec<ShardName>> {
+        let (db, current) = (&*self.db, read::state(&*self.db)?.batch);
+        let (recovery, lineage) = (fields(db, LAST_BATCH)?, fields(db, LINEAGE)?);
+        let (mut abandoned, mut doubtful, mut surplus) = (Vec::new(), Vec::new(), Vec::new());
         for &(id, index) in shards {
-            if id.batch() <= last_batch && (is_recent || read::stripe(&*self.db, id)?.is_none()) {
+            let (batch, is_unknown) = (id.batch(), read::stripe(db, id)?.is_none());
+            let precedes_recovery = recovery.is_some_and(|[last, time]| {
+                batch <= last && (is_unknown || now() < time + PLACEMENT_DOUBT_SECS)
+            });
+            let was_never_opened = batch > current
+                || lineage.is_some_and(|[opened, skipped]| opened < batch && batch <= skipped);
+            if precedes_recovery || was_never_opened {
                 abandoned.push((id, index));
+            } else if is_unknown && lineage.is_some_and(|[opened, _]| batch <= opened) {
+                doubtful.push((id, index));
             } else {
                 surplus.push((id, index));
             }
         }
-        node.client.free(&surplus, limit)?;
-        match abandoned.chunks(SHARDS_MAX).try_for_each(|shards| node.client.set_aside(shards, limit)) {
-            // The comparison must finish, or the shards that the node lacks are never rebuilt. The next one tries again.
-            Err(e) if e.kind() != Kind::TimedOut => {
-                let name = node.client.node().name();
-                kos_types::log!("fabricd: {name} cannot set shards aside, so they stay in place: {e}");
-                Ok(())
+        if let Some(lead) = db.leadership().filter(|_| !doubtful.is_empty()) {
+            let silent = self.tiers().nodes.silent();
+            match lead.divergence(|node| silent.contains(&node))? {
+                Divergence::None => surplus.append(&mut doubtful),
+                Divergence::Found => abandoned.append(&mut doubtful),
+                Divergence::Unknown => {}
             }
-            done => done,
         }
+        if !surplus.is_empty() {
+            node.client.free(&surplus, limit)?;
+        }
+        let mut failure = None;
+        for shards in abandoned.chunks(SHARDS_MAX) {
+            match node.client.set_aside(shards, limit) {
+                // The comparison must finish, or the shards that the node lacks are never rebuilt. The next one tries again.
+                Err(e) if e.kind() != Kind::TimedOut => failure = Some(e),
+                done => done?,
+            }
+        }
+        if let Some(e) = failure {
+            let name = node.client.node().name();
+            kos_types::log!("fabricd: {name} cannot set some shards aside, so they stay in place: {e}");
+        }
+        Ok(doubtful)
     }
 }

@@ -152,3 +152,29 @@ fn tables_that_come_back_do_not_replace_those_that_went_on_from_a_backup() {
     assert!(place.read("file") == data);
     place.expect(&["down"], 0);
 }
+
+#[test]
+fn restoring_a_backup_sets_newer_shards_aside() {
+    let (place, data) = (Place::new(), [67, 68, 69].map(|seed| Rng::new(seed).bytes(LEN)));
+    let (state, to) = (place.state(), place.root.path().join("out"));
+    place.expect(&["up"], 0);
+    place.write_synced("old", &data[0]);
+    back_up(&place);
+    // One newer file shares its segments with the old file, and the other has segments of its own.
+    for (name, bytes) in [("shared", &data[1]), ("own", &data[2])] {
+        place.write_synced(name, bytes);
+        place.expect(&["down"], 0);
+        place.expect(&["up"], 0);
+    }
+    place.expect(&["down"], 0);
+    let newer = place.root.path().join("meta.before-1");
+    fs::rename(state.join("meta"), &newer).expect("the metadata is missing for now");
+    place.expect(&["up", "--from-backup"], 0);
+    assert!(place.read("old") == data[0] && entries(&place.mem("")) == ["old"]);
+    wait_for("the status", || place.expect(&["status"], 0).contains("shards.before-"));
+    place.expect(&["down"], 0);
+    rescue(&place, &[&newer, &state], &to, &[], 0);
+    assert!(
+        ["old", "shared", "own"].map(|name| fs::read(to.join("mem").join(name)).expect("a file")) == data
+    );
+}

@@ -69,6 +69,33 @@ fn newer_machine_refuses_to_follow_a_restored_leader_that_started_alone() {
 }
 
 #[test]
+fn newer_data_is_set_aside_when_a_restored_machine_and_a_stale_one_elect_a_leader() {
+    let (machines, _switch) = cluster(3);
+    let (newer, restored, stale) = (&machines[0], &machines[1], &machines[2]);
+    let data = [57, 58].map(|seed| Rng::new(seed).bytes(LEN));
+    await_health(&machines, 3);
+    restored.kos(&["down"]);
+    restored.shell("cp -a /var/lib/kosfs /var/lib/image");
+    restored.kos(&UP);
+    await_health(&machines, 3);
+    stale.kos(&["down"]);
+    newer.write("new", &data[0]);
+    restored.kos(&["down"]);
+    newer.reboot();
+    restored.shell("rm -r /var/lib/kosfs; mv /var/lib/image /var/lib/kosfs");
+    start_all(&machines[1..]);
+    stale.write("other", &data[1]);
+    newer.kos(&UP);
+    wait_for("set-aside data", || ["meta", "shards"].iter().all(|kind| !newer.listed_aside(kind).is_empty()));
+    await_health(&machines, 3);
+    assert!(newer.read("other") == data[1]);
+    // While one of three machines is down, a new file can be read from the shards of either other machine.
+    newer.equip();
+    newer.types(&super::recovery::page()["Data was set aside"], "/var/lib/kosfs");
+    assert!(fs::read(newer.root().join("mnt/files/mem/new")).expect("the file") == data[0]);
+}
+
+#[test]
 fn follower_restored_from_an_old_image_catches_up() {
     let (machines, _switch) = cluster(3);
     let (follower, data) = (&machines[2], Rng::new(55).bytes(LEN));
@@ -116,6 +143,23 @@ fn recover_from_a_stale_replica_asks_and_sets_the_newer_data_aside() {
     wait_for("the warning", || stale.shell("cat /kos/sys/events").lines().any(warns));
     newer.shell("printf 2000 > /var/lib/kosfs/first/meta.before-1000/KOSFS-WARNED");
     wait_for("the expiry", || newer.listed_aside("meta").is_empty());
+}
+
+#[test]
+fn recovery_is_recorded_although_the_first_leader_stops_before_it_serves() {
+    let (machines, _switch) = cluster(2);
+    let survivor = &machines[1];
+    machines[0].reboot();
+    // The leader begins its term, and then cannot open its event log.
+    survivor.shell("cd /var/lib/kosfs/first; rm -f log/events; mkdir -p log/events");
+    survivor.shell(&format!("{} recover >/dev/null 2>&1 &", binary("kos").display()));
+    wait_for("the failure", || {
+        survivor.shell("cat /var/lib/kosfs/log/fabricd.log").contains("first/log/events")
+    });
+    survivor.reboot();
+    survivor.shell("rmdir /var/lib/kosfs/first/log/events");
+    survivor.kos(&UP);
+    assert!(survivor.shell("cat /kos/sys/events").contains(" recovered "));
 }
 
 #[test]

@@ -1,0 +1,139 @@
+//! Tells changes that were never acknowledged from changes that a rolled-back leader lacks.
+//!
+//! A leader that was following its predecessor moments ago has every acknowledged change. Any other leader may have been restored
+//! from a disk image, so it starts a new *lineage* with the first change of its term. If a replica has changes that the cluster
+//! lacks, they are certain to be unacknowledged only if both are of the same lineage.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use kos_core::cluster::{At, History, State};
+use kos_types::{Kind, NodeId, Result, lock};
+use serde::{Deserialize, Serialize};
+
+use crate::Lead;
+use crate::messages::{Answer, Message};
+
+/// The key of the lineage in the tables. Release 0.1.0 replicates it and does not read it.
+pub(crate) const KEY: &[u8] = b"u";
+/// The reason for which a replica of another lineage is set aside.
+pub(crate) const ABANDONED: &str = "a metadata replica with changes that the cluster does not have";
+/// A new leader continues the lineage if it followed a leader this many microseconds ago. This is longer than a failover, and
+/// too short for other machines to continue without it, stop, and be restored from disk images.
+const FOLLOWED_WITHIN: u64 = 30_000_000;
+/// The time that a running machine has to describe its replica.
+const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+
+/// Identifies the latest term whose leader could not prove that it had every acknowledged change. The default stands for none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Lineage {
+    /// That term.
+    pub term: u64,
+    /// The time of its start in nanoseconds. A rolled-back cluster can use a term twice.
+    pub id: u64,
+}
+
+impl Lineage {
+    /// The lineage that a leader of `term` starts, or `None` if it continues the current one. Times are in microseconds.
+    pub(crate) fn for_leader(term: u64, followed_at: Option<u64>, now: u64) -> Option<Self> {
+        let is_verified = followed_at.is_some_and(|at| now <= at + FOLLOWED_WITHIN);
+        let id = UNIX_EPOCH.elapsed().map_or(1, |since| since.as_nanos() as u64);
+        (!is_verified).then_some(Self { term, id })
+    }
+
+    pub(crate) fn encode(self) -> Vec<u8> {
+        [self.term, self.id].map(u64::to_be_bytes).concat()
+    }
+
+    pub(crate) fn decode(bytes: Option<&[u8]>) -> Self {
+        let field = |at| bytes.map_or(0, |bytes| kos_core::keys::field(bytes, at));
+        Self { term: field(0), id: field(8) }
+    }
+
+    /// Whether a replica of lineage `other` that ends at `last` has changes from another leader of the term that began this lineage.
+    #[must_use]
+    pub fn reuses_term_of(self, last: At, other: Self) -> bool {
+        self != Self::default() && self != other && self.term == last.term
+    }
+}
+
+/// Whether the replica that ends at `old` may hold acknowledged changes that the history `new` lacks.
+pub(crate) fn was_abandoned((old, old_lineage): (At, Lineage), (new, lineage): (&History, Lineage)) -> bool {
+    // Release 0.1.0 starts no lineage. A much shorter history shows that such a leader lost its own replica.
+    let is_unproven = old_lineage != lineage || new.last().number < old.number / 2;
+    old.number > 0 && (!new.has(old) && is_unproven || lineage.reuses_term_of(old, old_lineage))
+}
+
+/// Whether any machine holds acknowledged changes that the leader lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Divergence {
+    /// Every machine has answered, and none does.
+    None,
+    /// A machine has not answered.
+    Unknown,
+    /// A machine may hold such changes, in its replica or in one that it has set aside.
+    Found,
+}
+
+impl Lead {
+    /// Asks every member about its replica, except for those that are known to be unreachable.
+    ///
+    /// # Errors
+    /// `Busy` or `Io` if the leader's own replica cannot be read.
+    pub fn divergence(&self, is_unreachable: impl Fn(NodeId) -> bool) -> Result<Divergence> {
+        let Some(record) = self.record() else { return Ok(Divergence::Unknown) };
+        let (inner, lineage) = (&self.0, self.tables()?.lineage()?);
+        let judge = |node: NodeId| {
+            let answer = match node {
+                _ if node == inner.own => inner.summary(),
+                _ if is_unreachable(node) => return Divergence::Unknown,
+                _ => inner.ask(node, Message::Summary, &[], ANSWER_LIMIT),
+            };
+            match answer {
+                Ok((Answer::Summary(report), _)) => {
+                    // Read after the answer, so that it includes all that the machine has received.
+                    let history = lock(&inner.state).copy.history().clone();
+                    let is_abandoned = was_abandoned((report.last, report.lineage), (&history, lineage));
+                    if is_abandoned || report.has_abandoned { Divergence::Found } else { Divergence::None }
+                }
+                // The machine runs release 0.1.0, which keeps no abandoned replica, or it has never had a replica.
+                Err(e) if matches!(e.kind(), Kind::Invalid | Kind::NotFound) => Divergence::None,
+                _ => Divergence::Unknown,
+            }
+        };
+        // Other machines have no replica, and may be switched off for good.
+        let members = record.there().filter(|(_, machine)| machine.state == State::Member);
+        Ok(members.map(|(node, _)| judge(node)).max().unwrap_or(Divergence::None))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn at(term: u64, number: u64) -> At {
+        At { term, number }
+    }
+
+    #[test]
+    fn only_a_leader_that_just_followed_continues_the_lineage() {
+        assert_eq!(Lineage::for_leader(4, Some(7), 7 + FOLLOWED_WITHIN), None);
+        for followed_at in [None, Some(6)] {
+            let lineage = Lineage::for_leader(4, followed_at, 7 + FOLLOWED_WITHIN).expect("a new lineage");
+            assert_eq!((lineage.term, Lineage::decode(Some(&lineage.encode()))), (4, lineage));
+        }
+    }
+
+    #[test]
+    fn extra_changes_are_abandoned_only_across_lineages() {
+        let (first, second) = (Lineage { term: 1, id: 1 }, Lineage { term: 4, id: 2 });
+        let history: History = [at(3, 10), at(4, 20)].into_iter().collect();
+        assert!(!was_abandoned((at(3, 11), first), (&history, first)), "an ordinary failover");
+        assert!(was_abandoned((at(3, 11), first), (&history, second)));
+        assert!(was_abandoned((at(9, 15), first), (&history, second)));
+        assert!(was_abandoned((at(4, 15), first), (&history, second)), "two leaders had term 4");
+        assert!(was_abandoned((at(3, 50), first), (&history, first)), "the leader lost its replica");
+        for contained in [(at(3, 9), first), (at(4, 15), second), (at(0, 0), Lineage::default())] {
+            assert!(!was_abandoned(contained, (&history, second)), "{contained:?}");
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The files that fenced mounts had open. A fence closes them, but the mount may return and open them again, so those that have
+//! no name are not deleted yet.
+
+use std::collections::{BTreeMap, HashSet};
+use std::time::{Duration, Instant};
+
+use kos_rpc::limits::MOUNTS_MAX;
+use kos_types::{Ino, SessionId};
+
+use super::{KEPT, Who};
+
+/// The time that a mount which has returned has to open its files again.
+const REOPEN_LIMIT: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+struct Fenced {
+    /// `None` if only an earlier leader knew the mount.
+    who: Option<Who>,
+    files: HashSet<Ino>,
+    since: Instant,
+    /// When the mount returned, or was replaced by a new one.
+    returned: Option<Instant>,
+    /// When a machine was last unreachable. An unknown mount is assumed to be on such a machine.
+    last_outage: Instant,
+}
+
+impl Fenced {
+    fn may_reopen(&self, now: Instant) -> bool {
+        let returned = self.returned.or_else(|| self.who.is_none().then_some(self.last_outage));
+        now < self.since + KEPT && returned.is_none_or(|returned| now < returned + REOPEN_LIMIT)
+    }
+}
+
+/// The open files of at most [`MOUNTS_MAX`] fenced sessions.
+#[derive(Debug, Default)]
+pub(super) struct FencedOpens {
+    sessions: BTreeMap<SessionId, Fenced>,
+    /// Files without a name that are deleted when no fenced session has them open.
+    spared: HashSet<Ino>,
+}
+
+impl FencedOpens {
+    /// Records the files that a session had open when it was fenced.
+    pub(super) fn add(&mut self, session: SessionId, who: Option<Who>, files: HashSet<Ino>, now: Instant) {
+        if !files.is_empty() && self.sessions.len() < MOUNTS_MAX {
+            let fenced = Fenced { who, files, since: now, returned: None, last_outage: now };
+            self.sessions.entry(session).or_insert(fenced);
+        }
+    }
+
+    /// A mount has joined. It is the fenced mount if it claims that session, and replaces it if it has the same mount point.
+    pub(super) fn joined(&mut self, who: &Who, claimed: Option<SessionId>, now: Instant) {
+        let is_same_machine = |other: &Who| {
+            let ip = |who: &Who| who.addr.map(|addr| addr.ip());
+            who.node.is_some() && who.node == other.node || ip(who) == ip(other)
+        };
+        for (&session, fenced) in &mut self.sessions {
+            let is_replaced =
+                fenced.who.as_ref().is_some_and(|old| old.dir == who.dir && is_same_machine(old));
+            if claimed == Some(session) || is_replaced {
+                fenced.returned.get_or_insert(now);
+            }
+        }
+    }
+
+    /// Returns whether a fenced session had this file open. If so, [`Self::expire`] returns the file later.
+    pub(super) fn spare(&mut self, ino: Ino) -> bool {
+        let is_open = self.sessions.values().any(|fenced| fenced.files.contains(&ino));
+        self.spared.extend(is_open.then_some(ino));
+        is_open
+    }
+
+    /// Forgets the sessions that can no longer open their files, and returns the spared files that must be considered again.
+    pub(super) fn expire(&mut self, now: Instant, is_any_machine_down: bool) -> HashSet<Ino> {
+        let before = self.sessions.len();
+        self.sessions.retain(|_, fenced| {
+            if is_any_machine_down {
+                fenced.last_outage = now;
+            }
+            fenced.may_reopen(now)
+        });
+        if self.sessions.len() < before { std::mem::take(&mut self.spared) } else { HashSet::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use kos_lease::Log as _;
+    use kos_rpc::{Cluster, Numbered as _};
+    use kos_types::fabric::Files as _;
+    use kos_types::{Access, Cred, Op, ROOT, Reply};
+
+    use super::super::{LeaseLog, Sessions};
+    use super::*;
+    use crate::node::{Node, Options};
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn unnamed_file_of_a_fenced_mount_stays_until_the_mount_is_replaced_or_expires() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let state = vec![dir.path().to_owned()];
+        let options =
+            Options { state, ram_bytes: 0, resumes: false, accepts_loss: false, cluster: Cluster::default() };
+        let node = Arc::new(Node::open(&options).expect("opens"));
+        let hub = Sessions::new(Arc::clone(&node)).expect("sessions");
+        let (table, far, locks) = (Arc::clone(&hub.table), Arc::clone(&hub.far), Arc::clone(&hub.locks));
+        let log = LeaseLog { node: Arc::clone(&node), table, far, locks };
+        let join = |machine: u8, claim| {
+            let addr = Some(([127, 0, 0, machine], 1).into());
+            let who = Who { pid: 1, addr, node: None, dir: "/kos".into(), source: String::new() };
+            hub.join(who, claim, (&[], &[]), None).expect("joins")
+        };
+        let [(returns, claim), (rebooted, _), (silent, _)] = [1, 2, 3].map(|machine| {
+            let session = join(machine, None);
+            let op = Op::CreateUnnamed { parent: ROOT, mode: 0o600, umask: 0, cred: Cred { uid: 0, gid: 0 } };
+            let Ok(Reply::Attr(file)) = session.propose_numbered(1, 0, op) else { panic!("no file") };
+            session.open(file.ino, Access::Write).expect("opens");
+            log.fence(session.claim().session).expect("fences");
+            (file.ino, session.claim())
+        });
+        let left_after = |time| {
+            (0..2).for_each(|_| hub.expire(Instant::now() + time).expect("expires"));
+            [returns, rebooted, silent].map(|ino| node.attr(ino).is_ok())
+        };
+        assert_eq!(left_after(30 * MINUTE), [true; 3]);
+        let sessions = [join(1, Some(claim)), join(2, None)];
+        sessions[0].open(returns, Access::Write).expect("opens again");
+        assert_eq!(left_after(2 * MINUTE), [true, false, true]);
+        assert_eq!(left_after(KEPT), [true, false, false]);
+        sessions[0].close(returns, Access::Write);
+        assert_eq!(left_after(KEPT), [false; 3]);
+    }
+
+    #[test]
+    fn files_of_an_unknown_mount_stay_while_a_machine_is_down() {
+        let (mut opens, now, file) = (FencedOpens::default(), Instant::now(), Ino(9));
+        opens.add(SessionId(1), None, [file].into(), now);
+        assert!(opens.spare(file) && !opens.spare(Ino(10)));
+        assert!(opens.expire(now + 10 * MINUTE, true).is_empty());
+        assert!(opens.expire(now + 10 * MINUTE + REOPEN_LIMIT / 2, false).is_empty());
+        assert_eq!(opens.expire(now + 10 * MINUTE + REOPEN_LIMIT, false), [file].into());
+        assert!(!opens.spare(file));
+    }
+}

@@ -1,0 +1,138 @@
+//! Detects a shard index that is older than the shards, for example because only the system disk was restored from an image.
+//!
+//! The index and each shard directory record a generation for that directory. It rises in the index first, durably, so a directory
+//! is ahead only if the index was rolled back. The directory records it as the length of a sparse file: a length changes
+//! atomically, and needs no space on a full disk.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use kos_core::{Tables as _, keys};
+use kos_rpc::Disks;
+use kos_rpc::disks::Disk;
+use kos_types::{Error, Result};
+
+use super::Inner;
+use crate::metadata::db::Db;
+use crate::sync::thread::Worker;
+
+const FILE: &str = "generation";
+/// The prefix of the keys in the index. The number of the directory follows.
+const TABLE: u8 = b'g';
+/// The generation of a directory that has changed rises this often. A rollback by less is not detected.
+const PERIOD: Duration = Duration::from_secs(10);
+/// The time that a disk has to report its generation at the start. A disk that was asleep needs less.
+const READ_LIMIT: Duration = Duration::from_secs(20);
+/// The time that a round waits for the disks.
+const WRITE_LIMIT: Duration = Duration::from_millis(200);
+const POLL: Duration = Duration::from_millis(1);
+
+fn key(place: usize) -> Vec<u8> {
+    [&[TABLE][..], &(place as u64).to_be_bytes()].concat()
+}
+
+fn in_index(db: &Db, place: usize) -> Result<u64> {
+    Ok(db.get(&key(place))?.map_or(0, |value| keys::field(&value, 0)))
+}
+
+/// Each disk is accessed by a thread of its own, because it may hang.
+fn spawn<T: Send + 'static>(access: impl FnOnce() -> T + Send + 'static) -> Result<JoinHandle<T>> {
+    let thread = thread::Builder::new().name("generation".into()).spawn(access);
+    thread.map_err(|e| Error::io("start a thread for the shard generation", &e))
+}
+
+fn wait(limit: Duration, is_done: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !is_done() && began.elapsed() < limit {
+        thread::sleep(POLL);
+    }
+}
+
+/// The generations that the shard directories record. Directories that cannot be read are left out: the store does not use them.
+pub(super) struct OnDisks(BTreeMap<usize, u64>);
+
+impl OnDisks {
+    pub(super) fn read(disks: &Disks) -> Result<Self> {
+        let read = |(place, dir): (usize, PathBuf)| Ok((place, spawn(move || fs::metadata(dir.join(FILE)))?));
+        let reads = disks.all().iter().flat_map(Disk::places).map(read).collect::<Result<Vec<_>>>()?;
+        wait(READ_LIMIT, || reads.iter().all(|(_, read)| read.is_finished()));
+        let finished = reads.into_iter().filter(|(_, read)| read.is_finished());
+        Ok(Self(finished.filter_map(|(place, read)| Some((place, read.join().ok()?.ok()?.len()))).collect()))
+    }
+
+    /// Whether any directory has a later generation than the index knows.
+    pub(super) fn is_ahead_of(&self, db: &Db) -> Result<bool> {
+        self.0.iter().try_fold(false, |found, (&place, &on_disk)| Ok(found || on_disk > in_index(db, place)?))
+    }
+
+    /// The records that make a rebuilt index as new as the directories.
+    pub(super) fn records(&self) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> {
+        self.0.iter().map(|(&place, generation)| (key(place), Some(generation.to_be_bytes().to_vec())))
+    }
+}
+
+fn write(dir: &Path, generation: u64) -> io::Result<()> {
+    let file = File::options().create(true).truncate(false).write(true).open(dir.join(FILE))?;
+    file.set_len(generation)?;
+    file.sync_all()
+}
+
+/// Raises the generations of a running store.
+#[derive(Default)]
+struct Raiser {
+    /// The number of writes and the bytes of shards in each directory when its generation last rose.
+    appended: BTreeMap<usize, (u64, u64)>,
+    /// At most one write for each directory.
+    writes: BTreeMap<usize, JoinHandle<()>>,
+}
+
+impl Raiser {
+    fn raise(&mut self, store: &Inner) -> Result<()> {
+        self.writes.retain(|_, write| !write.is_finished());
+        let mut due = Vec::new();
+        for usage in store.shards.tiers.places() {
+            let (place, appended) = (usage.place, (usage.times[1].count, usage.bytes_shards));
+            let has_changed = self.appended.get(&place) != Some(&appended);
+            if has_changed && usage.failed.is_none() && !self.writes.contains_key(&place) {
+                due.push((place, usage.dir, appended, in_index(&store.db, place)? + 1));
+            }
+        }
+        if due.is_empty() {
+            return Ok(());
+        }
+        store.db.write(OnDisks(due.iter().map(|&(place, .., next)| (place, next)).collect()).records())?;
+        store.sync_index()?;
+        for (place, dir, appended, next) in due {
+            let write = spawn(move || {
+                if let Err(e) = write(&dir, next) {
+                    kos_types::log!("fabricd: cannot record the generation of {}: {e}", dir.display());
+                }
+            })?;
+            self.writes.insert(place, write);
+            self.appended.insert(place, appended);
+        }
+        wait(WRITE_LIMIT, || self.writes.values().all(JoinHandle::is_finished));
+        Ok(())
+    }
+}
+
+/// Raises the generations now, periodically, and when the store closes.
+pub(super) fn start(store: Arc<Inner>) -> Result<Worker> {
+    Worker::start("generation", move |stop| {
+        let (mut raiser, mut is_running) = (Raiser::default(), true);
+        loop {
+            if let Err(e) = raiser.raise(&store) {
+                kos_types::log!("fabricd: cannot raise the generation of the shard index: {e}");
+            }
+            if !is_running {
+                break;
+            }
+            is_running = stop.sleep(PERIOD);
+        }
+    })
+}
