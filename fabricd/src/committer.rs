@@ -253,7 +253,7 @@ impl NodeState {
             }
             result => result?,
         }
-        Ok(id)
+        Ok(self.stripes.protect(id, data, || self.ids.next(|| self.open_batch())))
     }
 
     /// Number a stripe that a mount codes itself, and say which node is to have each shard.
@@ -281,7 +281,8 @@ impl NodeState {
     pub(crate) fn commit_all(&self, origin: Origin, ops: Vec<Op>) -> Vec<Result<Reply>> {
         let mut group = Vec::with_capacity(ops.len());
         let take = |op: Op| {
-            let op = self.place(op)?;
+            let mut op = self.place(op)?;
+            self.stripes.correct_codes(&mut op);
             let durable = self.make_durable(origin, &op)?;
             group.push(Proposal { origin, op, index: durable.index(), placed: durable.placed() });
             Ok(durable)
@@ -333,7 +334,7 @@ impl NodeState {
         let durable = match op {
             Op::Commit { stripes, .. } => self.stripes.make_durable(stripes)?,
             Op::Compact { stripe, .. } | Op::Destage { stripe, .. } => {
-                self.stripes.make_durable(&[*stripe])?
+                self.stripes.make_replacement_durable(*stripe)?
             }
             _ => return Ok(DurableStripes::default()),
         };

@@ -75,8 +75,9 @@ pub use rights::Rights;
 pub use roster::Leaver;
 pub use server::{Entrance, Remote, Server, serve};
 pub use shards::client::{Asked, Pieces, ShardClient};
+pub use shards::fence::Leadership;
 pub use shards::message::{
-    Here, MachinePart, NearFile, NearStatus, ShardName, ShardStatus, TablesRequest, TablesState,
+    Here, MachinePart, NearFile, NearStatus, RemovalEpoch, ShardName, ShardStatus, TablesRequest, TablesState,
 };
 pub use shards::server::{ShardHost, ShardServer, Shelf, serve_shards};
 pub use tls::Identity;

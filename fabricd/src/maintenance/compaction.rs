@@ -2,6 +2,7 @@
 //! than their file's policy says now, are written anew as few stripes. It takes no lease: a file that
 //! changed meanwhile is left to the next pass.
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -44,7 +45,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                 continue;
             }
             let rate = if asked { BYTES_PER_SEC_ASKED } else { BYTES_PER_SEC };
-            match (Pass { node: &node, stop, rate }).run() {
+            match (Pass { node: &node, stop, rate, is_degraded: Cell::new(false) }).run() {
                 Ok(true) => {
                     node.counters.compact_passes.fetch_add(1, Ordering::Relaxed);
                 }
@@ -91,6 +92,8 @@ struct Pass<'a> {
     node: &'a NodeState,
     stop: &'a Stop,
     rate: u64,
+    /// A stripe of this pass had to be written as 2+2, so recoding other stripes would be wasted work.
+    is_degraded: Cell<bool>,
 }
 
 impl Pass<'_> {
@@ -144,7 +147,9 @@ impl Pass<'_> {
             return true;
         }
         let tiers = self.node.stripes.tiers();
-        stored != wanted && (tiers.geometry_now() == tiers.geometry() || tiers.nodes.members() <= 2)
+        stored != wanted
+            && !self.is_degraded.get()
+            && (tiers.geometry_now() == tiers.geometry() || tiers.nodes.members() <= 2)
     }
 
     /// Every extent that has one with its stripe, in the order of files and offsets; answers false when `act`
@@ -205,6 +210,7 @@ impl Pass<'_> {
     }
 
     fn rewrite(&self, ino: Ino, policy: Policy, extents: Vec<ExtentPut>, bytes: &mut u64) -> Result<()> {
+        // This only saves work. The commit checks where the shards really are.
         let live = self.node.stripes.tiers().live();
         if tolerates_a_loss(policy.geometry, live.members) && !tolerates_a_loss(policy.geometry, live.nodes())
         {
@@ -238,6 +244,9 @@ impl Pass<'_> {
         }
         let id = self.node.write_stripe(policy, &data)?;
         *bytes += len;
+        if self.node.stripes.is_degraded(id, policy) {
+            self.is_degraded.set(true);
+        }
         self.node.commit(Origin::default(), Op::Compact { ino, stripe: (id, policy, len), extents }).map(drop)
     }
 }

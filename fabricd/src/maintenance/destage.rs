@@ -16,6 +16,8 @@ use crate::sync::thread::Worker;
 const PERIOD: Duration = Duration::from_millis(500);
 /// What was not written again for so long goes, however little it is.
 const REST: Duration = Duration::from_secs(30);
+/// The shortest pause after a failure.
+const RETRY: Duration = Duration::from_secs(2);
 /// Bytes and extents of one stripe: others wait while they are put in force.
 const STRIPE_BYTES: usize = 1 << 20;
 const EXTENTS_MAX: usize = 256;
@@ -27,15 +29,19 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             let has_room = node.stripes.has_room().unwrap_or(false);
             node.staged.open(has_room);
             if has_room && (node.staged.presses() || ended.elapsed() > REST) {
-                destage(&node, false);
+                let is_done = destage(&node, false);
                 ended = Instant::now();
+                if !is_done && !stop.sleep(RETRY) {
+                    return;
+                }
             }
         }
     })
 }
 
 /// Move what rests, or `all`. What cannot be moved stays for the next time, and is told of.
-pub(crate) fn destage(node: &NodeState, all: bool) {
+/// Returns false if something could not be moved.
+pub(crate) fn destage(node: &NodeState, all: bool) -> bool {
     let leaving = node.staged.leave(all);
     let (mut stripe, mut result) = (Stripe::default(), Ok(()));
     // Where what was read of the last file ends: ranges may overlap.
@@ -53,11 +59,12 @@ pub(crate) fn destage(node: &NodeState, all: bool) {
     let last = stripe.write(node);
     result = result.and(last);
     node.staged.left(&leaving);
-    if let Err(e) = result {
+    if let Err(e) = &result {
         kos_types::log!(
             "fabricd: cannot move small writes from the metadata into stripes: {e}; retrying in {REST:?}"
         );
     }
+    result.is_ok()
 }
 
 /// Put what the metadata has of a range into the stripe, and each one that is full into the pool. Answers how far the

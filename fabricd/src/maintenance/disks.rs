@@ -58,7 +58,7 @@ impl Owner for NodeState {
     fn spread(&self, stop: &Stop) -> Result<()> {
         let tiers = self.stripes.tiers();
         if tiers.is_new.load(Ordering::SeqCst) {
-            self.stripes.rejudge_all(|| !stop.is_set())?;
+            self.stripes.rejudge_where(|_| true, || !stop.is_set())?;
             tiers.is_new.store(stop.is_set(), Ordering::SeqCst);
         }
         Ok(())

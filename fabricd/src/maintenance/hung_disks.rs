@@ -1,24 +1,20 @@
 //! Disks that do not answer: told, and what they hold is rebuilt on the others when it takes long.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kos_core::{Tables, keys};
 use kos_store::PlaceStatus;
-use kos_types::{Result, StripeId, patience};
+use kos_types::{Result, patience};
 
 use crate::committer::NodeState;
-use crate::sync::thread::{Stop, Worker};
+use crate::sync::thread::Worker;
 
 /// Time between looks.
 const PERIOD: Duration = Duration::from_millis(500);
 /// A place that is silent for longer counts as lost: a controller that resets, or a path that changes, takes less.
 const GRACE: Duration = Duration::from_mins(1);
-/// Stripes looked up at once.
-const STRIPES_MAX: usize = 256;
 
 /// What was said and done about a place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -34,13 +30,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         let (mut dirs, mut all) = (Vec::new(), Vec::new());
         let mut metadata = Seen::default();
         let mut judge = false;
-        let mut silent_nodes = BTreeSet::new();
         while stop.sleep(PERIOD) {
-            // The default code and the counts of stripes follow the nodes that answer.
-            let tiers = node.stripes.tiers();
-            node.policies.code_as(tiers.geometry_now());
-            let before = std::mem::replace(&mut silent_nodes, tiers.nodes.silent());
-            judge |= !silent_nodes.is_subset(&before);
             let what = "Changes and fsync fail until it has answered";
             // A commit that nobody waited for any more has brought stripes that are not judged.
             let answered = look(&node, &mut metadata, &node.db.status(), what);
@@ -52,7 +42,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             judge |= back.fold(answered, |any, back| any | back);
             judge |= take_lost(&mut all, &statuses, Instant::now());
             if judge {
-                match judge_all(&node, stop) {
+                match node.stripes.rejudge_where(|_| true, || !stop.is_set()) {
                     Ok(()) => judge = false,
                     Err(e) => {
                         kos_types::log!(
@@ -115,22 +105,6 @@ fn take_lost(all: &mut [Seen], statuses: &[PlaceStatus], now: Instant) -> bool {
         }
     }
     any
-}
-
-/// Judge every stripe anew: as at a start, but from the tables in pieces, while others work.
-fn judge_all(node: &NodeState, stop: &Stop) -> Result<()> {
-    let mut next = StripeId(0);
-    loop {
-        let stripes = node.db.scan(&keys::stripe(next), &keys::end_of(keys::STRIPES), STRIPES_MAX)?;
-        for (key, _) in &stripes {
-            let id = StripeId(keys::field(key, 1));
-            node.stripes.rejudge(id, |damaged| damaged)?;
-            next = StripeId(id.0 + 1);
-        }
-        if stripes.is_empty() || !stop.sleep(Duration::ZERO) {
-            return Ok(());
-        }
-    }
 }
 
 #[cfg(test)]

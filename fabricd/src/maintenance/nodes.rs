@@ -1,14 +1,17 @@
 //! Watches over the other nodes that keep shards: one that is back is asked what it still has, and what one had that is
 //! away for long is written anew.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kos_core::record;
 use kos_rpc::ShardName;
 use kos_types::Result;
 
 use crate::committer::NodeState;
 use crate::storage::nodes::{News, OtherNode};
+use crate::storage::shards;
 use crate::sync::thread::{Stop, Worker};
 
 /// Between two questions to a node.
@@ -18,6 +21,9 @@ const DRAINS_LOADED: Duration = Duration::from_secs(3);
 
 /// What a mount sent after it was given up is found, and freed, after so long.
 const COMPARED_AGAIN: Duration = Duration::from_hours(24);
+
+/// After a search for stripes that name a drained node, the next search waits this many times as long as that one took.
+const SEARCH_PAUSE_TIMES: u32 = 10;
 
 /// A worker for each node. At `port` the first one listens for other machines.
 pub(crate) fn start(node: &Arc<NodeState>, port: Option<u16>) -> Result<Vec<Worker>> {
@@ -62,6 +68,10 @@ struct Watch<'a> {
     undecided: Vec<ShardName>,
     /// Stripes are to be looked at, as there are other nodes than before.
     judges: bool,
+    /// The node has become unreachable, and its stripes are not yet counted as under-replicated.
+    fell_silent: bool,
+    /// The earliest time of the next search for stripes that name the drained node.
+    search_at: Instant,
 }
 
 impl<'a> Watch<'a> {
@@ -81,6 +91,8 @@ impl<'a> Watch<'a> {
             started: Instant::now(),
             undecided: Vec::new(),
             judges: false,
+            fell_silent: false,
+            search_at: Instant::now(),
         }
     }
 
@@ -94,6 +106,7 @@ impl<'a> Watch<'a> {
         let first = &self.state.stripes.tiers().nodes;
         let are_drained = (self.node.is_drained(), self.has_first && first.is_drained());
         self.judges |= std::mem::replace(&mut self.were_drained, are_drained) != are_drained;
+        let answered = self.node.answers();
         match self.node.look() {
             News::None => {}
             // It was drained, and has gone.
@@ -108,6 +121,9 @@ impl<'a> Watch<'a> {
                 self.judges = true;
             }
         }
+        self.fell_silent |= answered && !self.node.answers();
+        // The default erasure code depends on the number of nodes that take shards.
+        self.state.policies.code_as(self.state.stripes.tiers().geometry_now());
         let hangs = self.node.hangs();
         if !std::mem::replace(&mut self.hung, hangs) && hangs {
             self.say("receives no new shards: its disk does not answer");
@@ -154,10 +170,16 @@ impl<'a> Watch<'a> {
 
     /// Have what is missing now written anew, and what lies badly moved.
     fn judge(&mut self, stop: &Stop) {
-        if self.judges {
-            match self.state.stripes.rejudge_all(|| !stop.is_set()) {
+        if self.judges || self.fell_silent {
+            let (all, node) = (self.judges, self.node.client.node());
+            let is_affected = |stripe: &record::Stripe| {
+                all || (0..)
+                    .take(stripe.policy.geometry.n())
+                    .any(|index| stripe.placement.node(index) == node)
+            };
+            match self.state.stripes.rejudge_where(is_affected, || !stop.is_set()) {
                 Ok(()) => {
-                    self.judges = false;
+                    (self.judges, self.fell_silent) = (false, false);
                     self.node.is_judged();
                 }
                 Err(e) => kos_types::log!("fabricd: cannot check the redundancy of stripes: {e}; retrying"),
@@ -169,15 +191,15 @@ impl<'a> Watch<'a> {
     }
 
     /// Say when one that is drained is empty.
-    fn let_go(&self) {
+    fn let_go(&mut self) {
         // A drained machine keeps its replica and its vote until its shards have moved.
         if let Some(lead) = self.state.db.leadership()
             && (self.node.may_go() || !self.node.is_drained() && self.started.elapsed() > DRAINS_LOADED)
         {
             lead.set_drained(self.node.client.node(), self.node.may_go());
         }
-        if self.were_drained.0 && !self.judges && self.node.answers() {
-            match self.node.look_for_shards() {
+        if self.were_drained.0 && !self.judges {
+            match self.check_drain() {
                 Ok(true) if self.state.db.is_elected() => {
                     self.say("is empty; `kos status` shows when it can be removed")
                 }
@@ -189,5 +211,23 @@ impl<'a> Watch<'a> {
                 ),
             }
         }
+    }
+
+    /// Checks the progress of the node's drain. Returns true if the drain has just completed.
+    fn check_drain(&mut self) -> Result<bool> {
+        let was_complete = self.node.may_go();
+        if self.node.answers() {
+            self.node.look_for_shards()?;
+        }
+        let began = Instant::now();
+        if self.node.seems_empty() && !self.node.may_go() && began >= self.search_at {
+            let unreferenced =
+                shards::without_any(&self.state.db, BTreeSet::from([self.node.client.node()]))?;
+            self.search_at = Instant::now() + began.elapsed() * SEARCH_PAUSE_TIMES;
+            if !unreferenced.is_empty() {
+                self.node.set_unreferenced();
+            }
+        }
+        Ok(!was_complete && self.node.may_go())
     }
 }

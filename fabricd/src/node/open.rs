@@ -204,7 +204,15 @@ impl Node {
         let nodes = match options.cluster.members.as_slice() {
             [] => Nodes::default(),
             members => {
-                Nodes::new(members, first, &Identity::of(first)?, leads.and_then(|begins| begins.silent))?
+                let cluster = db.leadership().and_then(|lead| Some(lead.record()?.id));
+                let leadership = cluster.zip(leads.map(|begins| begins.term));
+                Nodes::new(
+                    members,
+                    first,
+                    &Identity::of(first)?,
+                    leads.and_then(|begins| begins.silent),
+                    leadership,
+                )?
             }
         };
         nodes.write_off(&shards::without_any(&db, nodes.silent())?);

@@ -39,6 +39,8 @@ pub(super) struct Moving {
     even_at: Option<Instant>,
     /// Places that the leader was told are lost.
     lost: Vec<PathBuf>,
+    /// When the last pass ended that left unreadable shards on a disk that is being drained.
+    stuck_at: Option<Instant>,
 }
 
 impl Owner for Inner {
@@ -56,6 +58,7 @@ impl Owner for Inner {
             if moving.after.is_none() {
                 // What is left there cannot be moved, or is others'.
                 (moving.evens, moving.even_at) = (false, Some(Instant::now()));
+                moving.stuck_at = (!self.unreadable.is_empty()).then(Instant::now);
                 break;
             }
         }
@@ -91,7 +94,8 @@ impl Inner {
             .map(|place| place.place)
             .collect();
         if !left.is_empty() {
-            return Ok(Some((left, None)));
+            let is_due = moving.stuck_at.is_none_or(|at| at.elapsed() >= PERIOD);
+            return Ok(is_due.then_some((left, None)));
         }
         if !moving.evens && moving.even_at.is_some_and(|at| at.elapsed() < patience(PERIOD)) {
             return Ok(None);
@@ -110,7 +114,7 @@ impl Inner {
     ) -> Result<Option<ShardName>> {
         let is_moved = |spot: &ShardLocation| spot.tier == TierId::Disk && from.contains(&spot.place);
         let nothing_changes = self.changing.write().unwrap_or_else(PoisonError::into_inner);
-        let (mut some, mut lost, mut bytes, mut last) = (Vec::new(), Vec::new(), 0, None);
+        let (mut some, mut is_list_changed, mut bytes, mut last) = (Vec::new(), false, 0, None);
         for (id, index, spot) in shards::after(&self.db, after, SHARDS_MAX)? {
             last = Some((id, index));
             if !is_moved(&spot) {
@@ -118,21 +122,20 @@ impl Inner {
             } else if self.shards.tiers.holds(&spot) && self.shards.check(id, index).is_ok() {
                 some.push((id, index, spot));
                 bytes += spot.location.len;
+                is_list_changed |= self.unreadable.remove((id, index));
             } else if self.shards.tiers.is_left(spot.place) {
-                lost.push((id, index, spot));
+                is_list_changed |= self.unreadable.insert((id, index));
             }
             if bytes >= BYTES_MAX {
                 break;
             }
         }
-        let mut left = self.shards.move_to_disks(&some, is_moved, allowed)?;
-        // What cannot be read of a disk that is to go the leader has written anew.
-        self.db.write(lost.iter().map(|&(id, index, _)| (shards::key(id, index), None)))?;
-        drop(nothing_changes);
-        if !lost.is_empty() {
+        if is_list_changed {
+            // The leader compares again, and rebuilds the shards that the node no longer lists.
             self.generation.fetch_add(1, Ordering::Relaxed);
         }
-        left.extend(lost.iter().map(|shard| shard.2).filter(|spot| self.shards.tiers.holds(spot)));
+        let left = self.shards.move_to_disks(&some, is_moved, allowed)?;
+        drop(nothing_changes);
         if !left.is_empty() {
             // The old bytes go once the index cannot name them again.
             self.sync_index()?;

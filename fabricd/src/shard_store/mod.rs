@@ -4,12 +4,14 @@
 mod disks;
 mod generation;
 mod index;
+mod leader_check;
 mod near;
 pub(crate) mod older;
 mod owed;
 mod set_aside;
 mod spill;
 mod split;
+mod unreadable;
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -24,8 +26,8 @@ use kos_code::shard::{self, HEADER_BYTES};
 use kos_copies::{Member as Copy, Role};
 use kos_rpc::backups::{self, BackupPiece};
 use kos_rpc::{
-    Here, Identity, Lobby, MachinePart, Member, NearFile, NearStatus, ShardHost, ShardName, ShardServer,
-    ShardStatus, Shelf, TablesRequest, TablesState, follow, followed, rack, serve_shards,
+    Here, Identity, Lobby, MachinePart, Member, NearFile, NearStatus, RemovalEpoch, ShardHost, ShardName,
+    ShardServer, ShardStatus, Shelf, TablesRequest, TablesState, follow, followed, rack, serve_shards,
 };
 use kos_store::fault;
 use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, lock};
@@ -50,6 +52,7 @@ use crate::sync::thread::Worker;
 
 use self::near::Near;
 use self::owed::Owed;
+use self::unreadable::Unreadable;
 
 /// What such a node has.
 struct Inner {
@@ -66,6 +69,7 @@ struct Inner {
     /// twice takes the bytes of other shards with it.
     indexing: Mutex<()>,
     owed: Owed,
+    unreadable: Unreadable,
     /// Which stripes have shards in memory that may leave it.
     lru: Lru,
     /// Another one says that shards may have been lost.
@@ -138,6 +142,7 @@ impl ShardStore {
             changing: RwLock::default(),
             indexing: Mutex::default(),
             owed: Owed::default(),
+            unreadable: Unreadable::default(),
             lru,
             generation: AtomicU64::new(generation),
             standby: Standby::new(first),
@@ -373,6 +378,7 @@ impl Shelf for Inner {
             old
         };
         self.shards.forget(name.0, name.1);
+        self.unreadable.remove(name);
         if replaces_durable {
             self.sync_index()?;
         }
@@ -432,6 +438,7 @@ impl ShardHost for Inner {
         drop(alone);
         for name in shards {
             self.shards.forget(name.0, name.1);
+            self.unreadable.remove(*name);
             if self.beside(*name)?.is_empty() {
                 self.lru.remove(name.0);
             }
@@ -455,10 +462,22 @@ impl ShardHost for Inner {
             let Some(&(id, index, _)) = page.last() else { break };
             last = Some((id, index));
             // What is gone from its disk, or on one that does not answer, is to be written anew.
-            let is_there = |shard: &&Indexed| self.shards.tiers.holds(&shard.2);
+            let is_there = |shard: &&Indexed| {
+                self.shards.tiers.holds(&shard.2) && !self.unreadable.contains((shard.0, shard.1))
+            };
             found.extend(page.iter().filter(is_there).map(|shard| (shard.0, shard.1)));
         }
         Ok(found)
+    }
+
+    fn list_unreadable(&self) -> Vec<ShardName> {
+        self.unreadable.all()
+    }
+
+    fn check_leader(&self, epoch: RemovalEpoch) -> Result<()> {
+        older::is_understood()?;
+        // A node that is about to switch from the older protocol to Raft has no cluster state to check against.
+        self.copy().map_or(Ok(()), |(member, _)| leader_check::check(epoch, member.record().as_deref()))
     }
 
     fn status(&self) -> Result<ShardStatus> {
@@ -571,6 +590,38 @@ mod tests {
             let bytes = [&header[..], &payload, &table].concat();
             store.inner.put((id, 0), (Class::Disk, Pin::None), &bytes).expect("keeps");
         }
+    }
+
+    #[test]
+    fn a_drained_disk_keeps_an_unreadable_shard_until_it_is_freed() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let state = dirs.iter().map(|dir| dir.path().to_owned()).collect();
+        let options = Options { state, ..options(&dirs[0]) };
+        let store = ShardStore::open(&options).expect("opens");
+        put(&store, 0..2);
+        let mut disks = kos_rpc::Disks::begun(&options.state);
+        let places: HashMap<_, _> = disks.all()[1].places().collect();
+        let index = || shards::all(&store.inner.db).expect("the index");
+        let (id, _, spot) =
+            index().into_iter().find(|shard| places.contains_key(&shard.2.place)).expect("a shard");
+        let segment = places[&spot.place].join("seg-0000000000000000.kos");
+        let file = std::fs::File::options().write(true).open(&segment).expect("a segment");
+        file.write_all_at(&[0; 512], 5000).expect("damages it");
+
+        let generation = || store.inner.generation.load(Ordering::Relaxed);
+        let (before, began) = (generation(), std::time::Instant::now());
+        disks.leave(dirs[1].path());
+        disks.write().expect("writes");
+        while generation() == before {
+            assert!(began.elapsed() < Duration::from_mins(1), "the drain does not report the shard");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        assert!(index().len() == 2 && segment.exists());
+        assert_eq!(store.inner.list_unreadable(), [(id, 0)]);
+        assert!(!store.inner.list(None, 9).expect("lists").contains(&(id, 0)), "the leader must rebuild it");
+        store.inner.free(&[(id, 0)]).expect("frees");
+        assert_eq!((index().len(), store.inner.list_unreadable()), (1, Vec::new()));
+        store.close().expect("closes");
     }
 
     #[test]

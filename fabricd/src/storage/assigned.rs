@@ -13,6 +13,7 @@ use kos_types::{Class, Error, Kind, NodeId, Pin, Policy, Result, StripeId, lock}
 
 use super::location::ShardLocation;
 use super::nodes::OtherNode;
+use super::safety::tolerates_a_loss;
 use super::stripes::Stripes;
 use super::writing::{Pending, first_place};
 
@@ -46,6 +47,12 @@ impl Stripes {
         self.refuse_alone()?;
         let nodes = &self.tiers().nodes;
         let order = nodes.order((id, 0), &[]);
+        // Only the path through the leader can fall back to the degraded code.
+        if tolerates_a_loss(policy.geometry, nodes.members())
+            && !tolerates_a_loss(policy.geometry, order.len())
+        {
+            return Err(Error::new(Kind::Busy, "too few nodes take shards: stripes go through the leader"));
+        }
         let order: Vec<_> = order.into_iter().cycle().take(policy.geometry.n()).collect();
         // A mount would wait long for it, and then come here all the same.
         if order.iter().flatten().any(|node| nodes.find(*node).is_ok_and(OtherNode::is_behind)) {

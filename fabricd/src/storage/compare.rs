@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use kos_core::{Tables, keys, record};
 use kos_rpc::ShardName;
-use kos_types::{Result, StripeId};
+use kos_types::{Kind, Result, StripeId};
 
 use super::Log;
 use super::nodes::OtherNode;
@@ -64,6 +64,13 @@ impl Stripes {
             after = last;
             if after.is_none() {
                 break;
+            }
+        }
+        if go_on() {
+            match node.client.list_unreadable(LIST_LIMIT) {
+                // Release 0.1.0 keeps no unreadable shards.
+                Err(e) if e.kind() == Kind::Invalid => {}
+                unreadable => self.free_extra(node, &unreadable?, log, &mut compared)?,
             }
         }
         Ok(compared)
@@ -132,33 +139,35 @@ impl Stripes {
         let (mut free, mut adopted) = (Vec::new(), Vec::<Move>::new());
         for &(id, index) in extra {
             let name = (id, index);
-            // Checked before the stripe is locked, so that a shard that stays does not delay the stripe's rebuild.
-            let stripe = kos_core::read::stripe(&*self.db, id)?;
-            let must_wait = match stripe.filter(|stripe| stripe.placement.node(index) != holder) {
-                Some(stripe) => {
-                    began.elapsed() > VERIFY_LIMIT
-                        || adopted.last().is_some_and(|adoption| adoption.id == id)
-                        || self.decide_surplus(holder, name, &stripe)? == Surplus::Keep
-                }
-                None => false,
-            };
-            // Whoever repairs it may be putting it there.
-            if must_wait || under_way.contains(&id) || !mine.contains(&id) && !self.repairing().insert(id) {
+            // A repair or a commit may be putting the shard there.
+            if under_way.contains(&id) || !mine.contains(&id) && !self.repairing().insert(id) {
                 compared.undecided.push(name);
                 continue;
             }
-            mine.insert(id);
+            let was_unlocked = mine.insert(id);
+            let changes = free.len() + adopted.len();
             match kos_core::read::stripe(&*self.db, id)? {
                 None => free.push(name),
                 Some(stripe) if stripe.placement.node(index) == holder => {}
+                // An adoption changes the placement that the next decision on its stripe depends on.
+                Some(_)
+                    if began.elapsed() > VERIFY_LIMIT || adopted.last().is_some_and(|last| last.id == id) =>
+                {
+                    compared.undecided.push(name);
+                }
                 Some(stripe) => match self.decide_surplus(holder, name, &stripe)? {
-                    Surplus::Free if self.confirm_redundancy(name, &stripe)? => free.push(name),
+                    Surplus::Free => free.push(name),
                     Surplus::Adopt => match self.adoption(holder, name, &stripe)? {
                         Some(adoption) => adopted.push(adoption),
                         None => compared.undecided.push(name),
                     },
-                    Surplus::Free | Surplus::Keep => compared.undecided.push(name),
+                    Surplus::Keep => compared.undecided.push(name),
                 },
+            }
+            // A shard that stays must not delay its stripe's rebuild.
+            if was_unlocked && free.len() + adopted.len() == changes {
+                mine.remove(&id);
+                self.repairing().remove(&id);
             }
         }
         self.adopt(adopted, log)?;
@@ -172,13 +181,19 @@ impl Stripes {
         Ok(())
     }
 
-    /// Judge every stripe anew: a node has come or gone. Ends early when `go_on` says so.
-    pub(crate) fn rejudge_all(&self, go_on: impl Fn() -> bool) -> Result<()> {
+    /// Reassesses the stripes that `is_affected` selects, after a node has come or gone. Ends early when `go_on` says so.
+    pub(crate) fn rejudge_where(
+        &self,
+        is_affected: impl Fn(&record::Stripe) -> bool,
+        go_on: impl Fn() -> bool,
+    ) -> Result<()> {
         let (mut next, end) = (keys::STRIPES.to_vec(), keys::end_of(keys::STRIPES));
         while go_on() {
             let stripes = self.db.scan(&next, &end, SHARDS_MAX)?;
-            for (key, _) in &stripes {
-                self.rejudge(StripeId(keys::field(key, 1)), |damaged| damaged)?;
+            for (key, value) in &stripes {
+                if is_affected(&record::Stripe::decode(value)?) {
+                    self.rejudge(StripeId(keys::field(key, 1)), |damaged| damaged)?;
+                }
             }
             match stripes.last() {
                 Some((key, _)) if stripes.len() == SHARDS_MAX => next = [key.as_slice(), &[0]].concat(),

@@ -6,6 +6,7 @@ pub(crate) mod abandoned;
 pub(crate) mod assigned;
 pub(crate) mod balance;
 pub(crate) mod compare;
+mod degraded;
 pub(crate) mod eviction;
 pub(crate) mod layout;
 pub(crate) mod location;

@@ -10,7 +10,9 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use kos_rpc::{Asked, Identity, MachinePart, Member, ShardClient, ShardName, ShardStatus, is_rack, rack};
+use kos_rpc::{
+    Asked, Identity, Leadership, MachinePart, Member, ShardClient, ShardName, ShardStatus, is_rack, rack,
+};
 use kos_types::{Class, Error, Kind, NodeId, Policy, Result, lock};
 
 use super::location::{PlaceId, ShardLocation, TierId};
@@ -71,6 +73,8 @@ pub(crate) struct OtherNode {
     is_drained: AtomicBool,
     /// It has none any more.
     is_empty: AtomicBool,
+    /// No stripe's placement names the node. Only set while the node takes no shards.
+    is_unreferenced: AtomicBool,
     /// When it answered last, or the start.
     heard: Mutex<Instant>,
     /// The node's shards are rebuilt elsewhere after it has been unreachable for this long.
@@ -126,9 +130,9 @@ pub(crate) enum News {
 }
 
 impl OtherNode {
-    fn new(member: &Member, identity: &Identity) -> Result<Self> {
+    fn new(member: &Member, identity: &Identity, leadership: Option<Leadership>) -> Result<Self> {
         Ok(Self {
-            client: ShardClient::new(NodeId(member.id), member.addr, identity)?,
+            client: ShardClient::new(NodeId(member.id), member.addr, identity)?.of_leader(leadership),
             device: member.state.as_ref().and_then(|state| Some(fs::metadata(state).ok()?.dev())),
             is_here: member.state.is_some(),
             answers: AtomicBool::new(false),
@@ -141,6 +145,7 @@ impl OtherNode {
             is_written_off: AtomicBool::new(false),
             is_drained: AtomicBool::new(false),
             is_empty: AtomicBool::new(false),
+            is_unreferenced: AtomicBool::new(false),
             heard: Mutex::new(Instant::now()),
             rebuild_delay: rebuild_delay::configured()?,
             away: Mutex::default(),
@@ -165,6 +170,7 @@ impl OtherNode {
     pub(crate) fn drain(&self, drains: bool) {
         self.is_drained.store(drains, Ordering::Relaxed);
         self.is_empty.store(false, Ordering::Relaxed);
+        self.is_unreferenced.fetch_and(drains, Ordering::Relaxed);
     }
 
     pub(crate) fn is_drained(&self) -> bool {
@@ -173,14 +179,26 @@ impl OtherNode {
 
     /// Whether nobody misses it: it is drained, and has nothing that is not elsewhere too.
     pub(crate) fn may_go(&self) -> bool {
-        let is_idle = self.is_empty.load(Ordering::Relaxed) || self.is_written_off.load(Ordering::Relaxed);
-        self.is_drained() && is_idle
+        self.is_drained() && self.seems_empty() && self.is_unreferenced.load(Ordering::Relaxed)
     }
 
-    /// See whether one that is drained has shards still. Answers whether it has become empty.
-    pub(crate) fn look_for_shards(&self) -> Result<bool> {
+    /// Whether the node lists no shards or is written off. Stripes may still need it: it lists nothing of a hung or unmounted disk.
+    pub(crate) fn seems_empty(&self) -> bool {
+        self.is_empty.load(Ordering::Relaxed) || self.is_written_off.load(Ordering::Relaxed)
+    }
+
+    /// Records that no stripe's placement names the node.
+    pub(crate) fn set_unreferenced(&self) {
+        self.is_unreferenced.store(true, Ordering::Relaxed);
+    }
+
+    /// Asks a drained node whether it still has shards.
+    pub(crate) fn look_for_shards(&self) -> Result<()> {
         let is_empty = self.client.list(None, 1, SHORT_LIMIT)?.is_empty();
-        Ok(!self.is_empty.swap(is_empty, Ordering::Relaxed) && is_empty)
+        self.is_empty.store(is_empty, Ordering::Relaxed);
+        // A comparison may adopt the shards that the node has.
+        self.is_unreferenced.fetch_and(is_empty, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Whether it is to have a copy of the metadata, and that is not in sync.
@@ -263,6 +281,7 @@ impl OtherNode {
                 if let Ok(rack) = self.client.describe(MachinePart::Rack, SHORT_LIMIT) {
                     *lock(&self.rack) = Some(rack).filter(|rack| is_rack(rack)).map(Arc::from);
                 }
+                self.is_unreferenced.store(false, Ordering::Relaxed);
                 // First: who sees that it answers is not to believe that all is well.
                 self.is_new.store(true, Ordering::SeqCst);
                 self.answers.store(true, Ordering::SeqCst);
@@ -371,9 +390,12 @@ impl Nodes {
         own: &Path,
         identity: &Identity,
         silent: Option<NodeId>,
+        leadership: Option<Leadership>,
     ) -> Result<Self> {
-        let nodes =
-            members.iter().map(|member| OtherNode::new(member, identity)).collect::<Result<Vec<_>>>()?;
+        let nodes = members
+            .iter()
+            .map(|member| OtherNode::new(member, identity, leadership))
+            .collect::<Result<Vec<_>>>()?;
         // All at once, as some may be gone: those that are slow are looked at again soon.
         thread::scope(|scope| {
             for node in &nodes {
@@ -405,6 +427,7 @@ impl Nodes {
     pub(crate) fn write_off(&self, empty: &BTreeSet<NodeId>) {
         for node in self.all.iter().filter(|node| empty.contains(&node.client.node())) {
             node.is_lost.store(true, Ordering::Relaxed);
+            node.set_unreferenced();
             node.is_judged();
         }
     }
@@ -580,6 +603,12 @@ impl Nodes {
                 node.has_more.store(true, Ordering::Relaxed);
             }
         }
+    }
+
+    /// Makes sure that no delayed request removes these shards after this call. A sync then shows whether they are still there.
+    pub(super) fn fence(&self, spots: &[ShardLocation]) -> Result<()> {
+        let nodes: BTreeSet<_> = spots.iter().filter_map(|spot| Some(spot.elsewhere()?.0)).collect();
+        nodes.into_iter().try_for_each(|node| self.answering(node)?.client.fence(PUT_LIMIT))
     }
 
     /// Have shards survive a power cut where they are. `meanwhile` runs while the nodes do so. Answers what it does, and

@@ -346,7 +346,7 @@ impl Stripes {
     /// the index stable before the old bytes go. What has died meanwhile is dropped.
     pub(crate) fn put(&self, moves: Vec<Move>, log: &dyn Log) -> Result<()> {
         let new: Vec<ShardLocation> = moves.iter().map(|m| m.new).collect();
-        if let Err(e) = self.sync_all(&new) {
+        if let Err(e) = self.tiers().nodes.fence(&new).and_then(|()| self.sync_all(&new)) {
             new.into_iter().try_for_each(|spot| self.retire(spot))?;
             return Err(e);
         }

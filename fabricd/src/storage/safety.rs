@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use kos_types::{Geometry, NodeId, Placement};
+use kos_types::{Geometry, NodeId, Pin, Placement, Policy};
 
 use super::location::{ShardLocation, WorkingPlaces};
 use super::redundancy::{excess, has_room};
@@ -39,8 +39,27 @@ pub(super) fn decide_surplus(
 }
 
 /// Whether the loss of one node would lose the stripe, although the cluster has enough members to prevent that.
-fn is_needlessly_exposed(geometry: Geometry, shards: &[Option<ShardLocation>], live: &WorkingPlaces) -> bool {
-    tolerates_a_loss(geometry, live.members) && per_node(shards).values().any(|&held| held > geometry.m())
+/// Shards that are missing or on unreachable nodes do not count.
+pub(super) fn is_needlessly_exposed(
+    geometry: Geometry,
+    shards: &[Option<ShardLocation>],
+    live: &WorkingPlaces,
+) -> bool {
+    let reachable: Vec<_> = shards.iter().map(|spot| spot.filter(|spot| !live.is_silent(spot))).collect();
+    let most = per_node(&reachable).into_values().max().unwrap_or(0);
+    tolerates_a_loss(geometry, live.members) && reachable.iter().flatten().count() - most < geometry.k()
+}
+
+/// Whether a new stripe with these locations should be written again as 2+2, which needs only two nodes to survive the loss of one.
+pub(super) fn needs_degraded_code(
+    policy: Policy,
+    shards: &[Option<ShardLocation>],
+    live: &WorkingPlaces,
+) -> bool {
+    // Memory for pinned data is reserved for the requested code only.
+    (policy.geometry, policy.pin) == (Geometry::DEFAULT, Pin::None)
+        && is_needlessly_exposed(policy.geometry, shards, live)
+        && per_node(shards).len() > 1
 }
 
 /// Whether a stripe that is spread evenly over this many nodes survives the loss of any one.

@@ -11,7 +11,7 @@ use super::safety::{self, Surplus};
 use super::stripes::Stripes;
 
 impl Stripes {
-    /// Decides on a surplus shard from what is known, without asking any node.
+    /// Decides on a surplus shard. The result is `Free` only if the stripe's nodes confirm its redundancy now.
     pub(super) fn decide_surplus(
         &self,
         node: NodeId,
@@ -20,16 +20,15 @@ impl Stripes {
     ) -> Result<Surplus> {
         let ((id, index), geometry) = (name, stripe.policy.geometry);
         let good = self.good(id, geometry, self.defects.damaged(id))?;
-        Ok(safety::decide_surplus(
-            geometry,
-            &good,
-            (index, ShardLocation::on(node, name)),
-            &self.tiers().live(),
-        ))
+        let surplus = (index, ShardLocation::on(node, name));
+        Ok(match safety::decide_surplus(geometry, &good, surplus, &self.tiers().live()) {
+            Surplus::Free if !self.confirm_redundancy(name, stripe)? => Surplus::Keep,
+            decision => decision,
+        })
     }
 
     /// Whether the placed copy of a shard is intact and the stripe's other shards are present, as their nodes say now.
-    pub(super) fn confirm_redundancy(&self, (id, index): ShardName, stripe: &record::Stripe) -> Result<bool> {
+    fn confirm_redundancy(&self, (id, index): ShardName, stripe: &record::Stripe) -> Result<bool> {
         for other in (0..).take(stripe.policy.geometry.n()) {
             self.shards.forget(id, other);
             let found = if other == index {

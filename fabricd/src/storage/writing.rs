@@ -11,9 +11,10 @@ use kos_rpc::ShardName;
 use kos_types::{Class, Error, Kind, NodeId, Pin, Placement, Policy, Result, StripeId, lock};
 
 use super::assigned::Assigned;
-use super::location::{PlaceId, ShardLocation, Target, TierId};
+use super::location::{PlaceId, ShardLocation, Target, TierId, WorkingPlaces};
 use super::nodes::{Nodes, Putting};
 use super::redundancy;
+use super::safety;
 use super::shards;
 use super::stripes::Stripes;
 use super::{IndexChanges, tiers::Tiers};
@@ -83,6 +84,13 @@ pub(crate) struct DurableStripes {
 }
 
 impl DurableStripes {
+    /// Whether the loss of one node would lose a stripe, although the cluster has enough members to prevent that.
+    pub(super) fn is_needlessly_exposed(&self, live: &WorkingPlaces) -> bool {
+        self.stripes
+            .iter()
+            .any(|taken| safety::is_needlessly_exposed(taken.policy.geometry, &taken.spots, live))
+    }
+
     /// What the index of this node gains.
     pub(crate) fn index(&self) -> IndexChanges {
         let mut changes = Vec::new();

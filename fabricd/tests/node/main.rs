@@ -2,15 +2,29 @@
 
 mod clocks;
 mod near;
+mod redundancy;
 mod sessions;
 mod together;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use fabricd::{Node, Options, Session, Sessions, Who};
 use kos_rpc::{Claim, Cluster, ControlInfo, Host, Peer};
 use kos_types::{Error, Kind, Result};
+
+/// Far more than anything takes here.
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !done() {
+        assert!(start.elapsed() < LIMIT, "{what}");
+        thread::sleep(Duration::from_millis(5));
+    }
+}
 
 /// One whose state is here.
 fn node(state: &Path) -> Arc<Node> {

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use fabricd::{Node, Options, Sessions, ShardStore};
 use kos_code::compress::Layout;
@@ -20,10 +20,8 @@ use kos_types::{
 };
 use tempfile::TempDir;
 
-use crate::{SocketHost, node};
+use crate::{SocketHost, node, wait_for};
 
-/// Far more than anything takes here.
-const LIMIT: Duration = Duration::from_secs(60);
 const PATIENCE: Duration = Duration::from_secs(10);
 const TIER: u64 = 64 << 20;
 /// Bytes of a file: several stripes, and an end that is no whole piece.
@@ -168,14 +166,6 @@ impl Drop for Store {
         // Gives the memory back, also after a failure.
         let closed = self.store.take().map(ShardStore::close);
         assert!(thread::panicking() || closed.is_none_or(|closed| closed.is_ok()));
-    }
-}
-
-fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !done() {
-        assert!(start.elapsed() < LIMIT, "{what}");
-        thread::sleep(Duration::from_millis(5));
     }
 }
 

@@ -11,13 +11,13 @@ use kos_types::{
 
 use crate::node;
 
-fn create(name: &str) -> Op {
+pub(crate) fn create(name: &str) -> Op {
     let (name, cred) = (name.as_bytes().to_vec(), Cred { uid: 0, gid: 0 });
     let kind = FileKind::File;
     Op::Create { parent: ROOT, name, kind, mode: 0o600, umask: 0, cred, rdev: 0, target: Vec::new() }
 }
 
-fn ino(reply: Result<Reply>) -> Ino {
+pub(crate) fn ino(reply: Result<Reply>) -> Ino {
     match reply.expect("created") {
         Reply::Attr(attr) => attr.ino,
         other => panic!("{other:?}"),

@@ -11,9 +11,10 @@ use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, detection_time, l
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, recv};
 
+use super::fence::{Epochs, Leadership};
 use super::message::{
-    Here, MOUNT_PROTOCOL, MachinePart, NearFile, NearStatus, PROTOCOL, ShardAnswer, ShardName, ShardOutcome,
-    ShardRequest, ShardStatus, TablesRequest, TablesState,
+    Here, MOUNT_PROTOCOL, MachinePart, NearFile, NearStatus, PROTOCOL, Removal, RemovalEpoch, ShardAnswer,
+    ShardName, ShardOutcome, ShardRequest, ShardStatus, TablesRequest, TablesState,
 };
 use crate::backups::BackupPiece;
 use crate::frame::{self, is_late};
@@ -34,6 +35,7 @@ pub struct ShardClient {
     addr: SocketAddr,
     caller: Caller,
     idle: Mutex<Vec<Idle>>,
+    epochs: Epochs,
 }
 
 /// A connection that nobody uses.
@@ -97,7 +99,19 @@ impl ShardClient {
     }
 
     fn speaking(protocol: &[u8], node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
-        Ok(Self { node, addr, caller: Caller::new(identity, protocol, node)?, idle: Mutex::default() })
+        Ok(Self {
+            node,
+            addr,
+            caller: Caller::new(identity, protocol, node)?,
+            idle: Mutex::default(),
+            epochs: Epochs::new(None),
+        })
+    }
+
+    /// Makes this the client of an elected leader, whose requests to remove shards are fenced.
+    #[must_use]
+    pub fn of_leader(self, leadership: Option<Leadership>) -> Self {
+        Self { epochs: Epochs::new(leadership), ..self }
     }
 
     /// Which it is.
@@ -222,12 +236,9 @@ impl ShardClient {
     /// Give shards up, any number.
     ///
     /// # Errors
-    /// `TimedOut`: it may have them still. `Io` when it cannot.
+    /// `TimedOut`: it may have them still. `Io` when it cannot. `Stale` if this leader is superseded.
     pub fn free(&self, shards: &[ShardName], patience: Duration) -> Result<()> {
-        for shards in shards.chunks(SHARDS_NAMED_MAX) {
-            self.ask(&ShardRequest::Free(shards.to_vec()), &[], patience)?.done()?;
-        }
-        Ok(())
+        shards.chunks(SHARDS_NAMED_MAX).try_for_each(|shards| self.send_free(shards, patience))
     }
 
     /// Has the node keep these shards for `kos rescue` only.
@@ -235,7 +246,43 @@ impl ShardClient {
     /// # Errors
     /// `TimedOut`; the node's error.
     pub fn set_aside(&self, shards: &[ShardName], patience: Duration) -> Result<()> {
-        self.ask(&ShardRequest::SetAside(shards.to_vec()), &[], patience)?.done()
+        self.epochs.send(|epoch| self.remove(epoch, Removal::SetAside, shards, patience))
+    }
+
+    /// Makes sure that no delayed request removes a shard from the node after this call.
+    ///
+    /// # Errors
+    /// As [`Self::free`].
+    pub fn fence(&self, patience: Duration) -> Result<()> {
+        if self.epochs.needs_fence() { self.send_free(&[], patience) } else { Ok(()) }
+    }
+
+    fn send_free(&self, shards: &[ShardName], patience: Duration) -> Result<()> {
+        self.epochs.send(|epoch| match self.remove(epoch, Removal::Free, shards, patience) {
+            // Release 0.1.0 has no epochs.
+            Err(e) if e.kind() == Kind::Invalid => {
+                self.ask(&ShardRequest::Free(shards.to_vec()), &[], patience)?.done()
+            }
+            removed => removed,
+        })
+    }
+
+    fn remove(
+        &self,
+        epoch: Option<RemovalEpoch>,
+        how: Removal,
+        shards: &[ShardName],
+        patience: Duration,
+    ) -> Result<()> {
+        self.ask(&ShardRequest::Remove { epoch, how, shards: shards.to_vec() }, &[], patience)?.done()
+    }
+
+    /// Lists the unreadable shards on disks that the node is draining.
+    ///
+    /// # Errors
+    /// `TimedOut`; `Invalid` from release 0.1.0.
+    pub fn list_unreadable(&self, patience: Duration) -> Result<Vec<ShardName>> {
+        self.ask(&ShardRequest::ListUnreadable, &[], patience)?.shards()
     }
 
     /// Describes the node's set-aside data, one line for each directory.

@@ -59,10 +59,32 @@ pub(crate) enum ShardRequest {
     Backup(BackupPiece),
     /// For how long has it been at the oldest shard that it is to keep?
     Owed,
-    /// Keep these shards for `kos rescue` only. Release 0.1.0 rejects this request, and the shards stay.
-    SetAside(Vec<ShardName>),
+    /// Remove these shards, unless `epoch` is superseded. Release 0.1.0 rejects this request, and the shards stay.
+    Remove { epoch: Option<RemovalEpoch>, how: Removal, shards: Vec<ShardName> },
     /// Describe the set-aside data, one line for each directory. Release 0.1.0 rejects this request.
     ListSetAside,
+    /// List the unreadable shards on disks that are being drained. `List` omits them. Release 0.1.0 rejects this request.
+    ListUnreadable,
+}
+
+/// What happens to the bytes of a removed shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Removal {
+    /// The node deletes them.
+    Free,
+    /// The node keeps them for `kos rescue` only.
+    SetAside,
+}
+
+/// The fencing token of a request that removes shards. Only leaders of a Raft cluster have one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovalEpoch {
+    /// The id of the leader's cluster. A recovery starts a cluster with a new id.
+    pub cluster: u64,
+    /// The leader's term.
+    pub term: u64,
+    /// Increases within a term whenever the leader does not know the outcome of a request.
+    pub round: u64,
 }
 
 /// What machines with copies of the metadata tell each other when they meet.

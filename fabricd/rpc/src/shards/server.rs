@@ -13,9 +13,10 @@ use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
 use kos_types::{Class, Error, Kind, Pin, Result, Seal, lock};
 use rustix::net::shutdown;
 
+use super::fence::Fence;
 use super::message::{
-    Here, MOUNT_PROTOCOL, MachinePart, NearFile, NearStatus, PROTOCOL, ShardAnswer, ShardName, ShardOutcome,
-    ShardRequest, ShardStatus, TablesRequest, TablesState,
+    Here, MOUNT_PROTOCOL, MachinePart, NearFile, NearStatus, PROTOCOL, Removal, RemovalEpoch, ShardAnswer,
+    ShardName, ShardOutcome, ShardRequest, ShardStatus, TablesRequest, TablesState,
 };
 use crate::backups::BackupPiece;
 use crate::frame::{self, is_late};
@@ -76,6 +77,17 @@ pub trait ShardHost: Shelf {
     /// `Unsupported`, `NoSpace` or `Io`: the shards stay in use.
     fn set_aside(&self, _shards: &[ShardName]) -> Result<()> {
         Err(Error::new(Kind::Unsupported, "this node cannot set shards aside"))
+    }
+
+    /// Checks that the sender of an epoch may remove shards.
+    ///
+    /// # Errors
+    /// `Stale` if the sender belongs to another cluster or to an earlier term.
+    fn check_leader(&self, epoch: RemovalEpoch) -> Result<()>;
+
+    /// Lists the unreadable shards on disks that are being drained.
+    fn list_unreadable(&self) -> Vec<ShardName> {
+        Vec::new()
     }
 
     /// Describes the set-aside data, one line for each directory.
@@ -160,6 +172,7 @@ pub trait ShardHost: Shelf {
 
 struct Shared<H> {
     host: Arc<H>,
+    fence: Fence,
     listener: TcpListener,
     config: Arc<ServerConfig>,
     lobby: Arc<Lobby>,
@@ -195,7 +208,8 @@ pub fn serve_shards<H: ShardHost>(
     let addr = listener.local_addr().map_err(failed)?;
     let config = identity.server(&[PROTOCOL, MOUNT_PROTOCOL])?;
     let (stopping, connections) = (AtomicBool::new(false), Mutex::default());
-    let shared = Arc::new(Shared { host, listener, config, lobby, stopping, connections });
+    let shared =
+        Arc::new(Shared { host, fence: Fence::default(), listener, config, lobby, stopping, connections });
     let accepting = Arc::clone(&shared);
     let acceptor = thread::Builder::new().name("shards-accept".into());
     let acceptor = acceptor.spawn(move || accept(&accepting)).map_err(failed)?;
@@ -321,7 +335,7 @@ fn serve_greeted<H: ShardHost>(shared: &Shared<H>, stream: &TlsStream) -> io::Re
             "the caller's certificate is not a node certificate",
         ));
     }
-    answer_all(stream, |request, data, len| answer_node(&*shared.host, request, data, len))
+    answer_all(stream, |request, data, len| answer_node(&*shared.host, &shared.fence, request, data, len))
 }
 
 /// Answer what a mount asks of who keeps shards.
@@ -422,6 +436,7 @@ fn answer_mount<S: Shelf + ?Sized>(
 /// The same for a node.
 fn answer_node<H: ShardHost>(
     host: &H,
+    fence: &Fence,
     request: ShardRequest,
     data: &mut Room,
     len: usize,
@@ -432,7 +447,19 @@ fn answer_node<H: ShardHost>(
             host.free(&shards)?;
             ShardAnswer::Done
         }
-        ShardRequest::SetAside(shards) => host.set_aside(&shards).map(|()| ShardAnswer::Done)?,
+        ShardRequest::Remove { epoch, how, shards } => {
+            let remove = || match how {
+                _ if shards.is_empty() => Ok(()),
+                Removal::Free => host.free(&shards),
+                Removal::SetAside => host.set_aside(&shards),
+            };
+            match epoch {
+                Some(epoch) => host.check_leader(epoch).and_then(|()| fence.run(epoch, remove))?,
+                None => remove()?,
+            }
+            ShardAnswer::Done
+        }
+        ShardRequest::ListUnreadable => ShardAnswer::Shards(host.list_unreadable()),
         ShardRequest::ListSetAside => ShardAnswer::Text(host.list_set_aside().join("\n")),
         ShardRequest::List { after, max } => {
             ShardAnswer::Shards(host.list(after, (max as usize).min(SHARDS_NAMED_MAX))?)

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::client::ShardClient;
 use super::message::{
-    Here, MachinePart, NearFile, NearStatus, ShardName, ShardStatus, TablesRequest, TablesState,
+    Here, MachinePart, NearFile, NearStatus, RemovalEpoch, ShardName, ShardStatus, TablesRequest, TablesState,
 };
 use super::server::{SUMS_BYTES, ShardHost, ShardServer, Shelf, serve_shards};
 use crate::authority::{Authority, keep};
@@ -24,6 +24,10 @@ use crate::tls::{ANYBODY, Identity, Who};
 const PATIENCE: Duration = Duration::from_secs(20);
 const KEPT: (Class, Pin) = (Class::Disk, Pin::None);
 const FIRST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)), 7660);
+
+const OWN_CLUSTER: u64 = 7;
+/// The test's node answers this cluster id as release 0.1.0 answers any epoch.
+const OLD_RELEASE: u64 = 1;
 
 /// Shards in a map.
 #[derive(Default)]
@@ -60,6 +64,14 @@ impl ShardHost for Map {
     fn free(&self, shards: &[ShardName]) -> Result<()> {
         lock(&self.0).retain(|shard, _| !shards.contains(shard));
         Ok(())
+    }
+
+    fn check_leader(&self, epoch: RemovalEpoch) -> Result<()> {
+        match epoch.cluster {
+            OWN_CLUSTER => Ok(()),
+            OLD_RELEASE => Err(Error::new(Kind::Invalid, "an unknown message")),
+            _ => Err(Error::new(Kind::Stale, "another cluster")),
+        }
     }
 
     fn list(&self, after: Option<ShardName>, max: usize) -> Result<Vec<ShardName>> {
@@ -184,6 +196,27 @@ fn shards_come_back_as_they_went() {
     assert_eq!(client.status(PATIENCE).map(|status| (status.start, status.bytes_total)), Ok((7, 1)));
     for len in [0, 300_000] {
         assert!(client.changes(len as u64, PATIENCE).is_ok_and(|changes| changes == vec![7; len]));
+    }
+}
+
+#[test]
+fn a_node_refuses_removals_of_superseded_epochs() {
+    let cluster = Cluster::new();
+    let (server, identity, name) = (cluster.serve(2), cluster.node(1), [(StripeId(1), 0)]);
+    let leader = |id, term| client(&identity, 2, &server).of_leader(Some((id, term)));
+    let (earlier_round, current) = (leader(OWN_CLUSTER, 2), leader(OWN_CLUSTER, 2));
+    let put = || current.put(name[0], KEPT, &[b"shard"], PATIENCE).expect("sent").done().expect("kept");
+    put();
+    current.fence(PATIENCE).expect("fences");
+    for stale in [earlier_round, leader(OWN_CLUSTER, 1), leader(OWN_CLUSTER + 1, 9)] {
+        assert_eq!(stale.free(&name, PATIENCE).map_err(|e| e.kind()), Err(Kind::Stale));
+        assert_eq!(stale.set_aside(&name, PATIENCE).map_err(|e| e.kind()), Err(Kind::Stale));
+    }
+    assert_eq!(current.list(None, 9, PATIENCE), Ok(name.to_vec()));
+    for accepted in [&current, &leader(OWN_CLUSTER, 3), &leader(OLD_RELEASE, 1)] {
+        put();
+        accepted.free(&name, PATIENCE).expect("frees");
+        assert_eq!(current.list(None, 9, PATIENCE), Ok(Vec::new()));
     }
 }
 

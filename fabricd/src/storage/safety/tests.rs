@@ -35,6 +35,18 @@ fn is_useless(nodes: [u16; 6], lost: &[u16], live: &WorkingPlaces) -> bool {
 }
 
 #[test]
+fn a_stripe_is_exposed_by_crowded_missing_or_unreachable_shards() {
+    let even = [1, 2, 3, 1, 2, 3];
+    let is_exposed = |nodes, lost, live| is_needlessly_exposed(CODE, &shards(nodes, lost), &live);
+    assert!(!is_exposed(even, &[], cluster(3, &[])));
+    assert!(is_exposed([1, 2, 1, 2, 1, 2], &[], cluster(3, &[])));
+    assert!(is_exposed(even, &[3], cluster(3, &[])));
+    assert!(is_exposed(even, &[], cluster(3, &[3])));
+    assert!(!is_exposed([1, 2, 3, 4, 5, 6], &[6], cluster(6, &[])));
+    assert!(!is_exposed([1, 2, 1, 2, 1, 2], &[], cluster(2, &[])), "two nodes cannot do better");
+}
+
+#[test]
 fn surplus_is_freed_only_with_full_redundancy() {
     let decide = |nodes, node, live| decide_surplus(CODE, &shards(nodes, &[]), (2, on(node, 2)), &live);
     assert_eq!(decide([1, 2, 3, 1, 2, 3], 4, cluster(4, &[])), Surplus::Free);

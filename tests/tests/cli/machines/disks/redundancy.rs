@@ -50,3 +50,60 @@ fn files_survive_a_long_outage_followed_by_the_loss_of_another_machine() {
     assert!(second.read("old") == data, "written before the outage");
     assert!(second.read("new") == data[5..], "written during the outage");
 }
+
+fn has_event(machine: &Machine, text: &str) -> bool {
+    machine.run(&["grep", "-qF", text, "/kos/sys/events"]).0 == Some(0)
+}
+
+#[test]
+fn a_cut_off_leader_frees_nothing_on_a_recovered_machine() {
+    let (machines, switch) = cluster(2);
+    let [old, recovered] = &machines[..] else { panic!("two machines") };
+    wait_for("two replicas", || recovered.copies() == 2 && recovered.status()["health"] == "ok");
+    switch.expect(&["ip", "link", "set", "port1", "down"]);
+    recovered.kos(&["down"]);
+    recovered.kos(&["recover"]);
+    recovered.kos(&["up", "--tier-ram", "64M"]);
+    let data = Rng::new(22).bytes(LEN);
+    recovered.write("new", &data);
+
+    // The old leader reaches the recovered machine before that one can tell it of the recovery.
+    let rule = |verb| recovered.expect(&["ip", "rule", verb, "to", "10.77.0.1", "dport", "7660", "prohibit"]);
+    rule("add");
+    switch.expect(&["ip", "link", "set", "port1", "up"]);
+    wait_for("the old leader's comparison", || {
+        let ends = ["-e", "refusing to remove shards", "-e", "freed [1-9]"];
+        let logs = ["/var/lib/kosfs/log", "/var/lib/kosfs/first/log"];
+        old.run(&[&["grep", "-rq"], &ends[..], &logs].concat()).0 == Some(0)
+    });
+    rule("del");
+    // The restart empties the caches.
+    recovered.kos(&["down"]);
+    recovered.kos(&["up", "--tier-ram", "64M"]);
+    assert!(recovered.read("new") == data);
+}
+
+#[test]
+#[ignore = "long: part of make soak"]
+fn soak_a_returning_machine_has_its_surplus_shards_adopted() {
+    let (machines, _switch) = cluster(5);
+    for machine in &machines {
+        wait_until_healthy(machine);
+        machine.kos(&["down"]);
+        start(machine);
+    }
+    wait_until_healthy(&machines[0]);
+    let data = Rng::new(23).bytes(LEN);
+    machines[0].write("file", &data);
+    let mut followers = machines.iter().rev().filter(|machine| !machine.leads());
+    let [returning, lost, reader] = [(); 3].map(|()| followers.next().expect("a follower"));
+
+    returning.reboot();
+    wait_for("the rebuild", || {
+        has_event(reader, "is still unreachable") && reader.status()["under_replicated_stripes"] == 0
+    });
+    lost.reboot();
+    start(returning);
+    wait_for("the adoption", || has_event(reader, "surplus shards were needed"));
+    assert!(reader.read("file") == data);
+}

@@ -1,0 +1,38 @@
+//! Shards that could not be read from a disk that is being drained. They stay in the index until the leader replaces or frees them,
+//! because the disk may recover and they may be the last copies.
+
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+
+use kos_rpc::ShardName;
+use kos_rpc::limits::SHARDS_NAMED_MAX;
+use kos_types::lock;
+
+/// At most [`SHARDS_NAMED_MAX`] names. Further shards are added when these have been dealt with.
+#[derive(Default)]
+pub(super) struct Unreadable(Mutex<BTreeSet<ShardName>>);
+
+impl Unreadable {
+    /// Returns true if the shard was added.
+    pub(super) fn insert(&self, name: ShardName) -> bool {
+        let mut names = lock(&self.0);
+        names.len() < SHARDS_NAMED_MAX && names.insert(name)
+    }
+
+    /// Returns true if the shard was listed.
+    pub(super) fn remove(&self, name: ShardName) -> bool {
+        lock(&self.0).remove(&name)
+    }
+
+    pub(super) fn contains(&self, name: ShardName) -> bool {
+        lock(&self.0).contains(&name)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        lock(&self.0).is_empty()
+    }
+
+    pub(super) fn all(&self) -> Vec<ShardName> {
+        lock(&self.0).iter().copied().collect()
+    }
+}

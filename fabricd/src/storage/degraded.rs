@@ -1,0 +1,95 @@
+//! New stripes while a member cannot take shards, because its disk is full or hung or its failure is not detected yet.
+//!
+//! A 4+2 stripe on two nodes does not survive the loss of either. It is written again as 2+2, under a new id, so that shards of the
+//! two codes are never confused. The writer does not learn of this: the leader corrects the code in the writer's commit.
+
+use kos_types::{Error, Geometry, Kind, Op, Policy, Result, StripeId};
+
+use super::safety;
+use super::stripes::Stripes;
+use super::writing::DurableStripes;
+
+const fn degraded(policy: Policy) -> Policy {
+    Policy { geometry: Geometry::OF_TWO, ..policy }
+}
+
+impl Stripes {
+    /// Replaces an uncommitted stripe that would not survive the loss of a node, if possible. Returns the id to commit.
+    pub(crate) fn protect(
+        &self,
+        id: StripeId,
+        data: &[u8],
+        next_id: impl FnOnce() -> Result<StripeId>,
+    ) -> StripeId {
+        let Some(policy) = self.exposed_policy(id) else { return id };
+        let recode = || {
+            // The space of acknowledged writes is reserved for the requested code only.
+            if !self.has_room()? {
+                return Err(Error::new(Kind::NoSpace, "less than 5% of the space is free"));
+            }
+            let new = next_id()?;
+            self.write(new, degraded(policy), data).map(|()| new)
+        };
+        match recode() {
+            Ok(new) => {
+                self.give_up(id);
+                new
+            }
+            Err(e) => {
+                kos_types::log!(
+                    "fabricd: stripe {:#x} would not survive the loss of a node, and cannot be written as 2+2: {e}",
+                    id.0
+                );
+                id
+            }
+        }
+    }
+
+    /// The policy of an uncommitted stripe that needs the degraded code.
+    fn exposed_policy(&self, id: StripeId) -> Option<Policy> {
+        if self.tiers().nodes.is_alone() {
+            return None;
+        }
+        let (policy, spots): (_, Vec<_>) = {
+            let pending = self.uncommitted.pending();
+            let written = pending.get(&id)?;
+            (written.policy, written.spots.iter().copied().map(Some).collect())
+        };
+        safety::needs_degraded_code(policy, &spots, &self.tiers().live()).then_some(policy)
+    }
+
+    /// Whether an uncommitted stripe was written as 2+2 although `requested` names the default code.
+    pub(crate) fn is_degraded(&self, id: StripeId, requested: Policy) -> bool {
+        requested.geometry == Geometry::DEFAULT
+            && self
+                .uncommitted
+                .pending()
+                .get(&id)
+                .is_some_and(|written| written.policy == degraded(requested))
+    }
+
+    /// Makes a command name the code that its stripes were written with.
+    pub(crate) fn correct_codes(&self, op: &mut Op) {
+        let stripes = match op {
+            Op::Commit { stripes, .. } => stripes.as_mut_slice(),
+            Op::Compact { stripe, .. } | Op::Destage { stripe, .. } => std::slice::from_mut(stripe),
+            _ => return,
+        };
+        for (id, policy, _) in stripes {
+            if self.is_degraded(*id, *policy) {
+                *policy = degraded(*policy);
+            }
+        }
+    }
+
+    /// As [`Self::make_durable`], for a stripe that replaces committed data. Discards the stripe if it would not survive the loss
+    /// of a node, unless the cluster is too small for that.
+    pub(crate) fn make_replacement_durable(&self, stripe: (StripeId, Policy, u64)) -> Result<DurableStripes> {
+        let durable = self.make_durable(&[stripe])?;
+        if durable.is_needlessly_exposed(&self.tiers().live()) {
+            self.discard(&durable);
+            return Err(Error::new(Kind::Io, "the new stripe would not survive the loss of a node"));
+        }
+        Ok(durable)
+    }
+}

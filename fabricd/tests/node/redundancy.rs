@@ -1,0 +1,182 @@
+//! A leader and two real shard nodes: writes, compaction and drains keep the redundancy of stripes.
+
+use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use fabricd::{Node, Options, ShardStore};
+use kos_rpc::{Authority, Cluster, Identity, Member, Scattered, ShardClient};
+use kos_types::fabric::{Files as _, Stripes as _};
+use kos_types::{ExtentPut, Fabric, Geometry, Ino, Kind, NodeId, Op, Policy, Source, StripeId};
+use tempfile::TempDir;
+
+use crate::together::{create, ino};
+use crate::wait_for;
+
+const PATIENCE: Duration = Duration::from_secs(20);
+const LEN: u64 = 300_000;
+
+fn options(state: &Path, cluster: Cluster) -> Options {
+    Options { state: vec![state.to_owned()], ram_bytes: 0, resumes: false, accepts_loss: false, cluster }
+}
+
+fn data() -> Vec<u8> {
+    (0..LEN).map(|at| (at % 251) as u8).collect()
+}
+
+fn start_store(state: &Path, addr: SocketAddr) -> (ShardStore, SocketAddr) {
+    let mut store = ShardStore::open(&options(state, Cluster::default())).expect("opens");
+    let listener = TcpListener::bind(addr).expect("a port");
+    let addr = listener.local_addr().expect("an address");
+    store.serve(listener, &Identity::of(state).expect("an identity")).expect("serves");
+    (store, addr)
+}
+
+/// Node 1 leads and stores shards too.
+struct Trio {
+    leader: Node,
+    stores: [Option<ShardStore>; 2],
+    addrs: [SocketAddr; 2],
+    dir: TempDir,
+}
+
+impl Trio {
+    fn start() -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let first = dir.path().join("1");
+        let authority = Authority::of(&first).expect("an authority");
+        authority.admit(NodeId::FIRST, &first).expect("a certificate");
+        let started = [2, 3].map(|id| {
+            let state = dir.path().join(id.to_string());
+            authority.admit(NodeId(id), &state).expect("a certificate");
+            // Other tests do not use this address, so the port stays free while the node is stopped.
+            start_store(&state, SocketAddr::from(([127, 0, 53, 1], 0)))
+        });
+        let addrs = [started[0].1, started[1].1];
+        let members = (2..).zip(addrs).map(|(id, addr)| Member { id, addr, state: None }).collect();
+        let cluster = Cluster { members, ..Cluster::default() };
+        cluster.write(&first).expect("writes");
+        let leader = Node::open(&options(&first, cluster)).expect("a leader");
+        let trio = Self { leader, stores: started.map(|(store, _)| Some(store)), addrs, dir };
+        trio.await_nodes();
+        trio
+    }
+
+    fn await_nodes(&self) {
+        wait_for("all nodes", || {
+            self.leader.others().iter().all(|other| other.answers) && !self.leader.has_new_node()
+        });
+    }
+
+    fn third_state(&self) -> PathBuf {
+        self.dir.path().join("3")
+    }
+
+    fn stop_third(&mut self) {
+        self.stores[1].take().expect("it runs").close().expect("closes");
+    }
+
+    fn start_third(&mut self) {
+        self.stores[1] = Some(start_store(&self.third_state(), self.addrs[1]).0);
+        self.await_nodes();
+    }
+
+    fn client(&self, node: NodeId) -> ShardClient {
+        let identity = Identity::of(&self.dir.path().join("1")).expect("an identity");
+        ShardClient::new(node, self.addrs[usize::from(node.0) - 2], &identity).expect("a client")
+    }
+
+    /// Writes a file of one stripe, as a mount does.
+    fn write(&self, name: &str, policy: Policy) -> Ino {
+        let ino = ino(self.leader.propose(create(name)));
+        let stripe = self.leader.write_stripe(policy, &data()).expect("writes");
+        let commit = Op::Commit {
+            ino,
+            stripes: vec![(stripe, policy, LEN)],
+            holes: Vec::new(),
+            extents: vec![whole(stripe)],
+            inline: Vec::new(),
+            size_min: 0,
+            mtime: None,
+            promised: false,
+        };
+        self.leader.propose(commit).expect("commits");
+        ino
+    }
+
+    fn stripe(&self, file: Ino) -> Scattered {
+        let map = self.leader.extents(file, 0, LEN).expect("extents");
+        let Source::Stripe(id, _) = map.extents[0].source else { panic!("{map:?}") };
+        self.leader.find_stripe(id).expect("a stripe")
+    }
+
+    fn assert_readable(&self, file: Ino) {
+        let mut read = vec![0; LEN as usize];
+        self.leader.read_stripe(self.stripe(file).stripe, 0, &mut read).expect("reads");
+        assert!(read == data());
+    }
+
+    fn may_go(&self, node: u16) -> bool {
+        self.leader.drained().contains(&(NodeId(node), true))
+    }
+}
+
+const fn whole(stripe: StripeId) -> ExtentPut {
+    ExtentPut { off: 0, len: LEN, stripe, at: 0 }
+}
+
+fn shards_on(stripe: &Scattered, node: u16) -> usize {
+    stripe.nodes.iter().filter(|(holder, _)| holder.0 == node).count()
+}
+
+#[test]
+fn a_write_that_one_node_cannot_take_is_degraded_and_recoded_later() {
+    let mut trio = Trio::start();
+    trio.stop_third();
+    // The ids of the stripes start the placement at each of the nodes.
+    let files = ["a", "b", "c"].map(|name| trio.write(name, Policy::default()));
+    for file in files {
+        let stripe = trio.stripe(file);
+        assert_eq!((stripe.geometry, shards_on(&stripe, 1), shards_on(&stripe, 2)), (Geometry::OF_TWO, 2, 2));
+        trio.assert_readable(file);
+    }
+    wait_for("the outage to be detected", || !trio.leader.others()[1].answers);
+    let direct = trio.leader.assign_stripe(Policy::default());
+    assert_eq!(direct.map(drop).map_err(|e| e.kind()), Err(Kind::Busy), "a mount would place it 3+3");
+
+    trio.start_third();
+    wait_for("the recoding", || {
+        trio.leader.compact();
+        trio.leader.counters().compact_extents.load(Ordering::Relaxed) == 3
+    });
+    for file in files {
+        assert_eq!(trio.stripe(file).geometry, Geometry::DEFAULT);
+        trio.assert_readable(file);
+    }
+}
+
+#[test]
+fn compaction_does_not_commit_a_stripe_that_lacks_shards() {
+    let (mut trio, policy) = (Trio::start(), Policy::default());
+    let file = trio.write("file", policy);
+    let old = trio.stripe(file).stripe;
+    let new = trio.leader.write_stripe(policy, &data()).expect("writes");
+    trio.stop_third();
+    let compact = Op::Compact { ino: file, stripe: (new, policy, LEN), extents: vec![whole(old)] };
+    let refused = trio.leader.propose(compact).expect_err("the new stripe has four shards");
+    assert!(refused.to_string().contains("would not survive"), "{refused}");
+    assert_eq!(trio.stripe(file).stripe, old);
+}
+
+#[test]
+fn a_moved_shard_is_freed_only_after_the_other_shards_were_found() {
+    let trio = Trio::start();
+    let file = trio.write("file", Policy::default());
+    let second = trio.client(NodeId(2));
+    let listed = || second.list(None, 9, PATIENCE).expect("lists");
+    second.free(&listed()[..1], PATIENCE).expect("loses a shard");
+    trio.leader.drain(NodeId(3), true).expect("drains");
+    wait_for("the drain", || trio.may_go(3));
+    assert_eq!(listed().len(), shards_on(&trio.stripe(file), 2));
+}
