@@ -79,7 +79,7 @@ impl Cluster {
         let cluster = cluster.up(nodes);
         let copies = || {
             let events = fs::read_to_string(cluster.root.join("mnt/sys/events")).expect("events");
-            events.matches("has a copy of it now").count() >= cluster.disks.len()
+            events.matches("now has an up-to-date metadata").count() >= cluster.disks.len()
         };
         kos_tests::wait_for("copies of the metadata", copies);
         keep_in_memory(&cluster.dir());

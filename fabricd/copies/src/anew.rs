@@ -17,7 +17,7 @@ const OLD: &str = "meta.old";
 const GIVEN: &str = "meta.given";
 
 fn failed(e: &io::Error) -> Error {
-    Error::io("metadata: a copy made anew", e)
+    Error::io("metadata: resync the replica", e)
 }
 
 fn clear(dir: &Path) -> io::Result<()> {
@@ -86,7 +86,7 @@ pub(crate) fn given(dir: &Path) -> Result<Vec<(String, u64)>> {
 /// Other machines say which.
 fn is_name(name: &str) -> io::Result<&str> {
     if name.contains('/') || name.starts_with('.') {
-        return Err(io::Error::new(ErrorKind::InvalidInput, "no name of a table's file"));
+        return Err(io::Error::new(ErrorKind::InvalidInput, "invalid name of a metadata file"));
     }
     Ok(name)
 }

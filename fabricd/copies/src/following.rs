@@ -23,8 +23,7 @@ const SURE: &str = "sure-since";
 const ENDED: &[u8] = b"ended\n";
 
 fn boot() -> Result<Vec<u8>> {
-    fs::read("/proc/sys/kernel/random/boot_id")
-        .map_err(|e| Error::io("metadata: this start of the machine", &e))
+    fs::read("/proc/sys/kernel/random/boot_id").map_err(|e| Error::io("metadata: read the boot ID", &e))
 }
 
 fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
@@ -78,7 +77,10 @@ impl Inner {
     pub(crate) fn hear(&self, envelope: Envelope, data: &[u8]) -> Result<(Answer, Vec<u8>)> {
         let Envelope { cluster, from, message } = envelope;
         if self.record().is_some_and(|record| cluster != 0 && record.id != cluster) {
-            return Err(Error::new(Kind::NotPermitted, "copy: the cluster went on without that machine"));
+            return Err(Error::new(
+                Kind::NotPermitted,
+                "the sender belongs to a cluster that a recovery has replaced",
+            ));
         }
         let answer = match message {
             Message::Raft(message) => Answer::Raft(self.raft().hear(&message)?),
@@ -129,8 +131,9 @@ impl Inner {
 
     /// Describes this replica to a machine that starts or recovers.
     pub(crate) fn summary(&self) -> Result<(Answer, Vec<u8>)> {
-        let record =
-            self.record().ok_or_else(|| Error::new(Kind::NotFound, "this machine has no record yet"))?;
+        let record = self.record().ok_or_else(|| {
+            Error::new(Kind::NotFound, "this machine has not received the cluster state yet")
+        })?;
         let (tables, last) = (self.tables()?, lock(&self.state).copy.has().last);
         // A damaged replica must still be described.
         let lineage = tables
@@ -187,7 +190,10 @@ impl Inner {
                 (Task::Sync(upto), _) => self.tables()?.sync(upto.number)?,
                 (Task::Note, _) => write(&self.dir, SURE, &boot()?)?,
                 (Task::Write | Task::Exchange, _) => {
-                    return Err(Error::new(Kind::Invalid, "copy: changes of no request"));
+                    return Err(Error::new(
+                        Kind::Invalid,
+                        "replication: received changes that do not match the request",
+                    ));
                 }
             }
             done = Some(next);
@@ -207,7 +213,7 @@ impl Inner {
         let reason = own.map_or(true, |own| was_abandoned((last, own), (new, lineage))).then_some(ABANDONED);
         let old = self.tables.write().unwrap_or_else(PoisonError::into_inner).take();
         let until = Instant::now() + LET_GO;
-        let mut old = old.ok_or_else(|| Error::new(Kind::Busy, "metadata: the copy is being made anew"))?;
+        let mut old = old.ok_or_else(|| Error::new(Kind::Busy, "metadata: the replica is being resynced"))?;
         // Whoever led here lets go of them soon.
         loop {
             match Arc::try_unwrap(old) {
@@ -218,7 +224,10 @@ impl Inner {
                 Err(shared) if Instant::now() < until => old = shared,
                 Err(shared) => {
                     *self.tables.write().unwrap_or_else(PoisonError::into_inner) = Some(shared);
-                    return Err(Error::new(Kind::Busy, "metadata: the old copy is in use"));
+                    return Err(Error::new(
+                        Kind::Busy,
+                        "metadata: cannot replace the replica, because it is still in use",
+                    ));
                 }
             }
             thread::sleep(PAUSE);

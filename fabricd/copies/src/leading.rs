@@ -194,7 +194,7 @@ impl Inner {
         let history = lock(&self.state).copy.history().clone();
         // A term that began on a lost replica would look newer than every intact replica, and replace it.
         if history.last().number == 0 && !lock(&self.state).copy.has().is_sure {
-            let why = "it is empty, and no machine with a replica answers; start those machines, or run kos recover";
+            let why = "this machine's replica is empty, and no machine with a replica answers; start those machines, or run `kos recover`";
             return self.tell(Role::Failed(why.to_owned()));
         }
         let lineage = crate::Lineage::for_leader(term, lock(&self.state).followed_at, now());
@@ -207,7 +207,7 @@ impl Inner {
         match begun {
             Ok(()) => self.tell(Role::Leads { term, terms, is_lossy }),
             Err(e) => {
-                kos_types::log!("kos-copies: to lead: {e}");
+                kos_types::log!("kos-copies: cannot start a term as the leader: {e}");
                 // Another one does, as soon as somebody can.
                 lock(&self.state).copy.end();
             }
@@ -230,7 +230,10 @@ impl Inner {
             }
             drop(one);
             if Instant::now() > until {
-                return Err(Error::new(Kind::TimedOut, "metadata: no machine takes changes"));
+                return Err(Error::new(
+                    Kind::TimedOut,
+                    "metadata: timed out waiting for a leader that accepts changes",
+                ));
             }
             thread::sleep(PAUSE);
         }
@@ -267,8 +270,9 @@ impl Inner {
         state.copy.end();
         self.lead_in(&mut state, Event::Tick);
         drop(state);
-        self.tell(Role::Failed("a change was written in part".to_owned()));
-        written.and_then(|()| Err(Error::new(Kind::Io, "metadata: a change has another number")))
+        self.tell(Role::Failed("a change was only partly written".to_owned()));
+        written
+            .and_then(|()| Err(Error::new(Kind::Io, "metadata: a change has an unexpected sequence number")))
     }
 
     fn settle(&self, term: u64, awaited: Awaited, clock: Option<ClientClock>, limit: Duration) -> Result<()> {
@@ -294,7 +298,7 @@ impl Inner {
                 let mut state = lock(&self.state);
                 state.waits.remove(&id);
                 self.lead_in(&mut state, Event::Forget(id));
-                Err(Error::new(Kind::TimedOut, "metadata: too few of the machines that have a copy answer"))
+                Err(Error::new(Kind::TimedOut, "metadata: too few of the machines with a replica answer"))
             }
         }
     }

@@ -80,7 +80,7 @@ impl Lines {
             let inner = self.inner.clone();
             let name = if is_sync { "copy-syncs" } else { "copy-changes" };
             if let Err(e) = thread::Builder::new().name(name.into()).spawn(move || run(&inner, node, &told)) {
-                kos_types::log!("kos-copies: thread: {e}");
+                kos_types::log!("kos-copies: cannot start a replication thread: {e}");
             }
             tell
         });
@@ -136,7 +136,7 @@ fn run(inner: &Weak<Inner>, node: NodeId, jobs: &Receiver<Job>) {
         if let Err(e) = inner.go(node, job)
             && !matches!(e.kind(), Kind::TimedOut | Kind::Busy | Kind::Unsupported)
         {
-            kos_types::log!("kos-copies: the copy of {}: {e}", node.name());
+            kos_types::log!("kos-copies: cannot replicate to {}: {e}", node.name());
         }
     }
 }

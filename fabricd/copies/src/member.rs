@@ -110,7 +110,7 @@ struct Links(Weak<Inner>);
 
 impl kos_raft::Links for Links {
     fn ask(&self, node: NodeId, message: Vec<u8>, limit: Duration) -> Result<Vec<u8>> {
-        let inner = self.0.upgrade().ok_or_else(|| Error::new(Kind::TimedOut, "this machine ends"))?;
+        let inner = self.0.upgrade().ok_or_else(|| Error::new(Kind::TimedOut, "this node is stopping"))?;
         match inner.ask(node, Message::Raft(message), &[], limit)?.0 {
             Answer::Raft(answer) => Ok(answer),
             other => Err(unexpected(&other)),
@@ -119,7 +119,7 @@ impl kos_raft::Links for Links {
 }
 
 pub(crate) fn unexpected(answer: &Answer) -> Error {
-    Error::new(Kind::Io, format!("copy: an unexpected answer: {answer:?}"))
+    Error::new(Kind::Io, format!("replication: unexpected response: {answer:?}"))
 }
 
 impl Member {
@@ -258,7 +258,7 @@ impl Member {
     /// # Errors
     /// `Io`.
     pub fn kept(&self) -> Result<Vec<u8>> {
-        fs::read(self.0.dir.join(SITE)).map_err(|e| Error::io("metadata: what belongs to it", &e))
+        fs::read(self.0.dir.join(SITE)).map_err(|e| Error::io("read the cluster's keys and member list", &e))
     }
 
     /// This process is about to end: have others go on without it, and one of them lead.
@@ -330,7 +330,7 @@ impl Inner {
 
     pub(crate) fn tables(&self) -> Result<Arc<Tables>> {
         let tables = self.tables.read().unwrap_or_else(PoisonError::into_inner);
-        tables.clone().ok_or_else(|| Error::new(Kind::Busy, "metadata: the copy is being made anew"))
+        tables.clone().ok_or_else(|| Error::new(Kind::Busy, "metadata: the replica is being resynced"))
     }
 
     pub(crate) fn record(&self) -> Option<Arc<Record>> {

@@ -63,7 +63,7 @@ pub(crate) enum Answer {
 }
 
 fn failed(e: postcard::Error) -> Error {
-    Error::new(Kind::Invalid, format!("a copy's message: {e}"))
+    Error::new(Kind::Invalid, format!("invalid replication message: {e}"))
 }
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
@@ -94,7 +94,7 @@ pub fn unpack(mut data: &[u8]) -> Result<Vec<&[u8]>> {
         let split = data.split_first_chunk::<HEADER_BYTES>();
         let batch = split.and_then(|(len, rest)| rest.split_at_checked(u32::from_le_bytes(*len) as usize));
         let (batch, rest) =
-            batch.ok_or_else(|| Error::new(Kind::Invalid, "copy: changes that are cut off"))?;
+            batch.ok_or_else(|| Error::new(Kind::Invalid, "replication: received a truncated change"))?;
         found.push(batch);
         data = rest;
     }

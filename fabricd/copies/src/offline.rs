@@ -145,5 +145,5 @@ pub(crate) fn download(
     // Damage must not spread from one replica to the next.
     tables.verify(&[], usize::MAX)?;
     tables.sync(tables.last())?;
-    tables.history()?.ok_or_else(|| Error::new(kos_types::Kind::Io, "copy: it has no history"))
+    tables.history()?.ok_or_else(|| Error::new(kos_types::Kind::Io, "the downloaded replica has no history"))
 }

@@ -48,7 +48,7 @@ impl Inner {
         let look = move || {
             if let Some(better) = inner.upgrade().and_then(|inner| inner.better(&others, &all, &silent)) {
                 kos_types::log!(
-                    "kos-copies: {} reaches more machines than this one: it is to lead",
+                    "kos-copies: transferring the leadership to {}, which reaches more machines",
                     better.name()
                 );
                 inner.upgrade().inspect(|inner| inner.lead(Event::Better(better)));

@@ -26,7 +26,7 @@ impl SyncedNote {
     pub fn read(dir: &Path) -> Result<Option<u64>> {
         let bytes = match fs::read(dir.join(NAME)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            other => other.map_err(|e| Error::io("metadata: note of the last sync", &e))?,
+            other => other.map_err(|e| Error::io("metadata: access the record of the last sync", &e))?,
         };
         let field = |at: usize| Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
         Ok(field(0).zip(field(8)).filter(|(upto, check)| *check == !upto).map(|(upto, _)| upto))
@@ -36,14 +36,14 @@ impl SyncedNote {
     pub fn begin(dir: &Path, upto: u64) -> Result<Self> {
         let path = dir.join(NAME);
         let file = File::options().create(true).truncate(false).write(true).open(path);
-        let file = file.map_err(|e| Error::io("metadata: note of the last sync", &e))?;
+        let file = file.map_err(|e| Error::io("metadata: access the record of the last sync", &e))?;
         let note = Self { file, upto: Mutex::new(upto) };
         // A restart is no change, so the file keeps its modification time.
         let written = note.file.metadata().and_then(|about| {
             note.write(upto)?;
             note.file.set_modified(about.modified()?)
         });
-        written.map_err(|e| Error::io("metadata: note of the last sync", &e))?;
+        written.map_err(|e| Error::io("metadata: access the record of the last sync", &e))?;
         Ok(note)
     }
 

@@ -186,11 +186,16 @@ impl Tables {
         let batches: Vec<_> = changes.iter().map(|change| WriteBatch::from_data(change)).collect();
         let count: u64 = batches.iter().map(|batch| batch.len() as u64).sum();
         if self.last() + count != upto {
-            return Err(Error::new(Kind::Invalid, "copy: other changes than were said"));
+            return Err(Error::new(
+                Kind::Invalid,
+                "replication: the changes do not end at the announced sequence number",
+            ));
         }
         for (batch, change) in batches.into_iter().zip(changes) {
             let after = self.last();
-            self.db.write_opt(batch, &WriteOptions::default()).map_err(io("metadata: write the copy"))?;
+            self.db
+                .write_opt(batch, &WriteOptions::default())
+                .map_err(io("metadata: write to the replica"))?;
             self.keep(after, change.to_vec());
         }
         Ok(())
@@ -250,7 +255,7 @@ impl Tables {
     /// Make their files, as they are now, in another directory of the same disk.
     pub(crate) fn copy_to(&self, dir: &Path) -> Result<()> {
         let made = Checkpoint::new(&self.db).and_then(|copy| copy.create_checkpoint(dir));
-        made.map_err(io("metadata: make a copy"))
+        made.map_err(io("metadata: create a checkpoint"))
     }
 
     /// Leave nothing to replay.

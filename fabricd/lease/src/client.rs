@@ -387,7 +387,7 @@ impl Shared {
             (std::mem::take(&mut state.parked), std::mem::take(&mut state.ready))
         };
         for request in parked.into_values().chain(ready.into_iter().map(|ready| ready.0)) {
-            request.run(Err(Error::new(Kind::Io, "leases: the mount ends")));
+            request.run(Err(Error::new(Kind::Io, "leases: the mount is stopping")));
         }
     }
 
@@ -458,7 +458,7 @@ impl Shared {
                         self.step(Input::Opened { session, epoch, term, sent });
                     }
                     Err(e) => {
-                        kos_types::log!("kos-lease: no session: {e}; tried again");
+                        kos_types::log!("kos-lease: cannot open a session: {e}; retrying");
                         thread::sleep(PAUSE);
                         self.turns(&mut lock(&self.state), Turn::Open);
                     }

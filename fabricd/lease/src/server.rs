@@ -222,7 +222,10 @@ impl LeaseServer {
                 }
             }
             if Instant::now() > until {
-                return Err(Error::new(Kind::TimedOut, "leases: somebody does not give them back"));
+                return Err(Error::new(
+                    Kind::TimedOut,
+                    "leases: timed out waiting for a mount to return its leases",
+                ));
             }
             thread::sleep(LOOK);
         }
@@ -251,7 +254,10 @@ impl LeaseServer {
             woken.changes -= 1;
             drop(woken);
             if waited.timed_out() && (Instant::now() > until || !goes_on()) {
-                return Err(Error::new(Kind::TimedOut, "leases: a mount does not give back what it keeps"));
+                return Err(Error::new(
+                    Kind::TimedOut,
+                    "leases: timed out waiting for a mount to drop its cached entries",
+                ));
             }
             state = lock(&self.shared.state);
         }
@@ -352,7 +358,7 @@ impl Shared {
                     Ok(Some(event)) => self.step(&mut state, event),
                     Ok(None) => {}
                     Err(e) => {
-                        kos_types::log!("kos-lease: {e}; tried again");
+                        kos_types::log!("kos-lease: {e}; retrying");
                         state.duties.push_front(duty);
                         state = self.wait(state, PAUSE);
                     }
@@ -390,7 +396,7 @@ impl Drop for LeaseServer {
         lock(&self.shared.state).stopping = true;
         self.shared.wake.notify_one();
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            kos_types::log!("kos-lease: the keeper panicked");
+            kos_types::log!("kos-lease: the lease server's thread panicked");
         }
     }
 }

@@ -136,7 +136,9 @@ impl Log {
         let own = self.clone();
         spawn_blocking(move || {
             if let Err(e) = own.write() {
-                kos_types::log!("kos-raft: the record: {e}; its entries are applied again");
+                kos_types::log!(
+                    "kos-raft: cannot save the cluster state: {e}; it is rebuilt from the Raft log at the next start"
+                );
             }
         });
     }

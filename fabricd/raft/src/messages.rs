@@ -87,9 +87,9 @@ pub(crate) enum Proposed {
 }
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
-    serde_json::to_vec(value).map_err(|e| Error::new(Kind::Io, format!("the cluster's record: {e}")))
+    serde_json::to_vec(value).map_err(|e| Error::new(Kind::Io, format!("Raft message: {e}")))
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
-    serde_json::from_slice(bytes).map_err(|e| Error::new(Kind::Invalid, format!("the cluster's record: {e}")))
+    serde_json::from_slice(bytes).map_err(|e| Error::new(Kind::Invalid, format!("Raft message: {e}")))
 }

@@ -26,7 +26,7 @@ impl Position {
     /// # Errors
     /// `Io` if the log cannot be read.
     pub fn read(dir: &Path) -> Result<Self> {
-        let log = Log::open(dir).map_err(|e| Error::io("the cluster's record", &e))?;
+        let log = Log::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
         Ok(log.change(|kept| {
             let meta = kept.record.as_ref().map(|(meta, _)| meta);
             let applied = meta.and_then(|meta| meta.last_log_id).map_or(0, |id| id.index);

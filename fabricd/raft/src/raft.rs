@@ -64,7 +64,7 @@ impl fmt::Debug for Raft {
 }
 
 fn failed(what: impl fmt::Display) -> Error {
-    Error::new(Kind::Io, format!("the cluster's record: {what}"))
+    Error::new(Kind::Io, format!("Raft: {what}"))
 }
 
 fn config() -> Result<Config> {
@@ -93,12 +93,12 @@ impl Raft {
     /// # Errors
     /// `Io`; `Unsupported` for a record of a later version.
     pub fn start(dir: &Path, own: NodeId, links: Arc<dyn crate::Links>, news: Sender<News>) -> Result<Self> {
-        let log = Log::open(dir).map_err(|e| Error::io("the cluster's record", &e))?;
+        let log = Log::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
         let record = Shared::default();
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(1).thread_name("raft").on_thread_start(kos_types::raise_thread_priority);
         let runtime = builder.enable_time().build();
-        let runtime = runtime.map_err(|e| Error::io("the cluster's record", &e))?;
+        let runtime = runtime.map_err(|e| Error::io("open the Raft state", &e))?;
         let network = Network { links, backoff: Arc::clone(&log.backoff) };
         let core =
             runtime.block_on(open(own, network.clone(), (log.clone(), Arc::clone(&record)), news.clone()))?;
@@ -164,7 +164,7 @@ impl Raft {
                 Proposed::Elsewhere if left.is_zero() => {
                     return Err(Error::new(
                         Kind::TimedOut,
-                        "too few machines of the cluster answer to change its record",
+                        "cannot change the cluster state: no quorum of machines answers",
                     ));
                 }
                 Proposed::Elsewhere => thread::sleep(PAUSE),
@@ -324,7 +324,7 @@ impl Raft {
         };
         self.runtime().spawn(async move {
             if let Err(e) = go.await {
-                kos_types::log!("kos-raft: {} is to lead: {e}", to.name());
+                kos_types::log!("kos-raft: cannot transfer the leadership to {}: {e}", to.name());
             }
         });
     }
@@ -339,7 +339,7 @@ impl Raft {
         let (core, message) = (self.core(), decode::<Message>(message)?);
         let is_vote = matches!(message, Message::Vote(_) | Message::PreVote(_));
         if is_vote && now() < self.silent_until {
-            return Err(Error::new(Kind::Busy, "it has just started, and elects nobody yet"));
+            return Err(Error::new(Kind::Busy, "this node has just started and does not vote yet"));
         }
         if let Message::Propose(change) = message {
             return encode(&self.change(change, ANSWER_LIMIT));

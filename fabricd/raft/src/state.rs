@@ -41,7 +41,7 @@ fn failed(e: Error) -> io::Error {
 /// # Errors
 /// `Io`; `Unsupported` for the record of a later version.
 pub fn kept(dir: &Path) -> Result<Option<Record>> {
-    let log = Log::open(dir).map_err(|e| Error::io("the cluster's record", &e))?;
+    let log = Log::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
     let (kept, entries) = log.change(|kept| (kept.record.clone(), kept.entries.clone()));
     let last = kept.as_ref().and_then(|(meta, _)| meta.last_log_id).map(|last| last.index);
     let text = kept.map(|(_, text)| text).filter(|text| !text.is_empty());
@@ -95,7 +95,7 @@ impl State {
         };
         let before = read(&self.record).clone();
         let mut record = before.map(|before| (*before).clone()).ok_or_else(|| {
-            Error::new(Kind::Invalid, "the cluster's record: an entry before its beginning")
+            Error::new(Kind::Invalid, "the Raft log has an entry before the creation of the cluster")
         })?;
         let outcome = record.apply(entry.clone());
         self.show(Some(entry), record);

@@ -51,8 +51,9 @@ fn exposed(redundancy: Redundancy) -> Option<String> {
     let count = redundancy.exposed;
     (count > 0 && redundancy.is_full()).then(|| {
         format!(
-            "{count} stripes would be lost with any one state directory: user.kos.ec has more shards on each than may be lost; \
-             with two directories 2+2 survives it, and is what is written where nobody says another"
+            "{count} stripes would be lost if one data directory failed, because user.kos.ec \
+             puts more shards in one directory than parity covers (with two directories, use the \
+             default of 2+2)"
         )
     })
 }
@@ -71,8 +72,9 @@ fn numbers(nodes: impl Iterator<Item = NodeId>) -> Option<String> {
 /// How far those are that are to go.
 fn drained(nodes: &[(NodeId, bool)]) -> impl Iterator<Item = String> {
     let which = |goes| numbers(nodes.iter().filter(|(_, may_go)| *may_go == goes).map(|(id, _)| *id));
-    let moving = which(false).map(|which| format!("what node {which} has is moved to the others"));
-    let empty = which(true).map(|which| format!("node {which} is empty: it may go"));
+    let moving =
+        which(false).map(|which| format!("node {which} is draining: its data is moving to the other nodes"));
+    let empty = which(true).map(|which| format!("node {which} is drained and can be removed"));
     moving.into_iter().chain(empty)
 }
 
@@ -127,8 +129,9 @@ impl View {
         };
         let answers = self.node.others().into_iter().filter(|other| other.answers).map(|other| other.id);
         let behind = numbers(answers.filter(|&id| copy_of(&record, id) == Some("behind")));
-        let behind = behind.map(|which| format!("node {which} fetches what its copy of the metadata lacks"));
-        let tokens = Token::remarks(&self.state).unwrap_or_else(|e| vec![format!("tokens: {e}")]);
+        let behind = behind.map(|which| format!("the metadata replica on node {which} is catching up"));
+        let tokens =
+            Token::remarks(&self.state).unwrap_or_else(|e| vec![format!("cannot read the join tokens: {e}")]);
         behind.into_iter().chain(self.upgrade_remark()).chain(tokens).collect()
     }
 
@@ -200,7 +203,7 @@ impl View {
     /// Which disks are to go and have something still.
     fn leaving(&self) -> Vec<String> {
         let disks = self.node.disks().into_iter().filter(|disk| disk.state == "draining");
-        disks.map(|disk| format!("what {} has is moved to the other disks", disk.dir)).collect()
+        disks.map(|disk| format!("{} is draining: its data is moving to the other disks", disk.dir)).collect()
     }
 
     fn space(&self) -> Result<Space> {
@@ -222,14 +225,17 @@ impl View {
     fn away(&self) -> Option<String> {
         let others = self.node.others();
         let away = numbers(others.iter().filter(|one| !one.answers && !one.may_go).map(|one| one.id))?;
-        let what = "it is read around and written past; to start what has ended: kos up";
+        let what = "reads and writes use the other nodes (run `kos up` there to restart stopped processes)";
         Some(format!("no answer from node {away}: {what}"))
     }
 
     /// The same of their disks.
     fn hung(&self) -> Option<String> {
         let hung = numbers(self.node.others().iter().filter(|one| one.hangs).map(|one| one.id))?;
-        Some(format!("the disk of node {hung} does not answer: it is written past; look at it there (dmesg)"))
+        Some(format!(
+            "the disk of node {hung} does not answer, so writes use the other \
+             nodes (check dmesg on that machine)"
+        ))
     }
 
     pub(crate) fn health_text(&self) -> String {
@@ -243,38 +249,48 @@ impl View {
         let failed = self.node.places_failed().saturating_sub(silent);
         let mut why = Vec::new();
         if self.node.log_failed() {
-            why.push("the metadata's log could not be synced: no fsync succeeds before a restart".to_owned());
+            why.push(
+                "the metadata log could not be synced, so every fsync fails until the node restarts"
+                    .to_owned(),
+            );
         }
         why.extend(self.node.metadata().trouble());
         if self.node.is_silent() {
-            let what = "the metadata's disk does not answer: changes and fsync fail until it does; look at the disk (dmesg)";
+            let what =
+                "the metadata disk does not answer, so changes and fsync fail until it does (check dmesg)";
             why.push(what.to_owned());
         }
         if failed > 0 {
             let dirs = self.node.places().into_iter().filter(|place| place.failed.is_some());
             let dirs: Vec<_> = dirs.map(|place| place.dir.display().to_string()).collect();
-            why.push(format!("{failed} state directories take no writes: {}; see the log", dirs.join(", ")));
+            why.push(format!(
+                "{failed} data directories accept no writes: {} (see the daemon's log)",
+                dirs.join(", ")
+            ));
         }
         if silent > 0 {
-            why.push(format!("{silent} state directories do not answer; see the log"));
+            why.push(format!("{silent} data directories do not answer (see the daemon's log)"));
         }
         why.extend(self.away());
         why.extend(self.hung());
         if self.node.has_new_node() {
-            why.push("a node came back: what it lacks is looked for".to_owned());
+            why.push("a node came back and is being checked for missing shards".to_owned());
         }
         if self.node.has_new_place() {
-            why.push("a disk answers again: what it lacks is looked for".to_owned());
+            why.push("a disk answers again and is being checked for missing shards".to_owned());
         }
         if self.node.has_other_disks() {
-            why.push("disks came or are to go: what is to be moved is looked for".to_owned());
+            why.push(
+                "disks were added or are draining, and kosfs is checking which shards to move".to_owned(),
+            );
         }
         if !redundancy.is_full() {
             why.push(format!("{redundancy}; they are rebuilt in the background"));
         }
         match self.node.bytes_free() {
             Ok(free) if free >= FULL_BYTES => {}
-            Ok(_) => why.push("the state directories are full: remove files or make room there".to_owned()),
+            Ok(_) => why
+                .push("the data directories are full: delete files or free space on their disks".to_owned()),
             Err(e) => why.push(e.to_string()),
         }
         why
@@ -468,7 +484,7 @@ impl View {
                 // Who replaces the text cuts the old one first.
                 b"" => Ok(()),
                 b"finish" => view.finish_upgrade(),
-                _ => Err(Error::new(Kind::Invalid, "sys/upgrade takes the word finish")),
+                _ => Err(Error::new(Kind::Invalid, "sys/upgrade accepts only the word finish")),
             }
         }))
     }

@@ -166,7 +166,8 @@ impl Finish {
         if !(self.is_asked() && may_be && is_safe && self.is_free() && node.leads()) {
             return Ok(false);
         }
-        node.events().add("cluster", "this machine goes on as one of several: any of them may lead");
+        node.events()
+            .add("cluster", "this machine is now a cluster member; any member can become the leader");
         whole_file::write(&self.state, site::ALIKE, b"").map_err(|e| Error::io(site::ALIKE, &e))?;
         Ok(true)
     }

@@ -203,7 +203,10 @@ impl Leading {
             |node: &NodeId| copy.is_kept_by(*node) && (record.copies.len() < VOTERS || voters.contains(node));
         let now: BTreeSet<NodeId> = record.in_sync.iter().copied().filter(is_ready).collect();
         for node in now.difference(known).filter(|node| self.view.leads != Some(**node)) {
-            self.view.node.events().add("metadata", &format!("node {} has a copy of it now", node.0));
+            self.view
+                .node
+                .events()
+                .add("metadata", &format!("node {} now has an up-to-date metadata replica", node.0));
         }
         known.retain(|node| record.in_sync.contains(node));
         known.extend(now);

@@ -109,7 +109,7 @@ impl Copying {
                 if e.kind() == Kind::NotPermitted {
                     self.node.db.end_lead();
                 }
-                kos_types::log!("fabricd: a copy of the metadata: {e}; tried again");
+                kos_types::log!("fabricd: cannot create a metadata mirror: {e}; retrying");
                 tried = Some(Instant::now());
             }
         }
@@ -139,7 +139,9 @@ impl Copying {
             self.told.remove(&node);
             if self.node.db.copy_to_node(client, || stop.sleep(Duration::ZERO))? {
                 self.tell(&self.nodes().0)?;
-                self.node.events.add("metadata", &format!("node {} has a copy of it now", node.0));
+                self.node
+                    .events
+                    .add("metadata", &format!("node {} now has an up-to-date metadata replica", node.0));
             }
         }
         Ok(())

@@ -46,7 +46,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                     Ok(()) => judge = false,
                     Err(e) => {
                         kos_types::log!(
-                            "fabricd: what silent disks hold is not all looked at: {e}; tried again"
+                            "fabricd: cannot check the stripes on unresponsive disks: {e}; retrying"
                         );
                     }
                 }

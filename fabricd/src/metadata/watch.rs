@@ -136,7 +136,9 @@ impl Watch {
         let state = lock(&self.state);
         for dir in open::dirs(&state).into_iter().filter(|dir| dir != own && !whole.contains(dir)) {
             match self.db.copy_to(&dir, &go_on) {
-                Ok(true) => self.events.add("metadata", &format!("{} has a copy of it now", dir.display())),
+                Ok(true) => self
+                    .events
+                    .add("metadata", &format!("{} now has an up-to-date metadata mirror", dir.display())),
                 Ok(false) => {}
                 Err(e) => made = Err(e),
             }

@@ -286,7 +286,7 @@ fn damage_a_lost_disk_and_a_node_that_hangs_cost_no_byte() {
     cluster.kill(4);
     cluster.is_whole(1);
     // What `kos status` says may be a second old.
-    let word = Value::from("node 4 is empty: it may go");
+    let word = Value::from("node 4 is drained and can be removed");
     wait_for("the word", || cluster.status()["remarks"].as_array().is_some_and(|said| said.contains(&word)));
     place.expect(&["up"], 0);
     fs::write(about.join("ctl"), "undrain\n").expect("undrains");

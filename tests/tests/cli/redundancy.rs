@@ -167,7 +167,7 @@ fn two_directories_survive_the_loss_of_either_one() {
         assert!(place.read("large") == large, "{lost} is lost");
         assert!((0..50).all(|number| place.read(&format!("small{number}")) == small), "{lost} is lost");
         // The other one may go next, once it is whole again.
-        wait_for("a copy", || events_have(&place, "has a copy of it now"));
+        wait_for("a copy", || events_have(&place, "now has an up-to-date metadata"));
         rebuilt(&place);
         place.write_synced("later", &small);
         place.expect(&["down"], 0);
@@ -200,7 +200,7 @@ fn an_older_copy_never_wins_and_two_that_went_on_alone_are_refused() {
     place.expect(&["up"], 0);
     assert_eq!((place.read("both").len(), place.read("newer").len()), (3000, 3000));
     // That of the second one is told of since the first start.
-    wait_for("a copy", || events_have(&place, "one/meta has a copy of it now"));
+    wait_for("a copy", || events_have(&place, "one/meta now has an up-to-date metadata"));
     place.expect(&["down"], 0);
 
     // Each goes on without the other.
@@ -239,7 +239,7 @@ fn a_code_that_one_directory_can_lose_is_kept_and_told() {
     set(&place, "bare", "user.kos.ec", "4+2");
     place.write_synced("bare", &Rng::new(39).bytes(LEN));
     assert_eq!(code("bare"), "4+2");
-    let word = "stripes would be lost with any one state directory";
+    let word = "stripes would be lost if one data directory failed";
     wait_for("a word", || place.expect(&["status"], 0).contains(word));
     place.expect(&["down"], 0);
     assert!(place.expect(&["up"], 0).contains(word));
@@ -258,7 +258,7 @@ fn a_state_of_a_program_without_copies_gets_them() {
     fs::remove_file(place.states[0].join("meta/KOSFS-SYNCED")).expect("remove");
     fs::remove_file(place.states[0].join("log/events")).expect("remove");
     place.expect(&["up"], 0);
-    wait_for("a copy", || events_have(&place, "has a copy of it now"));
+    wait_for("a copy", || events_have(&place, "now has an up-to-date metadata"));
     place.write_synced("later", &data);
     place.kill();
     take_away(&place, 0, "away");

@@ -141,7 +141,7 @@ fn a_hanging_place_is_read_around_and_written_past() {
         assert_eq!(machine.metric(counter), 0, "{counter}: nothing is damaged");
     }
     wait_for("health", || {
-        machine.control("health").starts_with("degraded: 1 state directories do not answer")
+        machine.control("health").starts_with("degraded: 1 data directories do not answer")
     });
     wait_for("kos status", || machine.status() == Some(4));
     assert_eq!(machine.control("events").matches(" silent ").count(), 1);
@@ -223,7 +223,7 @@ fn when_the_metadata_does_not_sync_changes_end_and_go_on_later() {
     }
     assert!(hang.requests() > 0, "it hangs");
     let health = machine.control("health");
-    assert!(health.contains("the metadata's disk does not answer"), "{health}");
+    assert!(health.contains("the metadata disk does not answer"), "{health}");
     wait_for("the event", || machine.control("events").contains("meta: its disk"));
     let path = mem.join("before");
     assert_eq!(within("stat", move || fs::metadata(path)).expect("known").len(), LEN as u64);
@@ -270,7 +270,7 @@ fn when_the_metadata_hangs_at_once_changes_end_and_go_on_later() {
         })
         .collect();
     wait_for("a request that hangs", || hang.requests() > 0);
-    wait_for("health", || machine.control("health").contains("the metadata's disk does not answer"));
+    wait_for("health", || machine.control("health").contains("the metadata disk does not answer"));
     wait_for("kos status", || machine.status() == Some(4));
     machine.has("before", 1);
     let path = mem.join("before");
@@ -302,7 +302,7 @@ fn a_place_that_hangs_at_the_start_counts_as_lost_until_the_next() {
     machine.has("file", 1);
     machine.put("meanwhile", 2).expect("write");
     let health = machine.control("health");
-    assert!(health.starts_with("degraded: 1 state directories take no writes"), "{health}");
+    assert!(health.starts_with("degraded: 1 data directories accept no writes"), "{health}");
     assert!(machine.control("events").contains("its disk did not answer during startup"));
     drop(hang);
     machine.daemon.stop();
@@ -375,7 +375,7 @@ fn when_all_places_hang_requests_end_and_go_on_later() {
         let error = if name == "before" { machine.get(name).err() } else { machine.put(name, 2).err() };
         assert!(matches!(error.and_then(|e| e.raw_os_error()), Some(libc::EIO | libc::ETIMEDOUT)), "{name}");
     }
-    wait_for("health", || machine.control("health").contains("6 state directories do not answer"));
+    wait_for("health", || machine.control("health").contains("6 data directories do not answer"));
     // Names are the metadata's.
     let (old, new) = (machine.daemon.mem().join("before"), machine.daemon.mem().join("renamed"));
     within("rename", move || fs::rename(old, new)).expect("rename");

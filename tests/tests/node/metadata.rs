@@ -170,7 +170,7 @@ fn a_start_that_meets_damage_goes_on_with_another_copy() {
     assert_eq!(found(&daemon), FILES);
     let events = fs::read_to_string(daemon.mount().join("sys/events")).expect("events");
     assert!(events.contains("; continuing with "), "{events}");
-    wait_for("a new copy", || daemon.log().matches("has a copy of it now").count() == 2);
+    wait_for("a new copy", || daemon.log().matches("now has an up-to-date metadata").count() == 2);
     daemon.stop();
 }
 

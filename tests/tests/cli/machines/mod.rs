@@ -269,6 +269,6 @@ fn join(machines: Vec<Machine>) -> (Vec<Machine>, Machine) {
         3 => 2,
         _ => 4,
     };
-    wait_for("copies", || events().matches("has a copy of it now").count() >= copies);
+    wait_for("copies", || events().matches("now has an up-to-date metadata").count() >= copies);
     (machines, switch)
 }

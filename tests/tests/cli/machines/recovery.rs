@@ -91,7 +91,7 @@ fn each_line_for_one_machine_does_what_it_says() {
     machine.types(&page["The metadata is damaged"], first);
     is_there();
     // Since this start; the first directory is all that is left below.
-    let last = "grep -e start: -e 'has a copy of it now' /kos/sys/events | tail -n 1 | grep -q copy";
+    let last = "grep -e start: -e 'up-to-date metadata' /kos/sys/events | tail -n 1 | grep -q up-to-date";
     wait_for("a copy of the metadata on each disk", || machine.run(&["sh", "-c", last]).0 == Some(0));
 
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk1/kosfs kos down && mkdir /var/lib/kosfs"]);
