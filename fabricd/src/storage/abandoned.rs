@@ -9,6 +9,7 @@ use kos_core::{Changes, Tables, keys, read};
 use kos_rpc::ShardName;
 use kos_types::{Kind, Result};
 
+use super::compare::Compared;
 use super::nodes::OtherNode;
 use super::stripes::Stripes;
 use crate::metadata::db::Db;
@@ -74,14 +75,15 @@ pub(crate) fn note_lineage(db: &Db) -> Result<()> {
 }
 
 impl Stripes {
-    /// Removes surplus shards from a node, and sets aside those that abandoned metadata may need. Returns the shards that must
-    /// stay until every machine has answered.
+    /// Removes surplus shards from a node, and sets aside those that abandoned metadata may need. Adds the result to
+    /// `compared`. Shards that must stay until every machine has answered are undecided.
     pub(super) fn release(
         &self,
         node: &OtherNode,
         shards: &[ShardName],
         limit: Duration,
-    ) -> Result<Vec<ShardName>> {
+        compared: &mut Compared,
+    ) -> Result<()> {
         let (db, current) = (&*self.db, read::state(&*self.db)?.batch);
         let (recovery, lineage) = (fields(db, LAST_BATCH)?, fields(db, LINEAGE)?);
         let (mut abandoned, mut doubtful, mut surplus) = (Vec::new(), Vec::new(), Vec::new());
@@ -110,19 +112,23 @@ impl Stripes {
         }
         if !surplus.is_empty() {
             node.client.free(&surplus, limit)?;
+            compared.freed += surplus.len() as u64;
         }
         let mut failure = None;
         for shards in abandoned.chunks(SHARDS_MAX) {
             match node.client.set_aside(shards, limit) {
                 // The comparison must finish, or the shards that the node lacks are never rebuilt. The next one tries again.
-                Err(e) if e.kind() != Kind::TimedOut => failure = Some(e),
-                done => done?,
+                Err(e) if !matches!(e.kind(), Kind::TimedOut | Kind::Stale) => failure = Some(e),
+                Err(e) => return Err(e),
+                Ok(()) => compared.freed += shards.len() as u64,
             }
         }
         if let Some(e) = failure {
             let name = node.client.node().name();
-            kos_types::log!("fabricd: {name} cannot set some shards aside, so they stay in place: {e}");
+            let what = format!("{name} cannot set some shards aside, so they stay in place: {e}");
+            self.events.add("set-aside", &what);
         }
-        Ok(doubtful)
+        compared.undecided.extend(doubtful);
+        Ok(())
     }
 }

@@ -174,9 +174,7 @@ impl Stripes {
         if !free.is_empty() {
             // A power cut must not bring back what names them, nor may another machine's tables: these were there before it is asked.
             log.sync().and_then(|()| log.confirm_lead())?;
-            let postponed = self.release(node, &free, LIST_LIMIT)?;
-            compared.freed += (free.len() - postponed.len()) as u64;
-            compared.undecided.extend(postponed);
+            self.release(node, &free, LIST_LIMIT, compared)?;
         }
         Ok(())
     }
