@@ -1,0 +1,195 @@
+//! A seeded simulation of one stripe through outages, rebuilds and returns, with the shipped decisions and with planted faults.
+
+use std::collections::BTreeSet;
+
+use super::*;
+
+const SEEDS: u64 = 300;
+
+type SurplusRule = fn(Geometry, &[Option<ShardLocation>], (u8, ShardLocation), &WorkingPlaces) -> Surplus;
+type RebuildRule = fn(Geometry, &Placement, &[Option<ShardLocation>], &WorkingPlaces) -> bool;
+
+/// The decisions under test.
+#[derive(Clone, Copy)]
+struct Rules {
+    surplus: SurplusRule,
+    is_rebuild_useless: RebuildRule,
+}
+
+const SHIPPED: Rules = Rules { surplus: decide_surplus, is_rebuild_useless };
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Violation {
+    /// `kos rescue` could not read the stripe after the loss of one disk.
+    OneFailureLosesStripe,
+    /// A shard was freed, and the reachable nodes do not survive one more failure.
+    FreedWithoutRedundancy,
+    /// A rebuild started although the stripe survives no additional set of failures after it.
+    UselessRebuild,
+    /// A rebuild was postponed although it would add fault tolerance.
+    UsefulRebuildPostponed,
+    /// A surplus shard remains after all nodes have returned.
+    SurplusStays,
+}
+
+#[derive(Clone)]
+struct Simulation {
+    rules: Rules,
+    members: u16,
+    placed: [u16; 6],
+    /// Every shard on a disk: its node and its index.
+    stored: BTreeSet<(u16, u8)>,
+    away: Vec<u16>,
+}
+
+impl Simulation {
+    fn live(&self) -> WorkingPlaces {
+        cluster(self.members.into(), &self.away)
+    }
+
+    /// Whether `kos rescue` could read the stripe without the disks of the `lost` nodes and of any one other node.
+    fn survives_one_more(&self, lost: &[u16]) -> bool {
+        (1..=self.members).all(|dead| {
+            let left = self.stored.iter().filter(|(node, _)| *node != dead && !lost.contains(node));
+            left.map(|(_, index)| index).collect::<BTreeSet<_>>().len() >= CODE.k()
+        })
+    }
+
+    /// Whether the placement is readable without the unreachable nodes and those whose bits are set in `failed`.
+    fn is_readable(&self, failed: u32) -> bool {
+        let is_left = |node: &&u16| !self.away.contains(node) && failed & (1 << **node) == 0;
+        self.placed.iter().filter(is_left).count() >= CODE.k()
+    }
+
+    /// Tries a complete rebuild, and compares the stripe before and after it under every set of further failures.
+    fn rebuild_adds_tolerance(&self) -> bool {
+        let mut rebuilt = self.clone();
+        (0..CODE.m()).for_each(|_| rebuilt.move_shard());
+        (0..2 << self.members).any(|failed| rebuilt.is_readable(failed) && !self.is_readable(failed))
+    }
+
+    /// Rebuilds one missing shard, or moves one from a crowded node, to the node with the fewest shards.
+    fn move_shard(&mut self) {
+        let (live, mut good) = (self.live(), shards(self.placed, &self.away));
+        let missing = (0..).zip(&good).find(|(_, spot)| spot.is_none()).map(|(index, _)| index);
+        let Some(index) = missing.or_else(|| excess(CODE, &good, &live)) else { return };
+        good[usize::from(index)] = None;
+        let fits =
+            |node: &u16| !self.away.contains(node) && has_room(CODE, &good, &live, on(*node, index).at());
+        let held = |node: &u16| live.held(&good, on(*node, index).at());
+        if let Some(node) = (1..=self.members).filter(fits).min_by_key(held) {
+            self.stored.insert((node, index));
+            self.placed[usize::from(index)] = node;
+        }
+    }
+
+    /// Takes one step of a repair, if the rules allow it. `always` ignores the rules, as release 0.1.0 does.
+    fn repair(&mut self, always: bool) -> Result<(), Violation> {
+        if !self.is_readable(0) {
+            return Ok(());
+        }
+        if !always && self.placed.iter().any(|node| self.away.contains(node)) {
+            let good = shards(self.placed, &self.away);
+            let is_postponed =
+                (self.rules.is_rebuild_useless)(CODE, &placement(self.placed), &good, &self.live());
+            match (is_postponed, self.rebuild_adds_tolerance()) {
+                (true, true) => return Err(Violation::UsefulRebuildPostponed),
+                (false, false) => return Err(Violation::UselessRebuild),
+                (true, false) => return Ok(()),
+                (false, true) => {}
+            }
+        }
+        self.move_shard();
+        Ok(())
+    }
+
+    /// Decides on each surplus shard of a node.
+    fn compare(&mut self, node: u16) -> Result<(), Violation> {
+        for index in 0..6 {
+            let is_surplus = self.stored.contains(&(node, index)) && self.placed[usize::from(index)] != node;
+            if !is_surplus || self.away.contains(&node) {
+                continue;
+            }
+            match (self.rules.surplus)(
+                CODE,
+                &shards(self.placed, &[]),
+                (index, on(node, index)),
+                &self.live(),
+            ) {
+                Surplus::Free => {
+                    self.stored.remove(&(node, index));
+                    if !self.survives_one_more(&[]) {
+                        return Err(Violation::OneFailureLosesStripe);
+                    }
+                    if !self.survives_one_more(&self.away) {
+                        return Err(Violation::FreedWithoutRedundancy);
+                    }
+                }
+                Surplus::Adopt => self.placed[usize::from(index)] = node,
+                Surplus::Keep => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+fn simulate(seed: u64, rules: Rules) -> Result<(), Violation> {
+    let mut state = seed;
+    let mut below = |max: u16| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (state >> 48) as u16 % max
+    };
+    let members = 3 + below(5);
+    let placed = [0, 1, 2, 3, 4, 5].map(|index| index % members + 1);
+    let stored = placed.into_iter().zip(0..).collect();
+    let mut sim = Simulation { rules, members, placed, stored, away: Vec::new() };
+    for _ in 0..200 {
+        let node = 1 + below(members);
+        match below(8) {
+            0 if sim.away.len() < 2 && !sim.away.contains(&node) => sim.away.push(node),
+            1 => sim.away.retain(|away| *away != node),
+            2..=4 => sim.repair(below(2) == 0)?,
+            _ => sim.compare(node)?,
+        }
+    }
+    sim.away.clear();
+    for _ in 0..12 {
+        sim.repair(false)?;
+        (1..=members).try_for_each(|node| sim.compare(node))?;
+    }
+    if sim.stored.len() == CODE.n() { Ok(()) } else { Err(Violation::SurplusStays) }
+}
+
+#[track_caller]
+fn assert_found(violation: Violation, rules: Rules) {
+    assert!((0..SEEDS).any(|seed| simulate(seed, rules) == Err(violation)), "no seed shows {violation:?}");
+}
+
+#[test]
+fn simulated_stripe_always_survives_the_loss_of_any_disk() {
+    (0..SEEDS).for_each(|seed| assert_eq!(simulate(seed, SHIPPED), Ok(()), "seed {seed}"));
+}
+
+#[test]
+fn simulation_finds_planted_faults_in_freeing() {
+    let always_frees: SurplusRule = |_, _, _, _| Surplus::Free;
+    let never_frees: SurplusRule = |_, _, _, _| Surplus::Keep;
+    let ignores_the_spread: SurplusRule = |_, good, _, live| {
+        if good.iter().flatten().any(|spot| live.is_silent(spot)) { Surplus::Keep } else { Surplus::Free }
+    };
+    let ignores_outages: SurplusRule =
+        |code, good, surplus, live| decide_surplus(code, good, surplus, &cluster(live.members, &[]));
+    assert_found(Violation::OneFailureLosesStripe, Rules { surplus: always_frees, ..SHIPPED });
+    assert_found(Violation::OneFailureLosesStripe, Rules { surplus: ignores_the_spread, ..SHIPPED });
+    assert_found(Violation::FreedWithoutRedundancy, Rules { surplus: ignores_outages, ..SHIPPED });
+    assert_found(Violation::SurplusStays, Rules { surplus: never_frees, ..SHIPPED });
+}
+
+#[test]
+fn simulation_finds_planted_faults_in_rebuilding() {
+    assert_found(Violation::UselessRebuild, Rules { is_rebuild_useless: |_, _, _, _| false, ..SHIPPED });
+    assert_found(
+        Violation::UsefulRebuildPostponed,
+        Rules { is_rebuild_useless: |_, _, _, _| true, ..SHIPPED },
+    );
+}
