@@ -12,6 +12,7 @@ mod messages;
 mod network;
 mod position;
 mod raft;
+mod replay;
 mod state;
 #[cfg(test)]
 mod storage_tests;

@@ -29,6 +29,9 @@ pub(crate) struct Kept {
     vote: Option<Vote>,
     #[serde(default)]
     committed: Option<LogId>,
+    /// The machine starts no election until its log has an entry of this term (see [`crate::replay`]).
+    #[serde(skip)]
+    awaited_term: u64,
     /// The last entry that is there no more.
     purged: Option<LogId>,
     pub(crate) entries: BTreeMap<u64, LogEntry>,
@@ -129,6 +132,15 @@ impl Log {
     async fn save(&self) -> io::Result<()> {
         let own = self.clone();
         spawn_blocking(move || own.write()).await.map_err(io::Error::other)?
+    }
+
+    /// Raises the awaited term to `term`, and calls `act` with whether the log has reached the awaited term. The log does not
+    /// change during the call.
+    pub(crate) fn check_term(&self, term: u64, act: impl FnOnce(bool)) {
+        let mut kept = lock(&self.kept);
+        kept.awaited_term = kept.awaited_term.max(term);
+        let last = kept.entries.last_key_value().map(|(_, entry)| entry.log_id).or(kept.purged);
+        act(last.map_or(0, |last| last.leader_id.term) >= kept.awaited_term);
     }
 
     /// Have a later write bring what is applied: until then it is applied again.

@@ -40,7 +40,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The same for one that has just been elected.
 const SOON: Duration = Duration::from_millis(5);
 
-type Core = openraft::Raft<Types, State>;
+pub(crate) type Core = openraft::Raft<Types, State>;
 
 /// Ends with this, and without a word to others: they miss it.
 pub struct Raft {
@@ -341,6 +341,7 @@ impl Raft {
         if is_vote && now() < self.silent_until {
             return Err(Error::new(Kind::Busy, "this node has just started and does not vote yet"));
         }
+        crate::replay::guard(&core, &self.log, self.own, &message);
         if let Message::Propose(change) = message {
             return encode(&self.change(change, ANSWER_LIMIT));
         }
@@ -404,9 +405,10 @@ async fn open(
     news: Sender<News>,
 ) -> Result<Core> {
     let state = State::open(log.clone(), record, news.clone())?;
-    let core = Core::new(own.0.into(), Arc::new(config()?), network, log, state).await.map_err(failed)?;
+    let core =
+        Core::new(own.0.into(), Arc::new(config()?), network, log.clone(), state).await.map_err(failed)?;
     tokio::spawn(tell(core.clone(), news));
-    tokio::spawn(wake(core.clone(), own));
+    tokio::spawn(wake(core.clone(), own, log));
     Ok(core)
 }
 
@@ -427,14 +429,14 @@ fn voter_sets(core: &Core) -> Vec<BTreeSet<u64>> {
 }
 
 /// Begin to elect once nobody can have been heard before the start; at once where nobody else votes.
-async fn wake(core: Core, own: NodeId) {
+async fn wake(core: Core, own: NodeId, log: Log) {
     if votes_alone(&core, own) {
         // It may just have been told that others vote: then they refuse.
         _ = core.trigger().elect(false).await;
     } else {
         tokio::time::sleep(Duration::from_micros(SILENCE)).await;
     }
-    core.runtime_config().elect(true);
+    crate::replay::allow_elections(&core, &log).await;
 }
 
 fn votes_alone(core: &Core, own: NodeId) -> bool {
