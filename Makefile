@@ -188,6 +188,7 @@ soak: build
 	@$(STEP) fuzz tests/fuzz/run.sh 300
 	@$(STEP) seeds env KOS_SEEDS=10000 $(TEST) --lib --test suite -- metadata::election lease:: leases::times
 	@$(STEP) seeds-record env KOS_SEEDS=20000 $(TEST) --test suite -- cluster::no_seed
+	@$(STEP) seeds-driver env KOS_SEEDS=200 $(TEST) --test simulation -- seeded
 	@$(STEP) cuts env KOS_CUTS=50 $(TEST) --test power
 	@$(STEP) kills env KOS_KILLS=50 $(TEST) --test power kills
 	@tests/suites/tools.sh

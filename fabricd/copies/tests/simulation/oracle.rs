@@ -1,0 +1,199 @@
+//! The invariants, checked against what clients were told. This file does no I/O.
+//!
+//! The oracle orders operations by a counter, not by time. It draws conclusions only about an operation that started after
+//! another was recorded, so a thread that stalls can hide a violation but cannot cause one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use kos_types::NodeId;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Invariant {
+    /// Every later leader has each acknowledged write. Only a power cut may lose an unsynced one.
+    WritesSurvive,
+    /// A term has one leader, and no leader answers once a later leader has answered.
+    OneLeader,
+    /// Acknowledged writes that a recovery drops are in a replica that was set aside.
+    DivergedReplicaIsSetAside,
+    /// After the faults end, the cluster serves requests and all replicas become equal and in sync.
+    ClusterHeals,
+    /// A member starts and stops without an error, does not fail, and returns only values that were written.
+    MembersWork,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Violation {
+    pub(crate) invariant: Invariant,
+    pub(crate) details: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} is violated: {}", self.invariant, self.details)
+    }
+}
+
+pub(crate) type Outcome<T = ()> = Result<T, Violation>;
+
+/// What a run has exercised.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct Stats {
+    writes: usize,
+    reads: usize,
+    leaders: usize,
+    lost_in_power_cuts: usize,
+    found_set_aside: usize,
+}
+
+impl Stats {
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.writes += other.writes;
+        self.reads += other.reads;
+        self.leaders += other.leaders;
+        self.lost_in_power_cuts += other.lost_in_power_cuts;
+        self.found_set_aside += other.found_set_aside;
+    }
+}
+
+/// An operation that has started on a leader.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Operation {
+    node: NodeId,
+    term: u64,
+    started: u64,
+    /// The latest term that had answered when the operation started.
+    newest_term: u64,
+}
+
+/// The first acknowledgement of a key.
+#[derive(Debug)]
+struct Ack {
+    by: Operation,
+    recorded: u64,
+    /// When the key was first acknowledged as being on disk.
+    synced: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Oracle {
+    clock: u64,
+    acks: BTreeMap<u64, Ack>,
+    leaders: BTreeMap<u64, NodeId>,
+    /// The terms whose leaders reported that unsynced changes may be lost.
+    lossy_terms: BTreeSet<u64>,
+    newest_term: u64,
+    last_power_cut: u64,
+    last_blackout: u64,
+    /// When the latest acknowledged synced write started.
+    pub(crate) last_synced_write: u64,
+    /// When the latest acknowledged read started.
+    pub(crate) last_read: u64,
+    violation: Option<Violation>,
+    pub(crate) stats: Stats,
+}
+
+impl Oracle {
+    pub(crate) const fn now(&mut self) -> u64 {
+        self.clock += 1;
+        self.clock
+    }
+
+    /// Returns the first violation as an error.
+    pub(crate) fn verdict(&self) -> Outcome {
+        self.violation.clone().map_or(Ok(()), Err)
+    }
+
+    pub(crate) fn report(&mut self, invariant: Invariant, details: String) {
+        self.violation.get_or_insert(Violation { invariant, details });
+    }
+
+    pub(crate) fn elected(&mut self, node: NodeId, term: u64, is_lossy: bool) {
+        self.stats.leaders += 1;
+        self.lossy_terms.extend(is_lossy.then_some(term));
+        // A sole voter may announce its term twice.
+        if let Some(other) = self.leaders.insert(term, node).filter(|other| *other != node) {
+            self.report(Invariant::OneLeader, format!("{other:?} and {node:?} both led term {term}"));
+        }
+    }
+
+    pub(crate) const fn power_cut(&mut self) {
+        self.last_power_cut = self.now();
+    }
+
+    pub(crate) const fn blackout(&mut self) {
+        self.last_blackout = self.now();
+    }
+
+    pub(crate) const fn start(&mut self, node: NodeId, term: u64) -> Operation {
+        Operation { node, term, started: self.now(), newest_term: self.newest_term }
+    }
+
+    /// Records that the leader answered the operation, or had a valid lease during it.
+    pub(crate) fn answered(&mut self, operation: Operation) {
+        let Operation { node, term, newest_term, .. } = operation;
+        if term < newest_term {
+            let details = format!("{node:?} answered in term {term} after the leader of term {newest_term}");
+            self.report(Invariant::OneLeader, details);
+        }
+        self.newest_term = self.newest_term.max(term);
+    }
+
+    pub(crate) fn wrote(&mut self, operation: Operation, key: u64, on_disk: bool) {
+        self.answered(operation);
+        self.acknowledge(operation, key, on_disk);
+        self.stats.writes += 1;
+        if on_disk {
+            self.last_synced_write = self.last_synced_write.max(operation.started);
+        }
+    }
+
+    /// Checks an acknowledged read of all keys. The keys that it returned count as acknowledged from now on.
+    pub(crate) fn read(&mut self, read: Operation, keys: &BTreeSet<u64>, on_disk: bool) {
+        self.answered(read);
+        let missing =
+            self.acks.iter().filter(|(key, ack)| ack.recorded < read.started && !keys.contains(key));
+        let (excused, lost): (Vec<_>, Vec<_>) = missing.partition(|(_, ack)| self.may_be_lost(ack, read));
+        let excused: Vec<u64> = excused.into_iter().map(|(key, _)| *key).collect();
+        if let Some((key, ack)) = lost.first() {
+            let details = format!("{read:?} lacks {} keys; the first is {key}, {ack:?}", lost.len());
+            self.report(Invariant::WritesSurvive, details);
+        }
+        self.stats.lost_in_power_cuts += excused.len();
+        self.acks.retain(|key, _| !excused.contains(key));
+        keys.iter().for_each(|key| self.acknowledge(read, *key, on_disk));
+        self.stats.reads += 1;
+        self.last_read = self.last_read.max(read.started);
+    }
+
+    /// An unsynced write may be lost if all machines lost power, or if some did and a later leader reported a possible loss.
+    fn may_be_lost(&self, ack: &Ack, read: Operation) -> bool {
+        let is_synced = ack.synced.is_some_and(|synced| synced < read.started);
+        let is_reported = self.lossy_terms.iter().any(|term| ack.by.term < *term && *term <= read.term);
+        let is_later = |event: u64| event > ack.by.started;
+        !is_synced && (is_later(self.last_blackout) || is_later(self.last_power_cut) && is_reported)
+    }
+
+    fn acknowledge(&mut self, by: Operation, key: u64, on_disk: bool) {
+        let recorded = self.now();
+        let ack = self.acks.entry(key).or_insert(Ack { by, recorded, synced: None });
+        if on_disk {
+            ack.synced.get_or_insert(recorded);
+        }
+    }
+
+    /// Stops expecting the acknowledged keys on later leaders, and returns them. A recovery may drop any of them.
+    pub(crate) fn abandon(&mut self) -> BTreeSet<u64> {
+        std::mem::take(&mut self.acks).into_keys().collect()
+    }
+
+    /// Checks that each abandoned key is in the cluster again or in a set-aside replica.
+    pub(crate) fn check_set_aside(&mut self, abandoned: &BTreeSet<u64>, set_aside: &BTreeSet<u64>) {
+        let dropped = abandoned.iter().filter(|key| !self.acks.contains_key(key));
+        let (found, destroyed): (Vec<u64>, Vec<u64>) = dropped.partition(|key| set_aside.contains(key));
+        self.stats.found_set_aside += found.len();
+        if !destroyed.is_empty() {
+            self.report(Invariant::DivergedReplicaIsSetAside, format!("no disk has the keys {destroyed:?}"));
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! One run of a member, from its start to its stop. This file stands in for the daemon around the member.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use kos_copies::{Config, Member, Offline, Position, Role, Summary, forget_record, kept_record};
+use kos_types::{Error, Kind, NodeId, Result, lock};
+
+use crate::client::{Server, Workload};
+use crate::cluster::DEADLINE;
+use crate::disk::options;
+use crate::network::{Port, Switch};
+use crate::oracle::Invariant;
+
+const CLIENTS: u64 = 2;
+const POLL: Duration = Duration::from_millis(20);
+/// How long a shutdown waits for the other machines to take over.
+const PART_LIMIT: Duration = Duration::from_secs(2);
+
+pub(crate) struct Process {
+    pub(crate) server: Arc<Server>,
+    pub(crate) port: Arc<Port>,
+    clients: Vec<JoinHandle<()>>,
+    monitor: JoinHandle<Receiver<Role>>,
+}
+
+/// Compares the machine with its peers before it starts, with the decisions that the daemon uses.
+fn prepare(replica: &Offline<'_>) -> Result<()> {
+    let Some(record) = kept_record(replica.dir)? else { return Ok(()) };
+    let (peers, position) = (replica.survey(&record), Position::read(replica.dir)?);
+    if peers.iter().any(|peer| peer.proves_rollback(replica.own, &record, &position)) {
+        return forget_record(replica.dir).map_err(|e| Error::io("forget the Raft log", &e));
+    }
+    match replica.is_damaged() {
+        true if peers.iter().any(Summary::is_in_sync) => replica.set_aside("a damaged metadata replica"),
+        true => replica.keep_damaged(),
+        false => Ok(()),
+    }
+}
+
+impl Process {
+    pub(crate) fn start(
+        node: NodeId,
+        dir: &Path,
+        switch: &Arc<Switch>,
+        workload: &Arc<Workload>,
+    ) -> Result<Self> {
+        let port = Arc::new(Port::new(node, switch));
+        let replica = Offline { own: node, dir, options: &options(), network: &*port };
+        let open = || {
+            prepare(&replica)?;
+            let network = Arc::<Port>::clone(&port);
+            Member::start(Config {
+                own: node,
+                dir: dir.to_owned(),
+                options: options(),
+                network,
+                begins: false,
+            })
+        };
+        let (member, roles) = open().or_else(|e| if replica.is_damaged() { open() } else { Err(e) })?;
+        let server = Arc::new(Server {
+            node,
+            member: Arc::new(member),
+            workload: Arc::clone(workload),
+            term: Mutex::default(),
+            is_stopped: AtomicBool::new(false),
+            access: Mutex::default(),
+        });
+        port.listen(&server.member);
+        let client = |number| {
+            let (server, seed) = (Arc::clone(&server), lock(&workload.oracle).now() + number);
+            thread::spawn(move || server.run_client(seed))
+        };
+        let clients = (0..CLIENTS).map(client).collect();
+        let monitored = Arc::clone(&server);
+        let monitor = thread::spawn(move || monitor(&monitored, roles));
+        Ok(Self { server, port, clients, monitor })
+    }
+
+    /// Stops the process, and waits until it has closed its replica. Threads cannot be killed, so a crash cuts the network at
+    /// once and then drops the member without a hand-over or a flush.
+    pub(crate) fn stop(self, is_graceful: bool) -> Result<()> {
+        let Self { server, port, clients, monitor } = self;
+        if is_graceful {
+            server.member.part(PART_LIMIT);
+        }
+        port.close();
+        server.is_stopped.store(true, Ordering::SeqCst);
+        clients.into_iter().for_each(|client| client.join().expect("a client does not panic"));
+        let roles = monitor.join().expect("the monitor does not panic");
+        let Server { node, member, workload, .. } = Arc::into_inner(server).expect("all threads have ended");
+        let member = unshare(member)?;
+        let is_damaged = member.tables().is_ok_and(|tables| tables.is_damaged());
+        // A damaged replica may fail its last flush.
+        if is_graceful && !is_damaged {
+            member.close()?;
+        } else {
+            drop(member);
+        }
+        // The channel closes when the last thread of the driver has ended.
+        loop {
+            match roles.recv_timeout(DEADLINE) {
+                Ok(role) => _ = record_role(&workload, node, role),
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+                Err(RecvTimeoutError::Timeout) => {
+                    return Err(Error::new(Kind::Busy, "the driver does not stop"));
+                }
+            }
+        }
+    }
+}
+
+/// Waits until no request from another machine uses the member.
+fn unshare(mut member: Arc<Member>) -> Result<Member> {
+    let until = Instant::now() + DEADLINE;
+    while Instant::now() < until {
+        match Arc::try_unwrap(member) {
+            Ok(member) => return Ok(member),
+            Err(shared) => member = shared,
+        }
+        thread::sleep(POLL);
+    }
+    Err(Error::new(Kind::Busy, "a request from another machine does not return"))
+}
+
+/// Follows the member's role, and samples its lease.
+fn monitor(server: &Server, roles: Receiver<Role>) -> Receiver<Role> {
+    while !server.is_stopped.load(Ordering::SeqCst) {
+        if let Ok(role) = roles.recv_timeout(POLL) {
+            *lock(&server.term) = record_role(&server.workload, server.node, role);
+        }
+        let Some(term) = *lock(&server.term) else { continue };
+        let sample = lock(&server.workload.oracle).start(server.node, term);
+        if !server.member.lead(term).answers_for().is_zero() {
+            lock(&server.workload.oracle).answered(sample);
+        }
+    }
+    roles
+}
+
+/// Tells the oracle about a role, and returns the term if the member leads.
+fn record_role(workload: &Workload, node: NodeId, role: Role) -> Option<u64> {
+    let mut oracle = lock(&workload.oracle);
+    match role {
+        Role::Leads { term, is_lossy, .. } => {
+            oracle.elected(node, term, is_lossy);
+            return Some(term);
+        }
+        Role::Follows => {}
+        Role::Failed(why) => oracle.report(Invariant::MembersWork, format!("{node:?} failed: {why}")),
+    }
+    None
+}

@@ -1,0 +1,123 @@
+//! The faults that a seed chooses. A schedule depends on the seed alone.
+
+use std::time::Duration;
+
+use crate::rng::Rng;
+
+/// The machine that a fault hits. It is chosen among the running machines when the fault starts.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Target {
+    Leader,
+    /// The index wraps around.
+    Follower(usize),
+}
+
+/// How a process stops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stop {
+    /// The process hands over its work and closes its replica.
+    Shutdown,
+    /// The process dies. Its unsynced writes survive.
+    Kill,
+    /// The machine loses all but this many of its unsynced changes.
+    PowerCut(u64),
+}
+
+/// A fault that the cluster must survive in any combination with others.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Fault {
+    Isolate(Target),
+    DropInbound(Target),
+    DropOutbound(Target),
+    /// Cuts the link between the leader and one follower.
+    CutLink(usize),
+    /// Separates the largest minority that includes the target from the other machines.
+    Partition(Target),
+    /// Loses one in this many requests and responses.
+    Lose(u64),
+    /// Delays each request and response by up to this many milliseconds.
+    Delay(u64),
+    /// Stops a machine until the end of the round.
+    Down(Target, Stop),
+    /// Stops a machine and starts it at once.
+    Restart(Target, Stop),
+}
+
+/// One step of a schedule. Rounds that damage a disk start from a healthy cluster, because no protocol survives the loss of the
+/// only current replica.
+#[derive(Debug, Clone)]
+pub(crate) enum Round {
+    /// Starts each fault and waits for its duration, then ends all faults together.
+    Overlap(Vec<(Fault, Duration)>),
+    /// Cuts the power of all machines at once.
+    Blackout,
+    /// Restores a machine from an image that was taken in a healthy cluster.
+    Restore(Target),
+    /// Restores the machine that started the cluster from an image in which it is the only voter.
+    RestoreFounder,
+    /// Flips this bit near the start of a table file.
+    FlipBit(Target, u64),
+    /// Continues from a stale follower without the other machines, as `kos recover` does. The others then return.
+    Recover(usize),
+}
+
+#[derive(Debug)]
+pub(crate) struct Schedule {
+    pub(crate) machines: u16,
+    pub(crate) rounds: Vec<Round>,
+}
+
+/// The number of kinds of round other than [`Round::Overlap`].
+const DISASTERS: u64 = 5;
+
+impl Schedule {
+    /// Any three consecutive seeds include every kind of round and both cluster sizes.
+    pub(crate) fn new(seed: u64) -> Self {
+        let rng = &mut Rng::new(seed);
+        let first = 2 * (seed % DISASTERS);
+        let rounds =
+            vec![overlap(rng), disaster(first, rng), overlap(rng), overlap(rng), disaster(first + 1, rng)];
+        Self { machines: if seed.is_multiple_of(2) { 3 } else { 5 }, rounds }
+    }
+}
+
+fn disaster(kind: u64, rng: &mut Rng) -> Round {
+    match kind % DISASTERS {
+        0 => Round::Blackout,
+        1 => Round::Restore(target(rng)),
+        2 => Round::FlipBit(target(rng), rng.within(0..128)),
+        3 => Round::RestoreFounder,
+        _ => Round::Recover(follower(rng)),
+    }
+}
+
+/// A duration may be shorter or longer than the election timeout, and than the time after which a replica is out of sync.
+fn overlap(rng: &mut Rng) -> Round {
+    let count = rng.within(2..4);
+    Round::Overlap((0..count).map(|_| (fault(rng), Duration::from_millis(rng.within(0..2600)))).collect())
+}
+
+fn fault(rng: &mut Rng) -> Fault {
+    let target = target(rng);
+    let stops = [Stop::Shutdown, Stop::Kill, Stop::PowerCut(0), Stop::PowerCut(rng.within(0..4))];
+    let stop = *rng.pick(&stops).expect("the list is not empty");
+    match rng.within(0..12) {
+        0 => Fault::Isolate(target),
+        1 => Fault::DropInbound(target),
+        2 => Fault::DropOutbound(target),
+        3 => Fault::CutLink(follower(rng)),
+        4 => Fault::Partition(target),
+        5 => Fault::Lose(rng.within(4..40)),
+        6 => Fault::Delay(rng.within(5..300)),
+        7..=9 => Fault::Down(target, stop),
+        _ => Fault::Restart(target, stop),
+    }
+}
+
+fn target(rng: &mut Rng) -> Target {
+    if rng.one_in(2) { Target::Leader } else { Target::Follower(follower(rng)) }
+}
+
+fn follower(rng: &mut Rng) -> usize {
+    rng.within(0..4) as usize
+}
