@@ -1,12 +1,13 @@
 //! A leader and two real shard nodes: writes, compaction and drains keep the redundancy of stripes.
 
+use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fabricd::{Node, Options, ShardStore};
-use kos_rpc::{Authority, Cluster, Identity, Member, Scattered, ShardClient};
+use kos_rpc::{Authority, Cluster, Disks, Identity, Member, Scattered, ShardClient};
 use kos_types::fabric::{Files as _, Stripes as _};
 use kos_types::{ExtentPut, Fabric, Geometry, Ino, Kind, NodeId, Op, Policy, Source, StripeId};
 use tempfile::TempDir;
@@ -167,6 +168,38 @@ fn compaction_does_not_commit_a_stripe_that_lacks_shards() {
     let refused = trio.leader.propose(compact).expect_err("the new stripe has four shards");
     assert!(refused.to_string().contains("would not survive"), "{refused}");
     assert_eq!(trio.stripe(file).stripe, old);
+}
+
+#[test]
+fn a_drained_node_with_an_unmounted_disk_may_not_go() {
+    let mut trio = Trio::start();
+    let policy = Policy { geometry: Geometry::new(1, 0).expect("a code"), ..Policy::default() };
+    let files = ["a", "b", "c"].map(|name| trio.write(name, policy));
+    assert_eq!(files.iter().map(|&file| shards_on(&trio.stripe(file), 3)).sum::<usize>(), 1);
+    trio.stop_third();
+    let disks = Disks::begun(&[trio.third_state()]);
+    let mut places = disks.all()[0].places().map(|(_, dir)| dir);
+    let has_shards = |place: &PathBuf| {
+        fs::metadata(place.join("seg-0000000000000000.kos")).is_ok_and(|segment| segment.len() > 0)
+    };
+    let lock = places.find(has_shards).expect("a shard directory").join("lock");
+    let away = trio.dir.path().join("away");
+    fs::rename(&lock, &away).expect("moves");
+    trio.start_third();
+    wait_for("the missing shard", || trio.leader.redundancy().lost == 1);
+    assert_eq!(trio.client(NodeId(3)).list(None, 1, PATIENCE), Ok(Vec::new()));
+
+    // The drain of node 2 has more to do, and so ends later than that of node 3 would.
+    [3, 2].into_iter().for_each(|node| trio.leader.drain(NodeId(node), true).expect("drains"));
+    wait_for("the drain of node 2", || trio.may_go(2));
+    assert!(!trio.may_go(3));
+
+    trio.stop_third();
+    fs::rename(&away, &lock).expect("moves");
+    trio.start_third();
+    wait_for("the drain of node 3", || trio.may_go(3));
+    trio.stop_third();
+    files.into_iter().for_each(|file| trio.assert_readable(file));
 }
 
 #[test]
