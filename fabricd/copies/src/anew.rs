@@ -6,14 +6,14 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use kos_types::state_files::TABLES;
-use kos_types::{Error, Result, gone};
+use kos_types::{Error, NodeId, Result, gone};
 
 use crate::messages::DATA_BYTES;
 
 /// Those that are being made, and those that were replaced.
 const NEW: &str = "meta.new";
 const OLD: &str = "meta.old";
-/// Files for others.
+/// Checkpoints that other machines download, one subdirectory for each machine: several may resync at once.
 const GIVEN: &str = "meta.given";
 
 fn failed(e: &io::Error) -> Error {
@@ -64,17 +64,21 @@ pub(crate) fn forget_old(dir: &Path) -> Result<()> {
     clear(&dir.join(OLD)).map_err(|e| failed(&e))
 }
 
+fn checkpoint(dir: &Path, receiver: NodeId) -> PathBuf {
+    dir.join(GIVEN).join(receiver.name())
+}
+
 /// Make room for files that others ask for.
-pub(crate) fn make_room_to_give(dir: &Path) -> Result<PathBuf> {
-    let given = dir.join(GIVEN);
-    clear(&given).map_err(|e| failed(&e))?;
+pub(crate) fn make_room_to_give(dir: &Path, receiver: NodeId) -> Result<PathBuf> {
+    let given = checkpoint(dir, receiver);
+    clear(&given).and_then(|()| fs::create_dir_all(dir.join(GIVEN))).map_err(|e| failed(&e))?;
     Ok(given)
 }
 
 /// The names and lengths of those files.
-pub(crate) fn given(dir: &Path) -> Result<Vec<(String, u64)>> {
+pub(crate) fn given(dir: &Path, receiver: NodeId) -> Result<Vec<(String, u64)>> {
     let list = || {
-        let files = fs::read_dir(dir.join(GIVEN))?.map(|entry| {
+        let files = fs::read_dir(checkpoint(dir, receiver))?.map(|entry| {
             let entry = entry?;
             Ok((entry.file_name().to_string_lossy().into_owned(), entry.metadata()?.len()))
         });
@@ -92,9 +96,9 @@ fn is_name(name: &str) -> io::Result<&str> {
 }
 
 /// A part of one, from this byte on.
-pub(crate) fn piece(dir: &Path, name: &str, at: u64) -> Result<Vec<u8>> {
+pub(crate) fn piece(dir: &Path, receiver: NodeId, name: &str, at: u64) -> Result<Vec<u8>> {
     let read = || {
-        let file = File::open(dir.join(GIVEN).join(is_name(name)?))?;
+        let file = File::open(checkpoint(dir, receiver).join(is_name(name)?))?;
         let mut piece = vec![0; (file.metadata()?.len().saturating_sub(at)).min(DATA_BYTES as u64) as usize];
         file.read_exact_at(&mut piece, at)?;
         Ok(piece)
@@ -145,4 +149,22 @@ pub(crate) fn exchange(dir: &Path, reason: Option<&str>) -> Result<()> {
         clear(&dir.join(OLD))
     };
     exchange().map_err(|e: io::Error| failed(&e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_resync_leaves_the_first_ones_checkpoint_in_place() {
+        let dir = tempfile::tempdir().expect("a directory");
+        for receiver in [NodeId(2), NodeId(3)] {
+            let checkpoint = make_room_to_give(dir.path(), receiver).expect("makes room");
+            fs::create_dir(&checkpoint)
+                .and_then(|()| fs::write(checkpoint.join("1.sst"), receiver.name()))
+                .expect("writes");
+        }
+        assert_eq!(given(dir.path(), NodeId(2)), Ok(vec![("1.sst".to_owned(), 6)]));
+        assert_eq!(piece(dir.path(), NodeId(2), "1.sst", 0), Ok(b"node-2".to_vec()));
+    }
 }

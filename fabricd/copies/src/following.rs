@@ -115,10 +115,12 @@ impl Inner {
                 return Err(Error::new(Kind::Io, "cannot resync from a damaged metadata replica"));
             }
             Message::Files => {
-                self.tables()?.copy_to(&anew::make_room_to_give(&self.dir)?)?;
-                Answer::Files(anew::given(&self.dir)?)
+                self.tables()?.copy_to(&anew::make_room_to_give(&self.dir, from)?)?;
+                Answer::Files(anew::given(&self.dir, from)?)
             }
-            Message::Piece { name, at } => return Ok((Answer::Done, anew::piece(&self.dir, &name, at)?)),
+            Message::Piece { name, at } => {
+                return Ok((Answer::Done, anew::piece(&self.dir, from, &name, at)?));
+            }
             Message::Keep => {
                 write(&self.dir, SITE, data)?;
                 Answer::Done

@@ -208,8 +208,11 @@ impl Inner {
             Ok(()) => self.tell(Role::Leads { term, terms, is_lossy }),
             Err(e) => {
                 kos_types::log!("kos-copies: cannot start a term as the leader: {e}");
-                // Another one does, as soon as somebody can.
-                lock(&self.state).copy.end();
+                // A machine that was only deposed keeps its replica in sync. Otherwise another machine must take over.
+                let mut state = lock(&self.state);
+                if state.leader_of(term).is_some() {
+                    state.copy.end();
+                }
             }
         }
     }

@@ -139,8 +139,7 @@ impl Log {
     pub(crate) fn check_term(&self, term: u64, act: impl FnOnce(bool)) {
         let mut kept = lock(&self.kept);
         kept.awaited_term = kept.awaited_term.max(term);
-        let last = kept.entries.last_key_value().map(|(_, entry)| entry.log_id).or(kept.purged);
-        act(last.map_or(0, |last| last.leader_id.term) >= kept.awaited_term);
+        act(kept.last().map_or(0, |last| last.leader_id.term) >= kept.awaited_term);
     }
 
     /// Have a later write bring what is applied: until then it is applied again.
