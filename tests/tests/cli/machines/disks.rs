@@ -1,7 +1,5 @@
 //! Machines of a cluster that have several disks.
 
-mod redundancy;
-
 use kos_tests::{Rng, wait_for};
 use serde_json::Value;
 

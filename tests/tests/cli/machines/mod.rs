@@ -15,6 +15,7 @@ mod power_cut;
 mod ranks;
 mod record;
 mod recovery;
+mod redundancy;
 mod replicas;
 mod sealed;
 mod service;

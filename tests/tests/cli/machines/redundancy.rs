@@ -2,7 +2,7 @@
 
 use kos_tests::{Rng, binary, wait_for};
 
-use crate::machines::{Machine, cluster};
+use super::{Machine, cluster};
 use crate::place::LEN;
 
 /// Starts a machine's node with a short rebuild delay.
