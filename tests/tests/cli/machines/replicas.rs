@@ -79,6 +79,8 @@ fn newer_data_is_set_aside_when_a_restored_machine_and_a_stale_one_elect_a_leade
     restored.kos(&UP);
     await_health(&machines, 3);
     stale.kos(&["down"]);
+    // Once the leader knows that a machine is down, the shards on either other machine are enough to read a new file.
+    wait_for("the leader to notice", || newer.status()["nodes_up"] == 2);
     newer.write("new", &data[0]);
     restored.kos(&["down"]);
     newer.reboot();
@@ -89,7 +91,6 @@ fn newer_data_is_set_aside_when_a_restored_machine_and_a_stale_one_elect_a_leade
     wait_for("set-aside data", || ["meta", "shards"].iter().all(|kind| !newer.listed_aside(kind).is_empty()));
     await_health(&machines, 3);
     assert!(newer.read("other") == data[1]);
-    // While one of three machines is down, a new file can be read from the shards of either other machine.
     newer.equip();
     newer.types(&super::recovery::page()["Data was set aside"], "/var/lib/kosfs");
     assert!(fs::read(newer.root().join("mnt/files/mem/new")).expect("the file") == data[0]);
