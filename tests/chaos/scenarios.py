@@ -170,8 +170,9 @@ def flip_bits(scene: Scene) -> None:
 
 def prepare_slow_fsync(machines: Machines) -> None:
     """Installs the library that delays fsync. It must be in place before kosfs starts."""
+    install = f"cc -shared -fPIC -o /slow.so {HERE}/slow_sync.c && echo /slow.so >/etc/ld.so.preload"
     for machine in machines.all:
-        done = machines.on(machine, f"cc -shared -fPIC -o /slow.so {HERE}/slow_sync.c && echo /slow.so >/etc/ld.so.preload")
+        done = machines.on(machine, install)
         if done.returncode:
             raise RuntimeError(f"cannot preload slow_sync.c on machine {machine}: {done.stderr}")
 
