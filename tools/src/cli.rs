@@ -35,28 +35,29 @@ pub(crate) struct Args {
 pub(crate) enum Command {
     /// Start kosfs on this machine and mount it
     ///
-    /// If kosfs is already running, the command starts only the parts that have stopped. Options that you omit are
-    /// read from the environment, then from /etc/kosfs.toml.
+    /// If kosfs is already running, the command starts only the parts that have stopped. If you omit an option, its
+    /// value comes from the environment or, failing that, from /etc/kosfs.toml.
     Up(Up),
     /// Start a cluster, or create a token that lets another machine join
     ///
-    /// The command starts kosfs if necessary, listens for other machines, and prints the `kos join` command to run
-    /// on them.
+    /// The command starts kosfs if necessary, listens for other machines, and prints the `kos join` command to run on those machines.
     Init(Init),
     /// Add this machine to an existing cluster and mount the filesystem
     ///
-    /// Run `kos init` on a machine of the cluster first: it prints this command with the address and the token. Root
-    /// on a joined machine has root access to all files, unless the token was created with `kos init --share`.
+    /// First run `kos init` on a machine of the cluster. It prints the complete `kos join` command, including the
+    /// address and the token. Root on a joined machine has root access to all files, unless the token was created with
+    /// `kos init --share`.
     Join(Join),
     /// Make this machine the leader after a permanent loss of quorum
     ///
-    /// Use this command only if you know that the missing machines are not running. Data that only those machines
-    /// stored is lost. A cluster that still has a quorum fails over automatically.
+    /// A cluster elects a new leader automatically as long as it has a quorum, a majority of its metadata replicas. Use
+    /// this command when so many machines are lost that no quorum is left, and only if you know that those machines are
+    /// not running. Data that was stored only on those machines is lost.
     Recover(Recover),
     /// Permanently remove a machine from the cluster
     ///
-    /// The machine's data is not moved, so drain the machine first. Its connections are closed, and its certificate
-    /// is no longer accepted.
+    /// The cluster closes its connections to the machine and no longer accepts the machine's certificate. Run `kos
+    /// drain` first, because `kos forget` does not move the machine's data to other machines.
     Forget(Forget),
     /// Flush all writes, unmount and stop kosfs on this machine
     ///
@@ -67,10 +68,11 @@ pub(crate) enum Command {
     Status(Status),
     /// Check the machines for common problems and suggest fixes
     ///
-    /// The command checks the kernel, FUSE, ports, clock, user and group IDs, disks and GPUs of each machine. It runs a
-    /// short job with the lowest priority on each worker for this purpose. A worker that is down, drained or busy for 20
-    /// seconds is reported as not checked. If kosfs is not running, only the kernel, FUSE and GPUs of this machine are
-    /// checked. Warnings do not change the exit code.
+    /// The command checks the kernel, FUSE, ports, clock, user and group IDs, disks and GPUs of each machine. To make
+    /// these checks, it submits a short job with the lowest priority to each worker (a process that runs jobs). A
+    /// worker is reported as not checked if it is down or drained, or if its job does not finish within 20 seconds. If
+    /// kosfs is not running, only the kernel, FUSE and GPUs of this machine are checked. Warnings do not change the
+    /// exit code.
     Doctor(doctor::Doctor),
     /// List, add or drain the disks of this machine
     ///
@@ -78,12 +80,13 @@ pub(crate) enum Command {
     Disk(Disk),
     /// Flush all buffered writes and wait until they are durable
     ///
-    /// Files with `durability=memory` or `durability=scratch` stay in RAM and do not survive a power failure.
+    /// Files that you have set to `durability=memory` or `durability=scratch` with `kos set` are an exception: they
+    /// stay in RAM and do not survive a power failure.
     Sync(Sync),
     /// Switch this machine to the installed version without unmounting
     ///
-    /// Install the new binaries first: the command starts the `fabricd` in the same directory as `kos`. Upgrade a
-    /// cluster one machine at a time.
+    /// Install the new binaries first. The command replaces the running daemon with the `fabricd` binary that is
+    /// installed in the same directory as `kos`. Upgrade a cluster one machine at a time.
     Upgrade(Upgrade),
     /// Make files immutable, so that machines can cache them in RAM
     ///
@@ -99,12 +102,14 @@ pub(crate) enum Command {
     /// Load sealed files into the RAM cache of this machine or of all machines
     ///
     /// The command waits until the cached copies are complete. It searches directories recursively and skips unsealed
-    /// files in them. Files smaller than 64 KiB are only read into this machine's page cache.
+    /// files in them. Nodes do not cache files smaller than 64 KiB, so the command reads such files into this machine's
+    /// Linux page cache instead.
     Warm(warm::Warm),
     /// Set the storage policies of a file or directory
     ///
-    /// A directory's policies apply to everything below it that has no setting of its own. They affect new writes at
-    /// once, and existing data at the next compaction. If one setting fails, the other settings are undone.
+    /// A policy is one of the KEY=VALUE settings below. Files and subdirectories inherit each policy from their
+    /// directory unless they set it themselves. A change affects new writes at once, and existing data when background
+    /// compaction next runs. If you give several policies and one cannot be set, the command undoes the others.
     ///
     /// `durability=disk|memory|scratch` chooses where data is stored. `memory` and `scratch` use RAM and do not survive
     /// a power failure; `scratch` also has no parity.
@@ -113,49 +118,59 @@ pub(crate) enum Command {
     ///
     /// `compress=auto|lz4|none` controls LZ4 compression. `auto` compresses only if a sample of the data shrinks.
     ///
-    /// `pin=ram|none` keeps `memory` and `scratch` files from spilling to disk (root only).
+    /// `pin=ram` keeps `memory` and `scratch` files in RAM even when the memory tier is full (root only). `pin=none`,
+    /// the default, lets them spill to disk.
     ///
-    /// `seal=on-close|0` seals each file in a directory when its last writer closes it.
+    /// `seal=on-close`, set on a directory, seals each file (makes it immutable) when the file's last writer closes it.
+    /// `seal=0` turns automatic sealing off.
     ///
-    /// `near=all|readers|NODE,…` chooses the nodes that cache sealed files before anyone reads them.
+    /// `near=all` caches sealed files on all nodes before anyone reads them, and `near=NODE,…` does so on the listed
+    /// nodes. With `near=readers`, the default, a node caches a file only when it reads the file.
     ///
-    /// `tier=gpu|none` seals files when they are closed and loads them into GPU memory.
+    /// `tier=gpu` seals each file when it is closed and loads it into GPU memory. `tier=none`, the default, turns this off.
     ///
-    /// `consistency=strong|release|eventual` chooses how soon other mounts see writes.
+    /// `consistency=strong|release|eventual` chooses how soon other mounts see a write. With `strong`, the default,
+    /// they see it at once. With `release`, they see it if they open or lock the file after the writer has closed,
+    /// synced or unlocked it. With `eventual`, they see it within a few seconds.
     ///
-    /// `type=NAME` applies a memory type from /kos/sched/quotas (root only).
+    /// `type=NAME` applies a memory type, such as AI_MODEL (root only). A memory type is a preset that combines
+    /// `durability`, `pin` and a limit on RAM use. The `[memory]` tables in /kos/sched/quotas define the memory types.
     Set(policy::Set),
-    /// Show the policies, redundancy and cached copies of a path
+    /// Show how a file or directory is stored
     ///
-    /// Placement and redundancy are derived from the policies. Data that was written before a policy changed keeps its
-    /// old layout until the next compaction.
+    /// The command shows the path's storage policies (the settings that you change with `kos set`), its redundancy and
+    /// its cached copies. The placement and redundancy in the output are calculated from the current policies. Data
+    /// that was written before a policy changed can differ: it keeps its old layout until background compaction
+    /// rewrites it.
     Info(info::Info),
     /// Show how much space directories use
     ///
-    /// The sizes exclude holes and parity. For a directory that has a quota, the command reads the daemon's counters,
-    /// which do not include unflushed writes. Other directories are walked.
+    /// The sizes exclude holes and parity. For a directory that has a quota, the command reports the usage that kosfs
+    /// tracks for the quota, which does not include unflushed writes. For any other directory, the command adds up the
+    /// sizes of the files.
     Du(du::Du),
     /// Show or set the quotas of directories and users
     ///
-    /// Without arguments, the command lists the usage of all users and of all directories that have a quota. Setting
-    /// one limit leaves the other limit unchanged.
+    /// Without arguments, the command lists the usage of all users and of all directories that have a quota. A quota
+    /// has two limits, `--bytes` and `--inodes`. Setting one leaves the other unchanged.
     Quota(quota::Quota),
-    /// Move all data off a node and wait until you can stop it
+    /// Move all data off a node and wait until it is safe to stop
     ///
-    /// The node receives no new data or jobs. The command waits until the other nodes hold its data and its running jobs
-    /// have finished; a service keeps running until you cancel it. Ctrl-C stops the waiting, not the draining.
+    /// The node receives no new data or jobs. The command waits until the node's data has moved to other nodes and the
+    /// node's running jobs have finished. A service job does not finish by itself, so you must cancel it. If you press
+    /// Ctrl-C, the command exits and the node keeps draining.
     Drain(drain::Drain),
     /// Let a drained node receive data and jobs again
     Undrain(drain::Target),
     /// List the versions of a file in snapshots
     ///
-    /// The command also works for a deleted file. A version that several snapshots share is listed once, under the
-    /// newest of them.
+    /// The command also works for a deleted file. If several snapshots contain the same version, that version is listed
+    /// once, with the name of the newest of those snapshots.
     History(History),
     /// Restore a file or directory from a snapshot
     ///
-    /// If PATH still exists, it is renamed to PATH.before-restore. The restored files share their data with the
-    /// snapshot, so they need no extra space.
+    /// If PATH still exists, the command first renames it to PATH.before-restore. The restored files share their data
+    /// with the snapshot, so they need no extra space.
     Restore(Restore),
     /// Create, list, delete, send and receive snapshots
     Snap(snap::Snap),
@@ -174,7 +189,7 @@ pub(crate) enum Command {
     Serve(Serve),
     /// Print a login link for the web console, or create an API token
     ///
-    /// A login link works once, within 10 minutes. The browser then acts with your permissions for 12 hours.
+    /// A login link works once, within 10 minutes. The browser that opens the link is logged in as you for 12 hours.
     Login(Login),
     /// End your browser sessions, or revoke an API token
     Logout(Logout),

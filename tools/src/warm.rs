@@ -26,7 +26,8 @@ pub(crate) struct Warm {
     /// Sealed files, or directories to search for sealed files
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
-    /// Cache the files on all storage nodes. This sets the policy `near=all` on each PATH; `kos set PATH near=` removes it
+    /// Cache the files on all storage nodes. This option sets the policy `near=all` on each PATH. To remove the policy,
+    /// run `kos set PATH near=`
     #[arg(long)]
     all: bool,
 }

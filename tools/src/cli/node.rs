@@ -13,14 +13,15 @@ use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Up {
-    /// Number of storage nodes to run on this machine, for trying out a cluster. Later starts run all existing nodes
+    /// Number of storage nodes to run on this machine, for trying out a cluster. Nodes that an earlier run created are always started
     #[arg(long, value_name = "N", default_value_t = 1,
         value_parser = clap::value_parser!(u32).range(1..=NODES_MAX as i64))]
     pub(crate) nodes: u32,
-    /// Run each additional node in its own network namespace, for testing network faults (root only)
+    /// With `--nodes`, run each node after the first in its own network namespace, for testing network faults (root only)
     #[arg(long, requires = "nodes")]
     pub(crate) netns: bool,
-    /// Number of agents, the processes that run jobs. They split the machine's cores and memory; 0 runs one agent for the whole machine
+    /// Number of agents, the processes that run jobs. The machine's cores and memory are divided among the agents. With
+    /// 0, one agent uses the whole machine
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=32))]
     pub(crate) agents: u32,
     /// Mount point. A missing directory is created, and `kos down` removes it again [default: /kos]
@@ -28,16 +29,19 @@ pub(crate) struct Up {
     pub(crate) mount: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) place: Place,
-    /// Size of the memory tier, shared by all nodes on this machine, such as 512M or 2G [default: a quarter of the available memory]
+    /// RAM to use for file data (the memory tier), such as 512M or 2G. All nodes on this machine share this amount
+    /// [default: a quarter of the available memory]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(crate) tier_ram: Option<u64>,
-    /// Memory to reserve on each GPU for sealed files, such as 40G
+    /// Memory to reserve on each GPU for caching sealed (immutable) files, such as 40G
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "0")]
     pub(crate) tier_gpu: u64,
-    /// Rack of this machine. With three or more racks, shards and metadata replicas are placed to survive the loss of a rack. Pass '' to remove the setting
+    /// Name of this machine's rack. With three or more racks, kosfs places data and metadata so that they survive the
+    /// loss of one rack. Pass '' to remove the setting
     #[arg(long, value_name = "NAME", value_parser = rack::parse)]
     pub(crate) rack: Option<String>,
-    /// Seconds that another machine may be silent before this one treats it as failed, from 3 to 30. Raise it on all machines for slow networks; failover then takes longer [default: 3, or the last value]
+    /// Treat another machine as failed after it has been silent for this many seconds, from 3 to 30. On a slow network,
+    /// raise the value on all machines. A higher value slows failover [default: the value that you last set, or 3]
     #[arg(long, value_name = "SECONDS")]
     pub(crate) failure_timeout: Option<FailureTimeout>,
     /// Address of the web console, or `off`. Addresses other than loopback use TLS [default: 127.0.0.1:7670, or another port if 7670 is in use]
@@ -46,10 +50,10 @@ pub(crate) struct Up {
     /// Start even though the metadata is damaged. Files whose metadata cannot be read are lost
     #[arg(long)]
     pub(crate) accept_loss: bool,
-    /// Start from the newest metadata backup if the metadata is lost. All changes since that backup are lost
+    /// If the metadata is lost, start from its newest backup. You lose all changes made since that backup
     #[arg(long, conflicts_with = "accept_loss")]
     pub(crate) from_backup: bool,
-    /// FUSE transport: dev, uring or fuser. Only with dev does the mount survive a crash or an upgrade of the daemon [default: dev]
+    /// FUSE transport: dev, uring or fuser. The mount survives a crash or an upgrade of the kosfs daemon only if you use dev [default: dev]
     #[arg(long, value_name = "NAME", env = SessionKind::VARIABLE)]
     pub(crate) session: Option<SessionKind>,
 }
@@ -63,10 +67,10 @@ pub(crate) struct Init {
     #[arg(long, value_name = "N", default_value_t = 1,
         value_parser = clap::value_parser!(u32).range(1..=MOUNTS_MAX as i64))]
     pub(crate) joins: u32,
-    /// Create a guest token: the guest can mount only this directory, and its root user is mapped to `nobody`
+    /// Create a token for a guest, a machine that can mount only this directory. The guest's root user is mapped to `nobody`
     #[arg(long, value_name = "DIR")]
     pub(crate) share: Option<PathBuf>,
-    /// Give the guest's root user root access within the shared directory
+    /// With `--share`, let the guest's root user act as root within the shared directory
     #[arg(long, requires = "share")]
     pub(crate) trust_root: bool,
     #[command(flatten)]
@@ -78,12 +82,13 @@ pub(crate) struct Join {
     /// Address of a machine in the cluster, as printed by `kos init`. Separate several addresses with commas
     #[arg(value_name = "HOST[:PORT],…")]
     pub(crate) host: String,
-    /// Token from `kos init`, valid for one day. Omit it to tell an already joined machine the cluster's new address
+    /// Token from `kos init`, valid for one day. Omit the token if this machine has already joined and you only want to
+    /// give it the cluster's new address
     pub(crate) token: Option<Token>,
     /// Join as a client: mount the filesystem, but store no data and run no jobs
     #[arg(long, requires = "token")]
     pub(crate) only_mount: bool,
-    /// Address on which to listen for other machines [default: the address that reaches HOST, port 7660]
+    /// Address on which to listen for other machines [default: the local address used to connect to HOST, port 7660]
     #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = parse_address, conflicts_with = "only_mount",
         requires = "token")]
     pub(crate) listen: Option<SocketAddr>,
@@ -92,26 +97,28 @@ pub(crate) struct Join {
     pub(crate) mount: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) place: Place,
-    /// Size of this machine's memory tier, such as 512M or 2G [default: a quarter of the available memory]
+    /// RAM to use for file data on this machine (the memory tier), such as 512M or 2G [default: a quarter of the available memory]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(crate) tier_ram: Option<u64>,
-    /// Rack of this machine. With three or more racks, shards and metadata replicas are placed to survive the loss of a rack. Pass '' to remove the setting
+    /// Name of this machine's rack. With three or more racks, kosfs places data and metadata so that they survive the
+    /// loss of one rack. Pass '' to remove the setting
     #[arg(long, value_name = "NAME", value_parser = rack::parse)]
     pub(crate) rack: Option<String>,
-    /// Seconds that another machine may be silent before this one treats it as failed, from 3 to 30. Raise it on all machines for slow networks; failover then takes longer [default: 3, or the last value]
+    /// Treat another machine as failed after it has been silent for this many seconds, from 3 to 30. On a slow network,
+    /// raise the value on all machines. A higher value slows failover [default: the value that you last set, or 3]
     #[arg(long, value_name = "SECONDS")]
     pub(crate) failure_timeout: Option<FailureTimeout>,
     /// Address of the web console, or `off`. Addresses other than loopback use TLS [default: 127.0.0.1:7670, or another port if 7670 is in use]
     #[arg(long, value_name = "ADDRESS[:PORT]")]
     pub(crate) web: Option<String>,
-    /// Memory to reserve on each GPU for sealed files, such as 40G
+    /// Memory to reserve on each GPU for caching sealed (immutable) files, such as 40G
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "0")]
     pub(crate) tier_gpu: u64,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Recover {
-    /// Use this machine's newest metadata backup if no replica is left. All changes since that backup are lost
+    /// Use this machine's newest metadata backup if no metadata replica is left. All changes since that backup are lost
     #[arg(long)]
     pub(crate) from_backup: bool,
     #[command(flatten)]
@@ -134,7 +141,8 @@ pub(crate) struct Forget {
 pub(crate) struct Down {
     #[command(flatten)]
     pub(crate) at: At,
-    /// Also delete everything in this machine's data directories. Asks for confirmation only in a terminal
+    /// Also delete everything in this machine's data directories. In a terminal, the command asks for confirmation
+    /// first; in a script, it does not ask
     #[arg(long)]
     pub(crate) wipe: bool,
 }
@@ -182,7 +190,8 @@ pub(crate) struct Sync {
 pub(crate) struct Upgrade {
     #[command(flatten)]
     pub(crate) at: At,
-    /// Do not wait for this unresponsive machine. Its unflushed writes are lost. Repeat the option for several machines
+    /// Continue without this machine if it does not respond and blocks the upgrade. The machine's unflushed writes are
+    /// lost. Repeat the option for several machines
     #[arg(long, value_name = "NODE")]
     pub(crate) without: Vec<String>,
     /// Finalize the upgrade after all machines run the new version. This enables new features and prevents a rollback
@@ -195,7 +204,7 @@ pub(crate) struct Upgrade {
     after_help = "Exit codes: 0 all files are intact, 1 failure, 2 usage error, 4 some files are damaged or lost."
 )]
 pub(crate) struct Rescue {
-    /// Data directories to read, such as /var/lib/kosfs. Name all that are left, from all machines
+    /// Data directories to read, such as /var/lib/kosfs. List every surviving data directory of every machine
     #[arg(required = true, value_name = "STATE")]
     pub(crate) states: Vec<PathBuf>,
     /// Directory to copy the files into. Running the command again resumes an interrupted copy

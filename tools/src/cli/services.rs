@@ -14,7 +14,8 @@ pub(crate) enum Sched {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Compare {
-    /// CSV file with one job per line: `submit,run,cpus,priority,owner,name[,tasks[,limit]]`. Times are in seconds
+    /// CSV file with one job per line: `submit,run,cpus,priority,owner,name[,tasks[,limit]]`. `submit` is the
+    /// submission time, `run` the run time and `limit` the time limit, all in seconds
     #[arg(value_name = "WORKLOAD")]
     pub(crate) workload: PathBuf,
     /// Number of simulated nodes
@@ -39,7 +40,7 @@ pub(crate) struct Serve {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Login {
-    /// Create an API token with this name and print it. Send it in the header `Authorization: Bearer TOKEN`
+    /// Create an API token with this name and print it. In API requests, send the token in the header `Authorization: Bearer TOKEN`
     #[arg(long, value_name = "NAME")]
     pub(crate) token: Option<String>,
     /// Number of days until the token expires

@@ -19,8 +19,10 @@ const FILES: &str = "files";
 pub(crate) enum Command {
     /// Submit job files or a command, and print the job IDs
     ///
-    /// A job starts in its own working directory and can write only to the kosfs mount and to a private /tmp. The job
-    /// options apply to a command given after `--`. In a job file, set the same options as keys or in `#KOS` lines.
+    /// A job runs as one or more tasks, each of which is one run of the program. It starts in its own working directory
+    /// and can write only to the kosfs mount and to a private /tmp. The options from `--name` onwards apply only when
+    /// you submit a command, which you give after `--`. When you submit a job file, set those options in the file: as
+    /// keys in TOML, YAML or JSON, or in `#KOS` lines in a script.
     Submit(Submit),
     /// List queued and running jobs
     Ps(Ps),
@@ -28,13 +30,13 @@ pub(crate) enum Command {
     Logs(Logs),
     /// Wait for jobs to finish
     ///
-    /// Ctrl-C stops the waiting, not the jobs.
+    /// If you press Ctrl-C, the command exits and the jobs keep running.
     #[command(after_help = EXIT_CODES_WAITING)]
     Wait(Jobs),
     /// Cancel jobs
     ///
-    /// Running tasks receive SIGTERM, and SIGKILL five seconds later. To cancel one task of an array job, name it as
-    /// JOB_TASK, such as 12_4.
+    /// Running tasks receive SIGTERM, and SIGKILL five seconds later. To cancel one task of an array job, give the job
+    /// ID and the task index, such as 12_4 for task 4 of job 12.
     Cancel(Chosen),
     /// Pause jobs
     ///
@@ -44,9 +46,11 @@ pub(crate) enum Command {
     Resume(Jobs),
     /// Delete finished jobs, including their output and results
     Rm(Chosen),
-    /// Show the core, GPU and memory hours of jobs by month and user
+    /// Show the CPU, GPU and memory usage of jobs by month and user
     Usage(Usage),
     /// List the compute kernels that jobs can run, with their versions
+    ///
+    /// A compute kernel is a function in CUDA C, C or WebAssembly that kosfs runs directly on files.
     Kernels(Place),
 }
 
@@ -62,7 +66,8 @@ pub(crate) struct Submit {
     /// Wait for the jobs to finish, and exit with their highest exit status
     #[arg(long)]
     pub(crate) wait: bool,
-    /// Start the command in the current directory, which must be on the kosfs mount. With `--image`, the image must contain /bin/sh
+    /// Start the command in the current directory, which must be on the kosfs mount. If you combine this option with
+    /// `--image`, the image must contain /bin/sh
     #[arg(long, requires = COMMAND, conflicts_with = FILES)]
     pub(crate) here: bool,
     #[command(flatten)]
@@ -112,16 +117,18 @@ pub(crate) struct Logs {
     /// Print stderr instead of stdout
     #[arg(long)]
     pub(crate) err: bool,
-    /// Print both stdout and stderr. Lines stay whole, but their order across the two streams is not recorded
+    /// Print both stdout and stderr. Each line is printed whole, but stdout and stderr lines may not be interleaved in
+    /// the order in which they were written
     #[arg(long, conflicts_with = "err")]
     pub(crate) merge: bool,
-    /// Start each line with its rank or task index. A job with several tasks must have one output file per task, such as `output=%a.out`
+    /// Start each line with its rank or task index. If the job has several tasks, it must have been submitted with one
+    /// output file per task, as with `--output %a.out`
     #[arg(long)]
     pub(crate) label: bool,
     /// Start with this many lines from the end of each output file
     #[arg(short = 'n', long, value_name = "LINES")]
     pub(crate) tail: Option<usize>,
-    /// Print the output of one task. The job must have one output file per task, such as `output=%a.out`
+    /// Print the output of one task. The job must have been submitted with one output file per task, as with `--output %a.out`
     #[arg(long, value_name = "TASK")]
     pub(crate) task: Option<u32>,
     /// Job ID, job name, or name of the submitted file
@@ -168,7 +175,7 @@ pub(crate) struct Place {
     /// Mount point of kosfs
     #[arg(long, value_name = "DIR", env = "KOS_MOUNT", default_value = MOUNT_DEFAULT)]
     pub(crate) mount: PathBuf,
-    /// Find the mount point from this data directory instead
+    /// Use the mount point of the node that has this data directory, instead of `--mount`
     #[arg(long, value_name = "DIR")]
     pub(crate) state: Option<PathBuf>,
 }

@@ -37,8 +37,9 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "output",
                 value: "FILE",
-                help: "Also write stdout to this file, and stderr too unless `--error` is set. Accepts \
-                       Slurm patterns such as %a.out. A relative path is in the job's work directory",
+                help: "Also write stdout to this file. The file also receives stderr unless you set \
+                       `--error`. The name can contain Slurm patterns, such as %a for the task index. A \
+                       relative path starts at the job's working directory",
             },
             JobOption {
                 key: "error",
@@ -63,7 +64,7 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "cpus",
                 value: "N",
-                help: "Cores per task. Without this option, a task counts as one core and can use idle \
+                help: "Cores per task. Without this option, a task reserves one core and can also use idle \
                        cores",
             },
             JobOption {
@@ -80,7 +81,8 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "fuel",
                 value: "N",
-                help: "Maximum number of instructions per task of a WebAssembly program",
+                help: "For a WebAssembly program, the maximum number of instructions that each task may \
+                       execute",
             },
         ],
     ),
@@ -90,19 +92,20 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "array",
                 value: "RANGE",
-                help: "Run many tasks: a count, or FIRST-LAST[:STEP][%MAX_RUNNING] such as 1-100:10%4. Each \
-                       task finds its index in $KOS_TASK",
+                help: "Run the program as an array of tasks. RANGE is a count, or \
+                       FIRST-LAST[:STEP][%MAX_RUNNING] such as 1-100:10%4. Each task finds its index in \
+                       $KOS_TASK",
             },
             JobOption {
                 key: "batch",
                 value: "N",
-                help: "Array indexes per process. The program handles $KOS_TASK to $KOS_TASK_LAST in steps \
-                       of $KOS_TASK_STEP [default: 1]",
+                help: "Number of array indexes that one process handles. The program must loop from \
+                       $KOS_TASK to $KOS_TASK_LAST in steps of $KOS_TASK_STEP [default: 1]",
             },
             JobOption {
                 key: "gang",
                 value: "yes|no",
-                help: "Start all tasks at the same time, or none [default: no]",
+                help: "Wait until all tasks can start, and start them together [default: no]",
             },
             JobOption {
                 key: "ranks",
@@ -118,13 +121,15 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "priority",
                 value: "1-10",
-                help: "Priority under the `priority` scheduling policy. Higher numbers run first",
+                help: "Priority of the job. When the scheduler uses its `priority` policy, higher numbers \
+                       run first",
             },
             JobOption {
                 key: "type",
                 value: "TYPE",
-                help: "Job type in /kos/sched/quotas, which selects a quota and a default priority \
-                       [default: USER]",
+                help: "Job type, which selects a quota and a default priority. Job types are defined in \
+                       /kos/sched/quotas and are separate from the memory types of `kos set` [default: \
+                       USER]",
             },
             JobOption {
                 key: "after",
@@ -136,8 +141,8 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "preempt",
                 value: "MODE",
-                help: "How the scheduler may preempt a task: freeze pauses it, requeue stops it and queues \
-                       it again, never forbids preemption [default: freeze]",
+                help: "How the scheduler may preempt a task. `freeze` pauses the task, `requeue` stops it \
+                       and queues it again, and `never` forbids preemption [default: freeze]",
             },
             JobOption {
                 key: "on",
@@ -148,7 +153,8 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "with",
                 value: "NAME,…",
-                help: "Prefer a node that runs the jobs with these names",
+                help: "Prefer a node that runs the jobs with these names. If no such node has room, the job \
+                       runs on another node",
             },
             JobOption {
                 key: "apart",
@@ -180,8 +186,8 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "checkpoint",
                 value: "SIGNAL:DURATION",
-                help: "Send this signal at this interval, such as USR1:10m, so that the program can save a \
-                       checkpoint for its next attempt",
+                help: "Send SIGNAL to the program every DURATION, such as USR1:10m, so that the program can \
+                       save a checkpoint to resume from if it is restarted",
             },
         ],
     ),
@@ -191,9 +197,9 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "reads",
                 value: "PATH",
-                help: "File or directory on kosfs that the job reads; repeatable. With `--reads` or \
-                       `--writes`, the job can open no other paths on kosfs, and it prefers nodes that \
-                       cache the named files",
+                help: "File or directory on kosfs that the job reads; repeatable. If you set `--reads` or \
+                       `--writes`, the job can open only the named paths and its own directories on kosfs. \
+                       The scheduler also prefers nodes that cache the named files",
             },
             JobOption {
                 key: "writes",
@@ -219,8 +225,9 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "port",
                 value: "PORT",
-                help: "Run the job as a service whose program listens on this port. The file \
-                       /kos/jobs/ID/address holds the load-balanced address",
+                help: "Run the job as a service whose program listens on this port. Clients connect to the \
+                       address in the file /kos/jobs/ID/address, which balances connections across the \
+                       service's replicas",
             },
             JobOption {
                 key: "health",
@@ -236,8 +243,9 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "actor",
                 value: "PATH",
-                help: "Run the job as an actor that keeps its state in this file. The actor receives each \
-                       line appended to /kos/jobs/ID/inbox on stdin",
+                help: "Run the job as an actor, a program that handles messages and keeps its state in this \
+                       file. Each line that you append to /kos/jobs/ID/inbox is a message, which the actor \
+                       reads from stdin",
             },
         ],
     ),

@@ -56,7 +56,7 @@ struct Send {
     /// Name of the snapshot
     #[arg(value_name = "NAME")]
     name: OsString,
-    /// Send only the changes since this snapshot, which must be the last one that the destination received
+    /// Send only the changes since the snapshot OTHER. OTHER must be the last snapshot that the destination received
     #[arg(long, value_name = "OTHER")]
     since: Option<OsString>,
     /// Resume an interrupted transfer at the position that `kos snap receive` printed
