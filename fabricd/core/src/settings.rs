@@ -5,11 +5,11 @@ use alloc::format;
 use kos_types::Result;
 use toml::de::DeTable;
 
-use crate::job::sched::{Policy, Quotas};
+use crate::job::sched::{NEEDS_END, NEEDS_RESOURCES, Policy, Quotas};
 use crate::{Tables, automatic, keys};
 
 /// Parts of the error messages for faults that later lines can repair.
-const INCOMPLETE: [&str; 3] = ["names neither node nor cpus", "until is missing", "in [shares]"];
+const INCOMPLETE: [&str; 3] = [NEEDS_RESOURCES, NEEDS_END, "in [shares]"];
 
 /// The scheduling policy as it was written, without the defaults.
 ///

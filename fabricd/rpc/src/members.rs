@@ -119,7 +119,7 @@ mod tests {
         assert_eq!((read.listen, &read.members[1..]), (cluster.listen, &cluster.members[1..]));
         assert_eq!(Cluster::parse(""), Ok(Cluster::default()));
         for (bad, word) in
-            [("[[node]]\nid = 2", "addr"), ("[[node]]\nid = 1\naddr = '[::1]:1'\nstate = '/'", "first")]
+            [("[[node]]\nid = 2", "addr"), ("[[node]]\nid = 1\naddr = '[::1]:1'\nstate = '/'", "node 1")]
         {
             let said = Cluster::parse(bad).expect_err("refused");
             assert!(said.contains(word), "{said}");

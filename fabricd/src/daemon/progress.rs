@@ -79,9 +79,9 @@ mod tests {
                 assert!(begun.elapsed() < Duration::from_secs(60), "{stage}");
             }
         };
-        heard("waits for a,");
+        heard("waits for a (");
         ending.waits_for("b");
-        heard("waits for b,");
+        heard("waits for b (");
         drop(ending);
         assert!(said.try_iter().count() < 1000, "it has ended");
     }

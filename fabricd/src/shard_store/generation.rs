@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -17,8 +16,8 @@ use kos_rpc::Disks;
 use kos_rpc::disks::Disk;
 use kos_types::{Error, Result};
 
-use super::Inner;
 use crate::metadata::db::Db;
+use crate::storage::tiers::PlaceUsage;
 use crate::sync::thread::Worker;
 
 const FILE: &str = "generation";
@@ -84,7 +83,7 @@ fn write(dir: &Path, generation: u64) -> io::Result<()> {
 
 /// Raises the generations of a running store.
 #[derive(Default)]
-struct Raiser {
+pub(super) struct Raiser {
     /// The number of writes and the bytes of shards in each directory when its generation last rose.
     appended: BTreeMap<usize, (u64, u64)>,
     /// At most one write for each directory.
@@ -92,21 +91,27 @@ struct Raiser {
 }
 
 impl Raiser {
-    fn raise(&mut self, store: &Inner) -> Result<()> {
+    /// Raises the generation of each directory that has changed. `sync` makes the index durable.
+    pub(super) fn raise(
+        &mut self,
+        db: &Db,
+        places: Vec<PlaceUsage>,
+        sync: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
         self.writes.retain(|_, write| !write.is_finished());
         let mut due = Vec::new();
-        for usage in store.shards.tiers.places() {
+        for usage in places {
             let (place, appended) = (usage.place, (usage.times[1].count, usage.bytes_shards));
             let has_changed = self.appended.get(&place) != Some(&appended);
             if has_changed && usage.failed.is_none() && !self.writes.contains_key(&place) {
-                due.push((place, usage.dir, appended, in_index(&store.db, place)? + 1));
+                due.push((place, usage.dir, appended, in_index(db, place)? + 1));
             }
         }
         if due.is_empty() {
             return Ok(());
         }
-        store.db.write(OnDisks(due.iter().map(|&(place, .., next)| (place, next)).collect()).records())?;
-        store.sync_index()?;
+        db.write(OnDisks(due.iter().map(|&(place, .., next)| (place, next)).collect()).records())?;
+        sync()?;
         for (place, dir, appended, next) in due {
             let write = spawn(move || {
                 if let Err(e) = write(&dir, next) {
@@ -122,11 +127,11 @@ impl Raiser {
 }
 
 /// Raises the generations now, periodically, and when the store closes.
-pub(super) fn start(store: Arc<Inner>) -> Result<Worker> {
+pub(super) fn start(raise: impl Fn(&mut Raiser) -> Result<()> + Send + 'static) -> Result<Worker> {
     Worker::start("generation", move |stop| {
         let (mut raiser, mut is_running) = (Raiser::default(), true);
         loop {
-            if let Err(e) = raiser.raise(&store) {
+            if let Err(e) = raise(&mut raiser) {
                 kos_types::log!("fabricd: cannot raise the generation of the shard index: {e}");
             }
             if !is_running {

@@ -162,11 +162,14 @@ impl ShardStore {
             inner.free(&lost)?;
         }
         let disks = maintenance::disks::start(&inner, disks, Arc::default())?;
+        let own = Arc::clone(&inner);
         let workers = vec![
             spill::start(Arc::clone(&inner))?,
             near::start(Arc::clone(&inner))?,
             set_aside::start(&inner)?,
-            generation::start(Arc::clone(&inner))?,
+            generation::start(move |raiser| {
+                raiser.raise(&own.db, own.shards.tiers.places(), || own.sync_index())
+            })?,
             disks,
         ];
         events.add("start", &format!("this node stores {} shards", index.len() - lost.len()));

@@ -265,7 +265,7 @@ fn damage_is_told_and_is_never_taken_for_the_file() {
     assert_eq!(entries(&again).iter().filter(|name| name.starts_with('.')).count(), 0);
     fs::remove_dir_all(&meta).expect("lose it");
     let said = rescue(&place, &[&place.state()], &again, &[], 1);
-    assert!(said.contains("no metadata is there"), "{said}");
+    assert!(said.contains("no metadata was found"), "{said}");
 }
 
 /// As tests/states/look.py says it of a mount, without attributes.

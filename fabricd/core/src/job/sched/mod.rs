@@ -36,6 +36,7 @@ pub use place::Placement;
 pub use policy::{Order, Policy};
 pub use priority::Priority;
 pub use reserve::Reservation;
+pub(crate) use reserve::{NEEDS_END, NEEDS_RESOURCES};
 pub use resources::Resources;
 pub use view::{Act, Decision, Held, Item, NodeView, Preempt, Request, Round, State, Wishes};
 pub use why::{is_nowhere, left_ms, reasons, span, why};

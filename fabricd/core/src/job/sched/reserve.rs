@@ -11,6 +11,10 @@ use toml::de::DeValue;
 use super::view::{NodeView, Request};
 use crate::site::value::{Moment, Said, moment, number, string};
 
+/// The errors of a reservation that later lines of the file can complete.
+pub(crate) const NEEDS_RESOURCES: &str = "set `node`, `cpus` or both";
+pub(crate) const NEEDS_END: &str = "`until` is required and must be later than `from`";
+
 /// Cores kept for somebody.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reservation {
@@ -56,13 +60,10 @@ impl Reservation {
             }
         }
         if read.node.is_none() && read.cpus.is_none() {
-            return Err(format!("reservation {:?}: set `node`, `cpus` or both", read.name));
+            return Err(format!("reservation {:?}: {NEEDS_RESOURCES}", read.name));
         }
         if read.from_ms >= read.until_ms {
-            return Err(format!(
-                "reservation {:?}: `until` is required and must be later than `from`",
-                read.name
-            ));
+            return Err(format!("reservation {:?}: {NEEDS_END}", read.name));
         }
         Ok(read)
     }
