@@ -137,7 +137,8 @@ fn leave_session() {
 fn ended(how: Result<()>) -> ExitCode {
     let how = how.inspect_err(|e| kos_types::log_error!("fabricd: {e}"));
     kos_types::log_written();
-    if how.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    // A normal exit frees the TLS library's random number generator, which aborts if another thread still uses it.
+    signal_hook::low_level::exit(how.is_err().into())
 }
 
 /// Where this is one of several machines now, become the process by which the mount that the supervisor keeps goes on with whoever

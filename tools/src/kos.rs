@@ -59,7 +59,7 @@ mod upgrade;
 mod warm;
 
 use cli::{Args, Command, Outcome, Sched};
-use std::process::ExitCode;
+use std::io::Write as _;
 
 /// What may be typed, for its manual and completions.
 #[must_use]
@@ -67,16 +67,16 @@ pub fn command() -> clap::Command {
     cli::help::command()
 }
 
-/// Does what was typed.
-#[must_use]
-pub fn main() -> ExitCode {
-    match config::parse().and_then(run) {
-        Ok(exit) => exit.into(),
-        Err(failure) => {
-            cli::complain(&failure.line);
-            failure.exit.into()
-        }
-    }
+/// Does what was typed, and exits.
+pub fn main() -> ! {
+    let exit = config::parse().and_then(run).unwrap_or_else(|failure| {
+        cli::complain(&failure.line);
+        failure.exit
+    });
+    // As at a normal exit, nobody is left to tell of a closed pipe.
+    drop(std::io::stdout().flush());
+    // A normal exit frees the TLS library's random number generator, which aborts if a search for the leader still uses it.
+    signal_hook::low_level::exit(u8::from(exit).into())
 }
 
 fn run(args: Args) -> Outcome {

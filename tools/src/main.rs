@@ -1,7 +1,5 @@
 //! The program `kos`.
 
-use std::process::ExitCode;
-
-fn main() -> ExitCode {
+fn main() {
     kos_tools::main()
 }

@@ -82,12 +82,16 @@ fn write(dir: &Path, generation: u64) -> io::Result<()> {
 }
 
 /// Raises the generations of a running store.
-#[derive(Default)]
 pub(super) struct Raiser {
     /// The number of writes and the bytes of shards in each directory when its generation last rose.
     appended: BTreeMap<usize, (u64, u64)>,
     /// At most one write for each directory.
     writes: BTreeMap<usize, JoinHandle<()>>,
+}
+
+/// Changes whenever a shard is written to or freed from a directory.
+const fn activity(usage: &PlaceUsage) -> (u64, u64) {
+    (usage.times[1].count, usage.bytes_shards)
 }
 
 impl Raiser {
@@ -101,7 +105,7 @@ impl Raiser {
         self.writes.retain(|_, write| !write.is_finished());
         let mut due = Vec::new();
         for usage in places {
-            let (place, appended) = (usage.place, (usage.times[1].count, usage.bytes_shards));
+            let (place, appended) = (usage.place, activity(&usage));
             let has_changed = self.appended.get(&place) != Some(&appended);
             if has_changed && usage.failed.is_none() && !self.writes.contains_key(&place) {
                 due.push((place, usage.dir, appended, in_index(db, place)? + 1));
@@ -126,18 +130,20 @@ impl Raiser {
     }
 }
 
-/// Raises the generations now, periodically, and when the store closes.
-pub(super) fn start(raise: impl Fn(&mut Raiser) -> Result<()> + Send + 'static) -> Result<Worker> {
+/// Calls `raise` periodically and when the store closes. `places` are the directories as they are before any write.
+pub(super) fn start(
+    places: &[PlaceUsage],
+    raise: impl Fn(&mut Raiser) -> Result<()> + Send + 'static,
+) -> Result<Worker> {
+    let appended = places.iter().map(|usage| (usage.place, activity(usage))).collect();
+    let mut raiser = Raiser { appended, writes: BTreeMap::new() };
     Worker::start("generation", move |stop| {
-        let (mut raiser, mut is_running) = (Raiser::default(), true);
-        loop {
+        let mut is_running = true;
+        while is_running {
+            is_running = stop.sleep(PERIOD);
             if let Err(e) = raise(&mut raiser) {
                 kos_types::log!("fabricd: cannot raise the generation of the shard index: {e}");
             }
-            if !is_running {
-                break;
-            }
-            is_running = stop.sleep(PERIOD);
         }
     })
 }

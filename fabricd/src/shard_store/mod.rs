@@ -167,7 +167,7 @@ impl ShardStore {
             spill::start(Arc::clone(&inner))?,
             near::start(Arc::clone(&inner))?,
             set_aside::start(&inner)?,
-            generation::start(move |raiser| {
+            generation::start(&inner.shards.tiers.places(), move |raiser| {
                 raiser.raise(&own.db, own.shards.tiers.places(), || own.sync_index())
             })?,
             disks,

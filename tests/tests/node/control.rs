@@ -36,7 +36,9 @@ fn the_control_tree_reads_as_files() {
     assert!(read("metrics").contains("\nkos_stripes_written_total "));
     assert!(read("usage").starts_with("bytes_total "));
     assert!(read("status").starts_with("{\"health\":\"ok\","));
-    for (name, why) in [("user.kos.durability", "disk, memory or scratch"), ("user.kos.other", "unknown")] {
+    for (name, why) in
+        [("user.kos.durability", "expected disk, memory or scratch"), ("user.kos.other", "unknown attribute")]
+    {
         let set = rustix::fs::setxattr(daemon.mem(), name, b"wood", rustix::fs::XattrFlags::empty());
         assert_eq!(set, Err(rustix::io::Errno::INVAL));
         assert!(

@@ -91,7 +91,7 @@ fn a_disk_filled_by_others_stops_nothing_for_ever() {
     wait_for("health", || health(&daemon) == "ok\n");
     put(&daemon.mem().join("new"), b"x").expect("room");
     let events = fs::read_to_string(daemon.mount().join("sys/events")).expect("events");
-    assert!(events.contains(" unflushed inode "), "{events}");
+    assert!(events.contains(" unflushed cannot flush inode "), "{events}");
     drop(file);
     daemon.kill();
     daemon.spawn();

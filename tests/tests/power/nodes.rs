@@ -289,8 +289,8 @@ impl Nodes {
                 file.sync_all()
             });
             wait_for("shards", || self.node.appended() >= before + data(number).len() as u64 / 2);
-            // Until the node has answered.
-            thread::sleep(Duration::from_millis(50));
+            // Until the node has answered, also on a busy machine.
+            thread::sleep(Duration::from_millis(400));
             disturb(self);
             drop(hang);
             written.join().expect("no panic").expect("a node's end disturbs no fsync");

@@ -62,17 +62,19 @@ fn main() -> ExitCode {
         kos_types::log_in_thread();
         let served = serve::run(&args, origin);
         kos_types::log_written();
-        return match served {
-            Ok(()) => ExitCode::SUCCESS,
+        let code = match served {
+            Ok(()) => 0,
             Err(why) => {
                 // Heard by the starter before the mount answers, and by the log after.
                 if origin == Origin::New {
-                    let _unheard = write!(io::stdout(), "{why}");
+                    let _unheard = write!(io::stdout(), "{why}").and_then(|()| io::stdout().flush());
                 }
                 eprintln!("mount.kosfs: {}: {why}", args.dir.display());
-                ExitCode::from(FAILED)
+                FAILED
             }
         };
+        // A normal exit frees the TLS library's random number generator, which aborts if a search for the leader still uses it.
+        signal_hook::low_level::exit(code.into());
     }
     if !rustix::process::geteuid().is_root() {
         return fail(USAGE, "only root may mount; run: sudo mount -t kosfs …");
