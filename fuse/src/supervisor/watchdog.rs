@@ -31,17 +31,24 @@ const OWN_MICROS: u64 = 100_000;
 /// What is thrown out within it is so before anybody else is given a lease.
 const LIMIT: Duration = Duration::from_millis(300);
 
-/// A killed process whose sweep waits for so long waits for an answer of its own.
+/// A killed process whose thread waits for so long waits for an answer of its own.
 const STUCK: Duration = Duration::from_secs(1);
 
-/// Whether a process is dead but for a thread that waits for a directory's lock. No signal ends that wait, and until it ends the
-/// kernel takes the process to be able to answer who has the lock.
-fn is_held_by_sweep(process: u32) -> bool {
+/// Whether a killed process cannot exit because one of its threads waits in the kernel: for a directory's lock, or for a page that
+/// the process itself would have to write back. No signal ends that wait, and the connection stays open until it ends.
+fn is_stuck(process: u32) -> bool {
     let stat = |dir: PathBuf| fs::read_to_string(dir.join("stat")).unwrap_or_default();
     let dir = PathBuf::from(format!("/proc/{process}"));
-    let waits = |thread: fs::DirEntry| stat(thread.path()).contains(&format!("({SWEEPER}) D "));
-    stat(dir.clone()).contains(") Z ")
-        && fs::read_dir(dir.join("task")).is_ok_and(|all| all.flatten().any(waits))
+    let main = stat(dir.clone());
+    let waits = |thread: fs::DirEntry| holds_connection(&main, &stat(thread.path()));
+    fs::read_dir(dir.join("task")).is_ok_and(|all| all.flatten().any(waits))
+}
+
+/// The same decision, from the `stat` files of the main thread and of another one. A daemon's other threads may wait for a disk,
+/// and its successor takes the mount over. No process takes over from `mount.kosfs`.
+fn holds_connection(main: &str, thread: &str) -> bool {
+    main.contains("(mount.kosfs) Z ") && thread.contains(") D ")
+        || main.contains(") Z ") && thread.contains(&format!("({SWEEPER}) D "))
 }
 
 /// As [`Arena::valid_until`].
@@ -82,8 +89,7 @@ impl Watchdog {
     }
 
     fn end_what_is_stuck(&mut self) {
-        let Some((_, connection)) = self.arena.server().filter(|&(process, _)| is_held_by_sweep(process))
-        else {
+        let Some((_, connection)) = self.arena.server().filter(|&(process, _)| is_stuck(process)) else {
             self.stuck = None;
             return;
         };
@@ -191,5 +197,16 @@ mod tests {
             watchdog.look();
             assert_eq!((watchdog.answered, watchdog.rest()), (answered, IDLE));
         }
+    }
+
+    #[test]
+    fn a_killed_mount_process_is_stuck_if_any_thread_waits_in_the_kernel() {
+        let (recall, sweep) = ("8 (lease-return) D 1", format!("8 ({SWEEPER}) D 1"));
+        assert!(
+            holds_connection("7 (mount.kosfs) Z 1", recall) && holds_connection("7 (fabricd) Z 1", &sweep)
+        );
+        assert!(
+            !holds_connection("7 (mount.kosfs) S 1", recall) && !holds_connection("7 (fabricd) Z 1", recall)
+        );
     }
 }

@@ -114,7 +114,7 @@ fn another_build_is_refused_by_both_ends() {
     let mut daemon = Daemon::start();
     let own = greeting_of(&daemon);
     // Each process is named once: this must be the first that the daemon hears of ours.
-    wait_for("the daemon's line", || daemon.log().contains("speaks \"GET / HT\""));
+    wait_for("the daemon's line", || daemon.log().contains("uses protocol \"GET / HT\""));
     let mut other = own;
     other[GREETING_BYTES - 2] ^= 1;
     for _ in 0..3 {
