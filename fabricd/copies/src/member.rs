@@ -93,6 +93,8 @@ pub(crate) struct Inner {
     pub(crate) lines: Lines,
     /// Somebody looks for a machine that is to lead in its place.
     pub(crate) looks: AtomicBool,
+    /// The previous search found no such machine, although some machine was silent.
+    pub(crate) found_no_better: AtomicBool,
     pub(crate) versions: Mutex<crate::upgrade::Versions>,
     roles: Mutex<Sender<Role>>,
 }
@@ -150,6 +152,7 @@ impl Member {
             }),
             lines: Lines::new(inner.clone()),
             looks: AtomicBool::new(false),
+            found_no_better: AtomicBool::new(false),
             versions: Mutex::default(),
             roles: Mutex::new(roles),
             dir,

@@ -39,6 +39,9 @@ impl Inner {
         let in_sync = self.record().map(|record| record.in_sync.clone()).unwrap_or_default();
         let others: Vec<_> =
             in_sync.into_iter().filter(|node| *node != self.own && !silent.contains(node)).collect();
+        if silent.is_empty() {
+            self.found_no_better.store(false, Ordering::SeqCst);
+        }
         if silent.is_empty() || others.is_empty() || self.looks.swap(true, Ordering::SeqCst) {
             return Ok(());
         }
@@ -46,7 +49,9 @@ impl Inner {
             (all.iter().copied().collect::<Vec<_>>(), silent.iter().copied().collect::<Vec<_>>());
         let inner = self.lines.inner();
         let look = move || {
-            if let Some(better) = inner.upgrade().and_then(|inner| inner.better(&others, &all, &silent)) {
+            if let Some(better) =
+                inner.upgrade().and_then(|inner| inner.confirmed(inner.better(&others, &all, &silent)))
+            {
                 kos_types::log!(
                     "kos-copies: transferring the leadership to {}, which reaches more machines",
                     better.name()
@@ -58,6 +63,13 @@ impl Inner {
         };
         let looking = thread::Builder::new().name("reach".into()).spawn(look);
         looking.map(drop).map_err(|e| Error::io("metadata: thread", &e))
+    }
+
+    /// A machine that returns from an outage becomes reachable for its peers at slightly different times. If the previous search
+    /// found no better leader, the next search must therefore confirm this result.
+    fn confirmed(&self, better: Option<NodeId>) -> Option<NodeId> {
+        let may_be_returning = self.found_no_better.swap(better.is_none(), Ordering::SeqCst);
+        better.filter(|_| !may_be_returning)
     }
 
     /// One of `others` that reaches some of the silent machines, and each that this one has heard.
