@@ -544,8 +544,9 @@ impl<F: Fabric> Files<F> {
         }
     }
 
-    /// Those that are not dropped yet.
+    /// The abandoned inodes that are not dropped yet. Waits for a running [`Self::reap`], whose inodes are no longer listed.
     pub(crate) fn abandoned(&self) -> Vec<Ino> {
+        let _not_reaping = lock(&self.reaping);
         lock(&self.reaps).clone()
     }
 

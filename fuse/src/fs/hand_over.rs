@@ -1,6 +1,7 @@
 //! Leaving a mount to another program, where the fabric is another process: that cannot tell a request that comes twice, so none
 //! may be half done. What the arena does not have goes along as lines of text.
 
+use std::sync::PoisonError;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -66,8 +67,8 @@ impl<F: Fabric> Fs<F> {
     }
 
     fn leftovers(&self) -> String {
+        let _no_forgetting = self.forgetting.write().unwrap_or_else(PoisonError::into_inner);
         let orphans = self.kernel_inodes.all().into_iter().filter(|&ino| self.kernel_inodes.is_orphan(ino));
-        // In this order: one that the kernel forgets meanwhile goes from the first to the second.
         let mut lines: Vec<String> = orphans.map(|ino| format!("unnamed {}\n", ino.0)).collect();
         lines.extend(self.files.abandoned().iter().map(|ino| format!("unnamed {}\n", ino.0)));
         let outputs = self.handles.files().into_iter().filter(|&(handle, _)| self.outputs.has(handle));

@@ -23,9 +23,9 @@ mod seal;
 mod sync;
 mod xattrs;
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::SyncSender;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use kos_types::xattr::USAGE;
@@ -36,7 +36,7 @@ pub(crate) use self::caller::Caller;
 use self::handles::Handles;
 pub(crate) use self::place::Place;
 pub(crate) use self::recall::{CacheThreads, MountCache, TrackedCaches};
-pub(crate) use self::reclaim::{ATTEMPTS_MAX, should_retry};
+pub(crate) use self::reclaim::{ATTEMPTS_MAX, PAUSE, should_retry};
 use crate::arena::{Arena, Buffers, KernelInodes, exactly_once};
 use crate::control::{ControlFile, Tree};
 use crate::file::{Files, now};
@@ -96,6 +96,8 @@ pub(crate) struct Fs<F> {
     pub(crate) signals: Arc<Signals>,
     pub(crate) confined: Confined,
     pub(crate) pause: Arc<Pause>,
+    /// Held for reading while an inode moves from `kernel_inodes` to the abandoned inodes, and is in neither.
+    forgetting: RwLock<()>,
     /// Descriptors that only write go past the page cache: the kernel can map a file that is open that way.
     pub(crate) streams: AtomicBool,
     /// The fabric is another process.
@@ -151,6 +153,7 @@ impl<F: Fabric> Fs<F> {
             signals,
             confined: Confined::default(),
             pause: Arc::default(),
+            forgetting: RwLock::default(),
             streams: AtomicBool::new(false),
             is_remote: false,
             share_locks: false,
@@ -194,6 +197,7 @@ impl<F: Fabric> Fs<F> {
 
     /// The kernel forgot so many lookups of an inode.
     pub(crate) fn forget(&self, ino: Ino, times: u64) {
+        let _moving = self.forgetting.read().unwrap_or_else(PoisonError::into_inner);
         if self.kernel_inodes.forgot(ino, times) {
             self.files.abandon(ino);
         }

@@ -20,7 +20,7 @@ use super::Fs;
 use crate::leases::whole;
 
 /// Between attempts of an operation that the fence interrupted.
-const PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const PAUSE: Duration = Duration::from_millis(20);
 /// Attempts of a request under a lease. The mount learns of its fence within a few, and the next attempt then waits for the lease.
 pub(crate) const ATTEMPTS_MAX: u32 = 50;
 /// Leases that the background pass requests at once: well below the number of requests that may wait.
