@@ -195,7 +195,11 @@ def large(here: Here) -> None:
 
 def jobs(here: Here) -> None:
     """Tasks that say eight times that they run."""
-    time.sleep(random.uniform(3, 8) * here.machines)
+    due = time.monotonic() + random.uniform(3, 8) * here.machines
+    while time.monotonic() < due:
+        if STOP.exists():
+            return
+        time.sleep(0.2)
     with op("submit") as got:
         words = ["kos", "submit", "--array=1-3", "--", "/bin/sh", "-c", JOB]
         got.append(subprocess.run(words, check=True, capture_output=True, text=True).stdout.split()[-1])
@@ -222,13 +226,18 @@ def main() -> None:
 
     running = {begin(name): name for name in wanted}
     while running:
-        child, status = os.wait()
-        name = running.pop(child)
-        if status:
-            now = time.monotonic()
-            print("died", name, f"signal-{status}", now, now, "ok", flush=True)
-            time.sleep(1)
-            running[begin(name)] = name
+        child, status = os.waitpid(-1, os.WNOHANG)
+        if child:
+            name = running.pop(child)
+            if status:
+                now = time.monotonic()
+                print("died", name, f"signal-{status}", now, now, "ok", flush=True)
+                time.sleep(1)
+        else:
+            time.sleep(0.1)
+        # The runner withdraws its request to stop if a workload does not end in time. The others then continue.
+        if not STOP.exists():
+            running |= {begin(name): name for name in set(wanted) - set(running.values())}
 
 
 if __name__ == "__main__":
