@@ -219,9 +219,8 @@ impl Leading {
         let now = stamps(&self.dir);
         let record = copy.record();
         let none = BTreeSet::new();
-        let (copies, in_sync) =
-            record.as_ref().map_or((&none, &none), |record| (&record.copies, &record.in_sync));
-        self.view.node.set_behind(|node| copies.contains(&node) && !in_sync.contains(&node));
+        let copies = record.as_ref().map_or(&none, |record| &record.copies);
+        self.view.node.note_lagging_replicas();
         if self.looked.elapsed() >= PERIOD || now != self.stamps || *copies != self.copies {
             (self.looked, self.stamps, self.copies) = (Instant::now(), now, copies.clone());
             // One was forgotten, or says that it has moved.

@@ -407,6 +407,11 @@ impl Db {
         self.own.copies.await_far().and_then(|left| self.leave(left))
     }
 
+    /// The cluster record, if this machine leads a cluster.
+    pub(crate) fn cluster_record(&self) -> Option<Arc<kos_core::cluster::Record>> {
+        self.own.lead.as_ref()?.record()
+    }
+
     /// Wait until nobody can take back any more what the tables have now.
     ///
     /// # Errors

@@ -46,9 +46,13 @@ impl Node {
         Ok(())
     }
 
-    /// Say which nodes' copies of the metadata are not in sync: their disks may hang, so a write does not wait long for them.
-    pub fn set_behind(&self, is_behind: impl Fn(NodeId) -> bool) {
-        self.nodes().all().iter().for_each(|node| node.set_behind(is_behind(node.client.node())));
+    /// Notes which nodes' metadata replicas are not in sync. Their disks may hang, so a write does not wait long for them.
+    pub fn note_lagging_replicas(&self) {
+        let Some(record) = self.state.db.cluster_record() else { return };
+        for node in self.nodes().all() {
+            let id = node.client.node();
+            node.set_behind(record.copies.contains(&id) && !record.in_sync.contains(&id));
+        }
     }
 
     /// Those that are drained, and whether nobody misses each any more.

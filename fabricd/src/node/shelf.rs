@@ -19,6 +19,8 @@ impl Node {
     /// # Errors
     /// `Unsupported` where no other node keeps shards; `Busy`, `Io`.
     pub fn assign_stripe(&self, policy: Policy) -> Result<Scattered> {
+        // The writer may just have waited for a replica, and must not wait for the same node again.
+        self.note_lagging_replicas();
         let (stripe, nodes) = self.state.assign_stripe(policy)?;
         let nodes = nodes.into_iter().map(|node| self.found(node)).collect();
         Ok(Scattered { stripe, geometry: policy.geometry, len: 0, nodes })
