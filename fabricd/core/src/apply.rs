@@ -8,7 +8,9 @@ use kos_types::{Attr, Command, Cred, Error, FileKind, Ino, JOBS, Kind, Op, ROOT,
 use crate::extents::Puts;
 use crate::record::{Inode, State, Usage};
 use crate::txn::{Effect, Txn};
-use crate::{Changes, Overlay, Tables, automatic, extents, history, job, keys, namespace, quota, session};
+use crate::{
+    Changes, Overlay, Tables, automatic, extents, fences, history, job, keys, namespace, quota, session,
+};
 
 /// What a command did.
 #[derive(Debug)]
@@ -31,13 +33,11 @@ pub fn apply<T: Tables>(tables: &T, command: &Command) -> Result<Applied> {
         None => return Err(Error::new(Kind::Io, "apply: tables not initialised")),
     };
     state.seq.0 += 1;
-    let (now, grant) = (command.now, command.origin.grant);
     let mut txn = Txn {
         tables: Overlay::new(tables),
         state,
-        now,
+        now: command.now,
         placed: &command.placed,
-        grant,
         effects: Vec::new(),
         moved: BTreeMap::new(),
         unlimited: false,
@@ -49,6 +49,7 @@ pub fn apply<T: Tables>(tables: &T, command: &Command) -> Result<Applied> {
         return Err(Error::new(Kind::ReadOnly, "snapshots are read-only"));
     }
     let reply = run(&mut txn, &command.op)?;
+    fences::record_change(&mut txn, &command.op);
     quota::settle(&mut txn)?;
     session::keep(&mut txn, &command.origin, &reply)?;
     history::keep(&mut txn)?;
@@ -93,11 +94,10 @@ fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
             extents::clone(txn, (*from, *from_off), (*to, *to_off), *len).map(Reply::Attr)
         }
         Op::Reap { ino } => namespace::reap(txn, *ino).map(|()| Reply::Done),
-        Op::OpenSession
-        | Op::EndSession { .. }
-        | Op::ForgetSession { .. }
-        | Op::FenceSession { .. }
-        | Op::Fence { .. } => session::run(txn, op),
+        Op::OpenSession | Op::EndSession { .. } | Op::ForgetSession { .. } | Op::FenceSession { .. } => {
+            session::run(txn, op)
+        }
+        Op::Retired => Err(Error::new(Kind::Unsupported, "this operation no longer exists")),
         Op::TakeSnapshot { name } => history::take(txn, name).map(Reply::Snapshot),
         Op::DropSnapshot { name } => history::discard(txn, name).map(|()| Reply::Done),
         Op::TakeDueSnapshot => automatic::take(txn),

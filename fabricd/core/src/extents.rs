@@ -16,7 +16,6 @@ const SCAN: usize = 1024;
 
 fn file<T: Tables>(txn: &Txn<'_, T>, ino: Ino) -> Result<Inode> {
     let inode = txn.inode(ino)?;
-    txn.check_grant(ino)?;
     check_kind(&inode)?;
     check_seal(&inode)?;
     Ok(inode)

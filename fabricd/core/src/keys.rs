@@ -193,10 +193,16 @@ pub fn tree(dir: Ino) -> Vec<u8> {
     key(b'U', &[dir.0], &[])
 }
 
-/// `F|ino`: the oldest grant that may write.
+/// `F|ino`: the command that last changed a file's contents while a fenced session could still return.
 #[must_use]
-pub fn fence(ino: Ino) -> Vec<u8> {
+pub fn content_version(ino: Ino) -> Vec<u8> {
     key(b'F', &[ino.0], &[])
+}
+
+/// `F|0|session`: the command that first fenced a session, and when the record expires.
+#[must_use]
+pub fn fence(session: SessionId) -> Vec<u8> {
+    key(b'F', &[0, session.0], &[])
 }
 
 /// The jobs' counters.

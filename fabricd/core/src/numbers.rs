@@ -41,6 +41,8 @@ pub fn begin<T: Tables>(tables: &T, lost: Lost, times: u64) -> Result<Changes> {
         state.session += SKIPPED * times;
         state.view += VIEWS_SKIPPED * times;
     }
+    // Damaged tables may lack a content version.
+    state.tracking.take_if(|_| lost == Lost::Any);
     // Of an earlier program's end nothing is known.
     if state.is_whole == Some(false) && lost == Lost::End || lost == Lost::Any {
         changes.extend(job::skip(tables, JOBS_SKIPPED)?.map(|jobs| (keys::JOBS.to_vec(), Some(jobs))));

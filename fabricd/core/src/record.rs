@@ -105,6 +105,30 @@ pub struct State {
     pub is_cluster: bool,
     /// Nothing of what was numbered is missing, as after an orderly end. Earlier programs do not say.
     pub is_whole: Option<bool>,
+    /// The period in which content versions are stored: see [`crate::fences`]. It is stored only together with `is_whole`.
+    pub tracking: Option<Tracking>,
+}
+
+/// A period that begins with a command and ends at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Tracking {
+    /// The first command of the period.
+    pub since: Seq,
+    /// The end of the period, in seconds since 1970.
+    pub until: i64,
+}
+
+impl Tracking {
+    pub(crate) fn encode(self) -> [u8; 16] {
+        let mut bytes = [0; 16];
+        bytes[..8].copy_from_slice(&self.since.0.to_le_bytes());
+        bytes[8..].copy_from_slice(&self.until.to_le_bytes());
+        bytes
+    }
+
+    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self> {
+        Ok(Self { since: Seq(r.u64()?), until: i64::from_le_bytes(r.array()?) })
+    }
 }
 
 impl State {
@@ -115,7 +139,13 @@ impl State {
         let snapshot = self.snapshot.map_or(0, |seq| seq.0);
         let format = if self.is_cluster { FORMAT_OF_CLUSTER } else { FORMAT };
         let fields = [format, self.seq.0, self.batch, self.inodes, snapshot, self.view, self.session];
-        fields.iter().flat_map(|v| v.to_le_bytes()).chain(self.is_whole.map(u8::from)).collect()
+        let tracking = self.is_whole.and(self.tracking).into_iter().flat_map(Tracking::encode);
+        fields
+            .iter()
+            .flat_map(|v| v.to_le_bytes())
+            .chain(self.is_whole.map(u8::from))
+            .chain(tracking)
+            .collect()
     }
 
     /// # Errors
@@ -133,8 +163,9 @@ impl State {
         let (view, session) = (r.u64()?, r.u64()?);
         let is_cluster = format == FORMAT_OF_CLUSTER;
         // Records of earlier programs end here, and those do not look further.
-        let is_whole = r.0.first().map(|is_whole| *is_whole != 0);
-        Ok(Self { seq, batch, inodes, snapshot, view, session, is_cluster, is_whole })
+        let is_whole = if r.0.is_empty() { None } else { Some(r.u8()? != 0) };
+        let tracking = if r.0.is_empty() { None } else { Some(Tracking::read(&mut r)?) };
+        Ok(Self { seq, batch, inodes, snapshot, view, session, is_cluster, is_whole, tracking })
     }
 }
 

@@ -8,7 +8,7 @@ use kos_types::{
 
 use crate::record::{Reader, Session};
 use crate::txn::Txn;
-use crate::{Tables, job, keys, record};
+use crate::{Tables, fences, job, keys, record};
 
 /// Most answers that one command drops, so that none takes long.
 const DROP: usize = 64;
@@ -62,6 +62,28 @@ pub(crate) fn keep<T: Tables>(txn: &mut Txn<'_, T>, origin: &Origin, reply: &Rep
     Ok(())
 }
 
+/// The final outcome of a fenced session's command: its reply if it was applied, or `None` if it never will be.
+///
+/// # Errors
+/// `Io` if the outcome is unknown, because the session is still alive or has been forgotten.
+pub fn outcome_of_fenced<T: Tables>(
+    tables: &T,
+    (id, epoch): (SessionId, u64),
+    seq: u64,
+) -> Result<Option<Reply>> {
+    let is_final = || -> Result<bool> {
+        let session = tables.get(&keys::session(id))?.map(|bytes| Session::decode(&bytes)).transpose()?;
+        Ok(session.is_some_and(|session| (session.ended || session.epoch != epoch) && session.answered < seq))
+    };
+    // The command may be applied until the fence, and its answer is deleted together with the session.
+    let (was_final, answer) = (is_final()?, tables.get(&keys::answer(id, seq))?);
+    match answer {
+        Some(bytes) => decode_reply(&bytes).map(Some),
+        None if was_final && is_final()? => Ok(None),
+        None => Err(Error::new(Kind::Io, "the outcome of the command is unknown")),
+    }
+}
+
 fn once_key(once: Once) -> Vec<u8> {
     keys::answer(SessionId::default(), once.slot.into())
 }
@@ -110,14 +132,13 @@ pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
         }
         Op::FenceSession { session: id } => {
             let mut session = known(txn, id)?;
+            // Other clients may have changed files since the first fence, so a later one is not recorded.
+            if session.epoch == 1 {
+                fences::record_fence(txn, id)?;
+            }
             session.epoch += 1;
             txn.tables.put(keys::session(id), session.encode());
             Ok(Reply::Session(id, session.epoch))
-        }
-        Op::Fence { ino, grant } => {
-            txn.inode(ino)?;
-            txn.tables.put(keys::fence(ino), grant.to_le_bytes().to_vec());
-            Ok(Reply::Done)
         }
         _ => {
             txn.state.session += 1;

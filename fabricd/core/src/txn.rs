@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use kos_types::{Attr, Error, FileKind, Ino, Kind, Placement, Result, Seq, StripeId, Time};
 
-use crate::record::{Inode, Reader, State};
+use crate::record::{Inode, State};
 use crate::usage::{Account, Charge};
 use crate::{Overlay, Tables, keys, read};
 
@@ -23,8 +23,6 @@ pub(crate) struct Txn<'a, T> {
     pub(crate) now: Time,
     /// Where the stripes are that the command brings.
     pub(crate) placed: &'a [(StripeId, Placement)],
-    /// The grant under which data is written.
-    pub(crate) grant: u64,
     pub(crate) effects: Vec<Effect>,
     /// Charges of directory trees that were moved as a whole.
     pub(crate) moved: BTreeMap<Account, Charge>,
@@ -63,15 +61,6 @@ impl<T: Tables> Txn<'_, T> {
         inode.birth = self.seq();
         self.tables.put(keys::inode(inode.attr.ino), inode.encode());
         inode.attr
-    }
-
-    /// Whether data of this inode may be written under the command's grant.
-    pub(crate) fn check_grant(&self, ino: Ino) -> Result<()> {
-        let Some(bytes) = self.tables.get(&keys::fence(ino))? else { return Ok(()) };
-        if self.grant > 0 && self.grant < Reader(&bytes).u64()? {
-            return Err(Error::new(Kind::Fenced, "write: the lease for this write was revoked"));
-        }
-        Ok(())
     }
 }
 

@@ -100,6 +100,9 @@ pub(crate) fn answer<H: Host>(
         }
         Request::ReclaimLocks(fenced, locks) => Answer::Allowed(session.reclaim_locks_of(fenced, &locks)?),
         Request::UnchangedSince(fenced, ino) => Answer::Allowed(session.is_unchanged_since(fenced, ino)?),
+        Request::OutcomeOfFenced(fenced, seq) => {
+            session.outcome_of_fenced(fenced, seq)?.map_or(Answer::Done, Answer::Reply)
+        }
         Request::ReportLoss(ino, reason) => {
             Answer::Bytes(session.report_loss(ino, &reason).unwrap_or_default().into_bytes())
         }

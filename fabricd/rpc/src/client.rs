@@ -19,7 +19,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Condvar, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use kos_types::{Access, Attr, Error, Ino, Kind, LockAnswer, Op, Result, SessionId, Time, lock};
+use kos_types::{Access, Attr, Error, Ino, Kind, LockAnswer, Result, SessionId, Time, lock};
 
 use self::copies::Copies;
 use self::opens::Opens;
@@ -40,7 +40,7 @@ use crate::keeping::{self, Keeping};
 use crate::kept::Question;
 use crate::limits::{ANSWER_DEADLINE, FRAME_DEADLINE};
 use crate::loans::Loans;
-use crate::message::{Answer, CLOCK_BYTES, ClientId, ControlInfo, Outcome, Request, decode, encode};
+use crate::message::{Answer, CLOCK_BYTES, Claim, ClientId, ControlInfo, Outcome, Request, decode, encode};
 use crate::stream::Stream;
 
 /// Whom a client asks, and as whom.
@@ -263,13 +263,31 @@ impl Client {
         out: &mut Gets<'_>,
         patience: Duration,
     ) -> Result<Answer> {
+        let mut asked_in = None;
+        let answer = self.exchange_in_session(request, data, out, patience, &mut asked_in);
+        match (answer, asked_in) {
+            (Err(e), Some(fenced)) if e.kind() == Kind::Fenced && request.op().is_some() => {
+                self.answer_across_fence(request, fenced)
+            }
+            (answer, _) => answer,
+        }
+    }
+
+    /// Sets `asked_in` to the session in which the request was first sent without getting an answer.
+    fn exchange_in_session(
+        &self,
+        request: &Request,
+        data: &[u8],
+        out: &mut Gets<'_>,
+        patience: Duration,
+        asked_in: &mut Option<Claim>,
+    ) -> Result<Answer> {
         let mut message = encode(request)?;
         let unstamped = message.len();
         if unstamped + CLOCK_BYTES > crate::limits::MESSAGE_BYTES_MAX {
             return Err(Error::new(Kind::TooLarge, "rpc: the request is too long"));
         }
         let until = Instant::now() + patience;
-        let mut asked_in = None;
         loop {
             let lent = self.lend(until)?;
             let Some(Connection { stream, claim, number, takes_clock, .. }) = &lent.connection else {
@@ -281,16 +299,10 @@ impl Client {
             {
                 continue;
             }
-            // Another session does not know whether it was done in the first.
+            // The new session would not recognize the proposal as a duplicate.
             if request.op().is_some() && asked_in.is_some_and(|first| first != *claim) {
                 lent.give_back();
-                // Repeating a commit of the same bytes is harmless, so its caller may try again after the reclaim.
-                let is_commit = matches!(request.op(), Some(Op::Commit { .. }));
-                let kind = if is_commit { Kind::Fenced } else { Kind::Io };
-                return Err(Error::new(
-                    kind,
-                    "the session ended during the request, which may or may not have taken effect",
-                ));
+                return Err(Error::new(Kind::Fenced, "the session ended during the request"));
             }
             // A connection may get the next session before the mount hears that its own has ended.
             let is_other = || lock(&self.leased).is_some_and(|leased| leased != claim.session);
@@ -329,7 +341,7 @@ impl Client {
                         return Err(away(format!("the daemon does not answer: {e}")));
                     }
                     if over {
-                        asked_in = asked_in.or(Some(claim));
+                        asked_in.get_or_insert(claim);
                     }
                 }
             }

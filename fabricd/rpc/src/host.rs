@@ -103,6 +103,12 @@ pub trait Numbered: Fabric + 'static {
     /// `Fenced` when the present session has ended, too.
     fn reclaim_locks_of(&self, fenced: SessionId, locks: &[(Ino, FileLock)]) -> Result<bool>;
 
+    /// The reply to a numbered proposal of a fenced session, or `None` if the proposal was not applied and never will be.
+    ///
+    /// # Errors
+    /// `Io` if the outcome is unknown.
+    fn outcome_of_fenced(&self, fenced: Claim, seq: u64) -> Result<Option<Reply>>;
+
     /// The client will not come back once its connections are closed.
     fn leave(&self);
 }

@@ -199,6 +199,8 @@ pub(crate) enum Request {
     UnchangedSince(SessionId, Ino),
     /// The mount has discarded buffered writes of a file, for this reason. The answer is the file's path, or empty.
     ReportLoss(Ino, String),
+    /// The outcome of a fenced session's proposal with this number: its `Reply`, or `Done` if it was not applied.
+    OutcomeOfFenced(Claim, u64),
 }
 
 impl Request {

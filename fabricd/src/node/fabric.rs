@@ -9,7 +9,7 @@ use kos_types::limits::GROUP_MAX;
 use kos_types::xattr::{COPIES, USAGE};
 use kos_types::{
     Attr, Dirent, Error, ExtentMap, Fabric, Ino, Job, JobId, JobTask, Kind, Op, Origin, Pin, Policy, ROOT,
-    Reply, Result, Seal, Share, Sharing, Snapshot, SpaceUsage, StripeId,
+    Reply, Result, Seal, SessionId, Share, Sharing, Snapshot, SpaceUsage, StripeId,
 };
 
 use super::Node;
@@ -41,6 +41,10 @@ impl Node {
 }
 
 impl Fabric for Node {
+    fn is_unchanged_since(&self, fenced: SessionId, ino: Ino) -> Result<bool> {
+        kos_core::fences::is_unchanged_since(&*self.state.db, fenced, ino)
+    }
+
     fn propose(&self, op: Op) -> Result<Reply> {
         self.state.commit(Origin::default(), op)
     }

@@ -395,4 +395,9 @@ impl Node {
     pub fn sessions(&self) -> Result<Vec<(SessionId, u64, bool)>> {
         read::sessions(&*self.state.db)
     }
+
+    /// See [`kos_core::outcome_of_fenced`].
+    pub(crate) fn outcome_of_fenced(&self, session: (SessionId, u64), seq: u64) -> Result<Option<Reply>> {
+        kos_core::outcome_of_fenced(&*self.state.db, session, seq)
+    }
 }

@@ -14,7 +14,6 @@ use kos_types::{
 };
 
 use super::Session;
-use super::reclaim::contents_changed_by;
 
 impl Fabric for Session {
     fn propose(&self, op: Op) -> Result<Reply> {
@@ -44,10 +43,8 @@ impl Fabric for Session {
             }
         }
         let table = now.iter().any(|op| matches!(op, Op::Reap { .. })).then_some(table);
-        let changed: Vec<Ino> = now.iter().filter_map(contents_changed_by).collect();
         let mut replies = self.sessions.node.propose_all(now);
         drop(table);
-        self.record_changes(changed);
         later.into_iter().for_each(|at| replies.insert(at, Ok(Reply::Done)));
         replies
     }
@@ -61,7 +58,7 @@ impl Fabric for Session {
     }
 
     fn is_unchanged_since(&self, fenced: SessionId, ino: Ino) -> Result<bool> {
-        Ok(self.sessions.locks.reclaims().is_unchanged(fenced, ino))
+        self.sessions.node.is_unchanged_since(fenced, ino)
     }
 
     fn sync(&self) -> Result<()> {

@@ -106,7 +106,8 @@ impl Sessions {
         let mut away: Vec<(Instant, SessionId)> = {
             let table = lock(&self.table);
             let away = table.logged.iter().filter(|(_, logged)| logged.users == 0);
-            away.map(|(&id, logged)| (if logged.ended { now } else { logged.until }, id)).collect()
+            away.map(|(&id, logged)| (if logged.ended && !logged.is_fenced { now } else { logged.until }, id))
+                .collect()
         };
         away.sort_unstable();
         let excess = away.len().saturating_sub(KEPT_MAX);

@@ -46,10 +46,11 @@ impl Log for LeaseLog {
     fn fence(&self, session: SessionId) -> Result<Epoch> {
         match self.node.propose(Op::FenceSession { session }).and_then(Reply::into_session) {
             Ok((_, epoch)) => {
-                // After an earlier leader's fence, this one cannot know what other clients did in between.
+                // After an earlier leader's fence, this one cannot know which locks were granted in between.
                 if epoch == FIRST_FENCE {
                     self.locks.reclaims().fenced(self.locks.micros(Instant::now()), session);
                 }
+                lock(&self.table).logged.entry(session).and_modify(|logged| logged.is_fenced = true);
                 let gone = lock(&self.far).remove(&session);
                 let mut whose = String::new();
                 // Where machines are alike also one that only the last leader knew may be another machine's.

@@ -137,6 +137,8 @@ struct Logged {
     /// Without users it ends then.
     until: Instant,
     ended: bool,
+    /// Its mount may return and ask for the outcome of its last commands, so it is kept although it has ended.
+    is_fenced: bool,
     /// An earlier daemon may have lent it copies, and it has not come back yet to say which.
     awaited: bool,
     /// Files without a name that only its mount had open when it went.
@@ -152,7 +154,7 @@ impl Table {
 
 impl Logged {
     const fn new(until: Instant, ended: bool, awaited: bool) -> Self {
-        Self { users: 0, until, ended, awaited, left: UnnamedFiles::new() }
+        Self { users: 0, until, ended, is_fenced: false, awaited, left: UnnamedFiles::new() }
     }
 }
 
@@ -227,7 +229,11 @@ impl Sessions {
         let living: Vec<_> = living.map(|&(id, epoch, _)| (id, Epoch(epoch))).collect();
         let had_mounts = !living.is_empty();
         let logged = logged.into_iter();
-        let logged = logged.map(|(id, _, ended)| (id, Logged::new(until, ended, !ended))).collect();
+        let logged = logged
+            .map(|(id, epoch, ended)| {
+                (id, Logged { is_fenced: epoch > 1, ..Logged::new(until, ended, !ended) })
+            })
+            .collect();
         let table = Arc::new(Mutex::new(Table { logged, left: node.unnamed.clone(), ..Table::default() }));
         let far = FarSessions::default();
         let locks = Arc::new(Locks::new());

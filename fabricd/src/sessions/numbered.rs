@@ -13,7 +13,6 @@ use kos_types::{
 };
 
 use super::Session;
-use super::reclaim::contents_changed_by;
 
 impl Numbered for Session {
     type Prepared = Vec<Change>;
@@ -63,6 +62,11 @@ impl Numbered for Session {
 
     fn reclaim_locks_of(&self, fenced: SessionId, locks: &[(Ino, FileLock)]) -> Result<bool> {
         self.take_locks_of(fenced, locks)
+    }
+
+    fn outcome_of_fenced(&self, fenced: Claim, seq: u64) -> Result<Option<Reply>> {
+        self.refuse_guest()?;
+        self.sessions.node.outcome_of_fenced((fenced.session, fenced.epoch), seq)
     }
 
     fn is_guest(&self) -> bool {
@@ -138,18 +142,12 @@ impl Session {
             Op::SetXattr { ino, name, .. } if name == xattr::NEAR => Some(*ino),
             _ => None,
         };
-        let changed = contents_changed_by(&op);
-        // Before the change as well as after it, in case this session is fenced in between.
-        self.record_changes(changed);
         let propose = || self.sessions.node.propose_as(origin, op);
         let reply = match touches.seal {
             Some((ino, seals)) => self.sessions.seal(ino, seals, propose),
             None if makes => self.note_made(propose()),
             None => propose(),
-        };
-        // Even a change that failed may have been applied.
-        self.record_changes(changed);
-        let reply = reply?;
+        }?;
         near.into_iter().for_each(|ino| self.sessions.node.spread(ino));
         Ok(reply)
     }

@@ -1,23 +1,13 @@
-//! The leader's side of a fenced mount's return: it collects the evidence that [`kos_core::lease::Reclaims`] judges, and reports
-//! the writes that a mount had to discard.
+//! The leader's side of a fenced mount's return: it gives the mount its locks back, and reports the writes that the mount had to
+//! discard.
 
 use kos_core::rights::Need;
-use kos_types::{FileLock, Ino, Op, Result, SessionId, lock};
+use kos_types::{FileLock, Ino, Result, SessionId, lock};
 
 use super::{Session, Sessions};
 
 /// Bytes of a mount's reason for a loss that go into an event.
 const REASON_BYTES_MAX: usize = 200;
-
-/// The file whose bytes or size an operation changes. Compaction only moves bytes, and changes of other attributes do not matter
-/// to buffered writes.
-pub(super) const fn contents_changed_by(op: &Op) -> Option<Ino> {
-    match op {
-        Op::Commit { ino, .. } | Op::Punch { ino, .. } | Op::Clone { to: ino, .. } => Some(*ino),
-        Op::SetAttr { ino, set } if set.size.is_some() => Some(*ino),
-        _ => None,
-    }
-}
 
 impl Sessions {
     /// The oldest cluster version among the connected mounts, or the newest version if none is older.
@@ -30,13 +20,6 @@ impl Sessions {
 }
 
 impl Session {
-    /// Records that this session may have changed the contents of these files.
-    pub(super) fn record_changes(&self, files: impl IntoIterator<Item = Ino>) {
-        for ino in files {
-            self.sessions.locks.reclaims().changed(self.origin.session, ino);
-        }
-    }
-
     pub(super) fn take_locks_of(&self, fenced: SessionId, locks: &[(Ino, FileLock)]) -> Result<bool> {
         if locks.iter().any(|(ino, _)| self.may(*ino, Need::Read).is_err()) {
             return Ok(false);

@@ -31,9 +31,6 @@ pub struct Origin {
     pub seq: u64,
     /// The client has the answers of all numbers up to this one.
     pub answered: u64,
-    /// The grant under which data is written; one older than the inode's fence is refused. 0 needs
-    /// none.
-    pub grant: u64,
     /// For the fabric itself, where a process may be killed and the next one asked again.
     pub once: Option<Once>,
 }
@@ -316,13 +313,8 @@ pub enum Op {
         /// The session.
         session: SessionId,
     },
-    /// Refuse data of an inode written under a grant older than this. Replies `Done`.
-    Fence {
-        /// The inode.
-        ino: Ino,
-        /// The oldest grant that counts.
-        grant: u64,
-    },
+    /// Keeps the numbers of the following operations stable on the wire. No release has sent this one. Replies `Unsupported`.
+    Retired,
     /// Keep the regions' tree as it is now, read-only, under this name. Replies `Snapshot`;
     /// `Exists` when the name is taken, `Busy` when there are too many.
     TakeSnapshot {

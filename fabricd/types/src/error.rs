@@ -36,7 +36,7 @@ pub enum Kind {
     Range,
     /// The inode is gone.
     Stale,
-    /// The session's epoch or grant was taken back: what it proposes counts no more.
+    /// The session was fenced, so the leader refuses its commands.
     Fenced,
     /// The other directory has another quota: to copy and remove does what is meant.
     CrossDevice,

@@ -1,11 +1,11 @@
-//! Decides what a fenced mount may reclaim when it returns.
+//! Decides which locks a fenced mount may reclaim when it returns.
 //!
-//! Fencing ends a session's leases and locks at once, so that other mounts never wait long for a silent one. The mount keeps its
-//! buffered writes and its list of locks. It may commit a buffered file later if no other client has changed the file's contents,
-//! and it may take its locks again if no other client has held a conflicting one. [`Reclaims`] is the leader's evidence for both.
+//! Fencing ends a session's locks at once, so that other mounts never wait long for a silent one. The mount keeps its list of locks,
+//! and may take them again if no other client has held a conflicting one. [`Reclaims`] is the leader's evidence for that.
+//! [`crate::fences`] has the evidence for buffered writes.
 //!
-//! The evidence is bounded and lives in memory. Whenever it is incomplete the answer is no: after a failover, after
-//! [`STALE_MAX`], and once a bound has forced the leader to forget something relevant.
+//! Like the locks themselves, the evidence is bounded and lives in memory. Whenever it is incomplete the answer is no: after a
+//! failover, after [`STALE_MAX`], and once a bound has forced the leader to forget something relevant.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -13,9 +13,7 @@ use alloc::vec::Vec;
 use kos_types::{FileLock, Ino, LockKind, SessionId};
 
 /// Microseconds for which a fenced session can reclaim anything.
-const STALE_MAX: u64 = 3600 * 1_000_000;
-/// Files whose latest change is remembered, at about 40 bytes each.
-const CHANGED_MAX: usize = 1 << 20;
+const STALE_MAX: u64 = crate::fences::RECLAIM_SECS as u64 * 1_000_000;
 /// Files whose latest locks are remembered.
 const LOCKED_MAX: usize = 1 << 16;
 /// Distinct locks that are remembered for one file. Beyond this, the file counts as having been locked in every way.
@@ -25,13 +23,6 @@ const SESSIONS_MAX: usize = 4096;
 
 /// The position of an event in the order in which this leader recorded events.
 type Tick = u64;
-
-#[derive(Debug)]
-struct Fence {
-    tick: Tick,
-    /// When the session can no longer reclaim, in the caller's microseconds.
-    expires: u64,
-}
 
 /// The locks that were granted on one file.
 #[derive(Debug, Default)]
@@ -46,10 +37,8 @@ struct Grants {
 #[derive(Debug, Default)]
 pub struct Reclaims {
     tick: Tick,
-    fenced: BTreeMap<SessionId, Fence>,
-    changed: BTreeMap<Ino, Tick>,
-    /// Changes up to this tick are no longer in `changed`.
-    changes_forgotten: Tick,
+    /// When each fenced session can no longer reclaim, in the caller's microseconds.
+    fenced: BTreeMap<SessionId, u64>,
     /// When each session's locks were released. A session that is missing counts as released before this leader's first grant.
     released: BTreeMap<SessionId, Tick>,
     locked: BTreeMap<Ino, Grants>,
@@ -80,9 +69,7 @@ impl Reclaims {
     /// Records that this leader has fenced a session that no leader had fenced before. Call it before any of the session's leases
     /// is granted to another client.
     pub fn fenced(&mut self, now: u64, session: SessionId) {
-        let tick = self.next();
-        let expires = now.saturating_add(STALE_MAX);
-        self.fenced.entry(session).or_insert(Fence { tick, expires });
+        self.fenced.entry(session).or_insert(now.saturating_add(STALE_MAX));
         if self.fenced.len() > SESSIONS_MAX {
             self.fenced.pop_first();
         }
@@ -96,30 +83,7 @@ impl Reclaims {
 
     /// Forgets sessions that have been fenced for too long.
     pub fn expire(&mut self, now: u64) {
-        self.fenced.retain(|_, fence| now < fence.expires);
-        if self.fenced.is_empty() {
-            self.changed.clear();
-        }
-    }
-
-    /// Records that a session changed the bytes or the size of a file. Call it before the change is acknowledged.
-    pub fn changed(&mut self, session: SessionId, ino: Ino) {
-        // A fenced session's change was applied before its fence.
-        if self.fenced.is_empty() || self.is_fenced(session) {
-            return;
-        }
-        let tick = self.next();
-        self.changed.insert(ino, tick);
-        if self.changed.len() > CHANGED_MAX {
-            self.changes_forgotten = forget_older_half(&mut self.changed, |tick| *tick);
-        }
-    }
-
-    /// Whether the file's contents are certain to be the same as when the session was fenced.
-    #[must_use]
-    pub fn is_unchanged(&self, session: SessionId, ino: Ino) -> bool {
-        let latest = self.changed.get(&ino).copied().unwrap_or(self.changes_forgotten);
-        self.fenced.get(&session).is_some_and(|fence| latest < fence.tick)
+        self.fenced.retain(|_, expires| now < *expires);
     }
 
     /// Records that a lock was granted.
@@ -184,18 +148,6 @@ mod tests {
     }
 
     #[test]
-    fn only_another_sessions_change_after_the_fence_is_a_conflict() {
-        let mut reclaims = after_fence();
-        reclaims.changed(SILENT, FILE);
-        reclaims.changed(OTHER, Ino(10));
-        assert!(reclaims.is_unchanged(SILENT, FILE));
-        reclaims.changed(OTHER, FILE);
-        assert!(!reclaims.is_unchanged(SILENT, FILE));
-        reclaims.fenced(0, OTHER);
-        assert!(reclaims.is_unchanged(OTHER, FILE));
-    }
-
-    #[test]
     fn only_a_conflicting_lock_takes_a_lock_away() {
         let mut reclaims = after_fence();
         reclaims.granted(FILE, lock(LockKind::Read, 0));
@@ -210,11 +162,11 @@ mod tests {
     #[test]
     fn a_session_that_this_leader_did_not_fence_or_has_forgotten_reclaims_nothing() {
         let (mut reclaims, wanted) = (after_fence(), lock(LockKind::Write, 0));
-        assert!(!reclaims.is_unchanged(OTHER, FILE) && !reclaims.is_uncontended(OTHER, Ino(10), &wanted));
+        assert!(!reclaims.is_uncontended(OTHER, Ino(10), &wanted));
         reclaims.expire(STALE_MAX - 1);
-        assert!(reclaims.is_unchanged(SILENT, FILE) && reclaims.is_uncontended(SILENT, FILE, &wanted));
+        assert!(reclaims.is_uncontended(SILENT, FILE, &wanted));
         reclaims.expire(STALE_MAX);
-        assert!(!reclaims.is_unchanged(SILENT, FILE) && !reclaims.is_uncontended(SILENT, FILE, &wanted));
+        assert!(!reclaims.is_uncontended(SILENT, FILE, &wanted));
     }
 
     #[test]
@@ -229,8 +181,5 @@ mod tests {
         assert!(reclaims.locked.len() <= LOCKED_MAX && !reclaims.is_uncontended(SILENT, FILE, &wanted));
         reclaims.granted(FILE, lock(LockKind::Read, 5));
         assert!(!reclaims.is_uncontended(SILENT, FILE, &wanted));
-
-        (0..=CHANGED_MAX as u64).for_each(|nth| reclaims.changed(OTHER, Ino(FILE.0 + nth)));
-        assert!(reclaims.changed.len() <= CHANGED_MAX && !reclaims.is_unchanged(SILENT, FILE));
     }
 }

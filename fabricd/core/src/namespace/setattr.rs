@@ -19,7 +19,6 @@ pub(crate) fn set_attr<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, set: &SetAttr)
         if size.size > limits::FILE_BYTES_MAX {
             return Err(Error::new(Kind::TooLarge, "truncate"));
         }
-        txn.check_grant(ino)?;
         extents::check_seal(&inode)?;
         // Also when it grows: nothing may be mapped beyond the end, but cheap to be sure.
         inode.attr.bytes -= extents::cut(txn, ino, size.size, u64::MAX)?;

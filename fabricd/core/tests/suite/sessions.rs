@@ -3,10 +3,11 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use kos_core::{MemTables, Pair, Tables, apply, initialise};
+use kos_core::{MemTables, Pair, Tables, apply, fences, initialise, keys, outcome_of_fenced};
 use kos_types::limits::ANSWERS_MAX;
 use kos_types::{
-    Command, FileKind, Ino, Kind, Once, Op, Origin, ROOT, Reply, Result, SessionId, StripeId, Time,
+    Command, FileKind, Ino, Kind, Once, Op, Origin, ROOT, Reply, Result, SessionId, SetAttr, SetSize,
+    StripeId, Time,
 };
 
 use crate::fs::Fs;
@@ -131,22 +132,80 @@ fn a_fenced_or_ended_session_changes_nothing() {
 }
 
 #[test]
-fn an_old_grant_writes_nothing() {
+fn the_outcome_of_a_command_is_known_from_the_fence_until_the_session_is_forgotten() {
     let mut fs = Fs::new();
-    let file = fs.create(ROOT, "f", FileKind::File);
     let origin = open(&mut fs);
-    let under = |grant| Origin { grant, ..origin };
-    let punch = || Op::Punch { ino: file, off: 0, len: 1 };
-    fs.run_as(under(3), punch()).expect("no fence");
-    fs.run(Op::Fence { ino: file, grant: 5 }).expect("fence");
-    assert_eq!(fs.run_as(under(4), punch()).map_err(|e| e.kind()), Err(Kind::Fenced));
-    fs.run_as(under(5), punch()).expect("the grant it names");
-    fs.run_as(under(0), punch()).expect("no grant needed");
-    assert_eq!(fs.run(Op::Fence { ino: Ino(99), grant: 1 }).map_err(|e| e.kind()), Err(Kind::Stale));
-    // The fence goes with the inode.
+    let made = fs.run_as(Origin { seq: 1, ..origin }, create("a")).expect("create");
+    let outcomes = |fs: &Fs| {
+        [1, 2].map(|seq| {
+            outcome_of_fenced(&fs.tables, (origin.session, origin.epoch), seq).map_err(|e| e.kind())
+        })
+    };
+    assert_eq!(outcomes(&fs), [Ok(Some(made.clone())), Err(Kind::Io)]);
+    fs.run(Op::FenceSession { session: origin.session }).expect("fence");
+    assert_eq!(outcomes(&fs), [Ok(Some(made)), Ok(None)]);
+    fs.run(Op::EndSession { session: origin.session }).expect("end");
+    fs.run(Op::ForgetSession { session: origin.session }).expect("forget");
+    assert_eq!(outcomes(&fs), [Err(Kind::Io), Err(Kind::Io)]);
+}
+
+fn fence(fs: &mut Fs) -> SessionId {
+    let session = open(fs).session;
+    fs.run(Op::FenceSession { session }).expect("fence");
+    session
+}
+
+fn is_unchanged(fs: &Fs, fenced: SessionId, ino: Ino) -> bool {
+    fences::is_unchanged_since(&fs.tables, fenced, ino).expect("reads")
+}
+
+fn punch(fs: &mut Fs, ino: Ino) {
+    fs.run(Op::Punch { ino, off: 0, len: 1 }).expect("punch");
+}
+
+#[test]
+fn only_a_change_of_contents_after_the_first_fence_is_a_conflict() {
+    let mut fs = Fs::new();
+    let [file, other] = ["f", "g"].map(|name| fs.create(ROOT, name, FileKind::File));
+    punch(&mut fs, file);
+    assert!(fs.tables.scan(b"F", b"G", 1).expect("scan").is_empty(), "nothing is stored without a fence");
+    let live = open(&mut fs).session;
+    let first = fence(&mut fs);
+    let set = |fs: &mut Fs, set| fs.run(Op::SetAttr { ino: file, set }).expect("setattr");
+    set(&mut fs, SetAttr { mode: Some(0o600), ..SetAttr::default() });
+    punch(&mut fs, other);
+    assert!(is_unchanged(&fs, first, file) && !is_unchanged(&fs, first, other));
+    assert!(!is_unchanged(&fs, live, file));
+
+    set(&mut fs, SetAttr { size: Some(SetSize { size: 1 }), ..SetAttr::default() });
+    fs.run(Op::FenceSession { session: first }).expect("a later leader's fence");
+    let second = fence(&mut fs);
+    fs.run(Op::EndSession { session: second }).expect("end");
+    fs.run(Op::ForgetSession { session: second }).expect("forget");
+    assert!(!is_unchanged(&fs, first, file) && is_unchanged(&fs, second, file));
+
     fs.unlink(ROOT, "f").expect("unlink");
     fs.run(Op::Reap { ino: file }).expect("reap");
-    assert!(fs.tables.scan(b"F", b"G", 1).expect("scan").is_empty());
+    assert_eq!(fs.tables.get(&keys::content_version(file)), Ok(None));
+}
+
+#[test]
+fn a_gap_in_the_content_versions_is_a_conflict() {
+    let mut fs = Fs::new();
+    let file = fs.create(ROOT, "f", FileKind::File);
+    let expired = fence(&mut fs);
+    fs.clock += i64::from(fences::RECLAIM_SECS);
+    punch(&mut fs, file);
+    let interrupted = fence(&mut fs);
+    assert!(!is_unchanged(&fs, expired, file) && is_unchanged(&fs, interrupted, file));
+    assert_eq!(fs.tables.get(&keys::fence(expired)), Ok(None));
+
+    // A leader of release 0.1.0 writes only the first 57 bytes of the state record.
+    let mut state = fs.tables.get(keys::STATE).expect("reads").expect("a record");
+    state.truncate(57);
+    fs.tables.write([(keys::STATE.to_vec(), Some(state))].into());
+    let latest = fence(&mut fs);
+    assert!(!is_unchanged(&fs, interrupted, file) && is_unchanged(&fs, latest, file));
 }
 
 /// Tables that keep what was deleted until they are written anew, as those on disks do: a scan walks over it.

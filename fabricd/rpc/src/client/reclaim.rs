@@ -2,11 +2,11 @@
 //! them back and whether its buffered files are unchanged.
 
 use kos_types::fabric::LoseLocks;
-use kos_types::{Kind, Result, SessionId, lock};
+use kos_types::{Error, Kind, Op, Result, SessionId, lock};
 
 use super::{Client, answer, unexpected};
 use crate::limits::LOCKS_TOLD_MAX;
-use crate::message::{Answer, Request};
+use crate::message::{Answer, Claim, Request};
 
 impl Client {
     /// Stops everything that needs the lost session's leases or locks. Returns that session, if this process had one.
@@ -48,6 +48,29 @@ impl Client {
         sent.inspect_err(|_| lock(&self.locks).suspend(None))?;
         lock(&self.locks).end_suspension();
         Ok(())
+    }
+
+    /// Answers a proposal that was sent in an earlier session and got no answer there. `Fenced` means that the caller may repeat it
+    /// under new leases.
+    pub(super) fn answer_across_fence(&self, request: &Request, fenced: Claim) -> Result<Answer> {
+        let not_applied = || Error::new(Kind::Fenced, "the session ended before the request took effect");
+        let seq = match request {
+            // Repeating a commit of the same bytes is harmless.
+            Request::Propose { op: Op::Commit { .. }, .. } => return Err(not_applied()),
+            Request::Propose { seq, .. } | Request::ProposeIn { seq, .. } => *seq,
+            _ => return Err(Error::new(Kind::Invalid, "rpc: the request is not a proposal")),
+        };
+        match self.ask(&Request::OutcomeOfFenced(fenced, seq)) {
+            Ok(Answer::Reply(reply)) if matches!(request, Request::ProposeIn { .. }) => {
+                Ok(Answer::Changed(Box::new(reply.into())))
+            }
+            Ok(Answer::Done) => Err(not_applied()),
+            Ok(answer) => Ok(answer),
+            Err(e) => Err(Error::new(
+                Kind::Io,
+                format!("the session ended during the request, which may or may not have taken effect: {e}"),
+            )),
+        }
     }
 
     /// Asks a question to which a leader of version 1, which does not know it, would have to say no.

@@ -135,9 +135,7 @@ impl Op {
             Self::Clone { to, .. } => Touches::inode(*to),
             // Inodes made in a directory without a name inherit from it until it is dropped.
             Self::Reap { ino } => Touches { policies: PolicyChange::Of(*ino), ..Touches::inode(*ino) },
-            Self::Compact { ino, .. } | Self::Fence { ino, .. } => {
-                Touches { is_internal: true, ..Touches::inode(*ino) }
-            }
+            Self::Compact { ino, .. } => Touches { is_internal: true, ..Touches::inode(*ino) },
             Self::OpenBatch
             | Self::Collected { .. }
             | Self::Move { .. }
@@ -145,6 +143,7 @@ impl Op {
             | Self::EndSession { .. }
             | Self::ForgetSession { .. }
             | Self::FenceSession { .. }
+            | Self::Retired
             | Self::Prune { .. }
             | Self::Destage { .. }
             | Self::TakeDueSnapshot
@@ -174,7 +173,6 @@ mod tests {
         for op in [
             Op::OpenBatch,
             Op::OpenSession,
-            Op::Fence { ino: ROOT, grant: 1 },
             Op::Compact {
                 ino: ROOT,
                 stripe: (crate::StripeId(1), crate::Policy::default(), 1),

@@ -4,6 +4,7 @@
 mod answer;
 mod names;
 mod overdue;
+mod retrying;
 mod writing;
 
 use std::io;
@@ -20,6 +21,7 @@ pub(crate) use self::answer::{Answer, Fill, Found, Listing, Open, Reply, Space, 
 use self::answer::{asked, attributes, errno, listing, locked, plain, sized, value};
 pub(crate) use self::names::Created;
 use self::overdue::{Overdue, Watched};
+use self::retrying::{Leased, leases, retrying, unless_fenced};
 use self::writing::{LeasedWrite, fsync};
 use crate::arena::exactly_once;
 use crate::control;
@@ -216,10 +218,10 @@ impl<F: Fabric + 'static> Requests<F> {
         };
         // From now on a mapping may change its pages, and nobody is asked.
         let asks = may_change(flags) && consistency == Consistency::Strong;
-        let want = || asks.then(|| whole(node, Mode::Exclusive)).into_iter().collect();
+        let wants = asks.then(|| whole(node, Mode::Exclusive)).into_iter().collect();
         let begins = may_change(flags) && flags & libc::O_APPEND == 0;
         let appends = begins && self.fs.is_own_output(node, from.caller.pid);
-        self.fs.under(want, move |fs, leased| {
+        retrying(&self.fs, leases(wants), reply, move |fs, leased, reply| {
             let (how, _doing) = ((flags, consistency), once.doing());
             let is_stored = Place::of(node).is_stored();
             let may = leased
@@ -235,10 +237,10 @@ impl<F: Fabric + 'static> Requests<F> {
                 // The kernel would keep the bytes where it takes them to be.
                 *caching = Caching::Direct;
             }
-            match plain(opened) {
+            unless_fenced(opened, reply, |reply, opened| match plain(opened) {
                 answer @ (Err(_) | Ok((_, Caching::InPlace(_)))) => reply.opened(answer),
                 answer => fs.without_old_pages(node, move || reply.opened(answer)),
-            }
+            })
         });
     }
 
@@ -474,20 +476,22 @@ impl<F: Fabric + 'static> Requests<F> {
         let mut want = vec![Want::names(node, Mode::Exclusive)];
         want.extend((name == xattr::SEAL).then(|| whole(node, Mode::Exclusive)));
         let limits = xattr::is_quota(&name);
-        let run = move |fs: &Arc<Fs<F>>, leased: Result<(), Error>| {
-            let (_held_up, _doing) = (held_up, once.doing());
-            let set = |()| fs.set_xattr(node, &name, (&value, mode), from.uid());
-            reply(plain(leased.and_then(set)));
+        let run = move |fs: &Arc<Fs<F>>| {
+            retrying(fs, leases(want), reply, move |fs, leased, reply| {
+                let (_held_up, _doing) = (&held_up, once.doing());
+                let set = |()| fs.set_xattr(node, &name, (&value, mode), from.uid());
+                unless_fenced(leased.and_then(set), reply, |reply, done| reply(plain(done)))
+            });
         };
         if !limits {
-            return self.fs.under(|| want, run);
+            return run(&self.fs);
         }
         // A new limit counts what write(2) took before, in any mount, and has no fsync(2) refuse it. What fails is told to its
         // file. Without a thread nobody answers: EIO.
         let fs = Arc::clone(&self.fs);
         let set = move || {
             drop(fs.flush_everywhere());
-            fs.under(|| want, run);
+            run(&fs);
         };
         drop(thread::Builder::new().name("quota".into()).spawn(set));
     }
@@ -523,11 +527,16 @@ impl<F: Fabric + 'static> Requests<F> {
             return reply(Err(errno(&e)));
         }
         let (held_up, once, name) = (self.watch(from), self.exactly_once(from), name.to_vec());
-        let want = || vec![Want::names(node, Mode::Exclusive)];
-        self.fs.under(want, move |fs, leased| {
-            let (_held_up, _doing) = (held_up, once.doing());
-            reply(plain(leased.and_then(|()| fs.remove_xattr(node, &name, from.uid()))));
-        });
+        retrying(
+            &self.fs,
+            leases(vec![Want::names(node, Mode::Exclusive)]),
+            reply,
+            move |fs, leased, reply| {
+                let (_held_up, _doing) = (&held_up, once.doing());
+                let removed = leased.and_then(|()| fs.remove_xattr(node, &name, from.uid()));
+                unless_fenced(removed, reply, |reply, done| reply(plain(done)))
+            },
+        );
     }
 
     /// `mode` is fallocate(2)'s.
@@ -550,11 +559,11 @@ impl<F: Fabric + 'static> Requests<F> {
             _ => return reply(Err(libc::EOPNOTSUPP)),
         };
         let held_up = self.watch(from);
-        let want = || vec![whole(node, Mode::Exclusive)];
-        self.fs.under(want, move |fs, leased| {
-            let _held_up = held_up;
+        retrying(&self.fs, leases(vec![whole(node, Mode::Exclusive)]), reply, move |fs, leased, reply| {
+            let _held_up = &held_up;
             let may = leased.and_then(|()| fs.locks.check_process(from.caller.pid));
-            reply(plain(may.and_then(|()| fs.allocate(node, off, len, mode, from.uid()))));
+            let allocated = may.and_then(|()| fs.allocate(node, off, len, mode, from.uid()));
+            unless_fenced(allocated, reply, |reply, done| reply(plain(done)))
         });
     }
 
@@ -585,11 +594,12 @@ impl<F: Fabric + 'static> Requests<F> {
     ) {
         let held_up = self.watch(from);
         let mode = if source.0 == target.0 { Mode::Exclusive } else { Mode::Shared };
-        let want = || vec![whole(source.0, mode), whole(target.0, Mode::Exclusive)];
-        self.fs.under(want, move |fs, leased| {
-            let _held_up = held_up;
+        let wants = vec![whole(source.0, mode), whole(target.0, Mode::Exclusive)];
+        retrying(&self.fs, leases(wants), reply, move |fs, leased, reply| {
+            let _held_up = &held_up;
             let may = leased.and_then(|()| fs.locks.check_process(from.caller.pid));
-            reply(plain(may.and_then(|()| fs.copy(source, target, len, from.uid()))));
+            let copied = may.and_then(|()| fs.copy(source, target, len, from.uid()));
+            unless_fenced(copied, reply, |reply, copied| reply(plain(copied)))
         });
     }
 }
@@ -603,11 +613,16 @@ fn set_attributes<F: Fabric + 'static>(
     reply: impl Reply<Found>,
 ) {
     let resizes = set.size.is_some();
-    let run = move |fs: &Arc<Fs<F>>, leased: Result<(), Error>| {
-        let _held_up = held_up;
+    let lease = move |fs: &Arc<Fs<F>>, run: Leased<F>| under_attribute_leases(fs, node, resizes, run);
+    retrying(fs, lease, reply, move |fs, leased, reply| {
+        let _held_up = &held_up;
         let may = leased.and_then(|()| fs.locks.check_process(thread));
-        reply(attributes(fs, may.and_then(|()| fs.set_attr(node, set))));
-    };
+        let changed = may.and_then(|()| fs.set_attr(node, set.clone()));
+        unless_fenced(changed, reply, |reply, changed| reply(attributes(fs, changed)))
+    });
+}
+
+fn under_attribute_leases<F: Fabric + 'static>(fs: &Arc<Fs<F>>, node: Ino, resizes: bool, run: Leased<F>) {
     if let Some(_alone) = fs.alone() {
         return run(fs, Ok(()));
     }

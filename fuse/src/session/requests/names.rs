@@ -1,11 +1,13 @@
 //! Requests that look names up and change them, under leases.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use kos_types::lease::{Mode, Want};
 use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, RenameMode};
 
 use super::answer::{Answer, Found, Reply, entry, errno, plain, sized};
+use super::retrying::{name_leases, retrying, unless_fenced};
 use super::{From, Requests};
 use crate::fs::{self, Fs, Name, Place};
 use crate::kernel_cache::{Caching, no_copy};
@@ -76,26 +78,33 @@ impl<F: Fabric + 'static> Requests<F> {
         let Some(kind) = kind else { return reply(Err(libc::EINVAL)) };
         let (name, target) = (name.to_vec(), target.to_vec());
         let (held_up, once) = (self.watch(from), self.exactly_once(from));
-        self.fs.under_names((vec![dir], from.caller.pid), Vec::new(), move |fs, leased| {
-            let (_held_up, _doing) = (held_up, once.doing());
+        let lease = name_leases((vec![dir], from.caller.pid), Vec::new());
+        retrying(&self.fs, lease, reply, move |fs, leased, reply| {
+            let (_held_up, _doing) = (&held_up, once.doing());
             let made = leased.and_then(|()| fs.create((dir, &name), kind, bits, from.caller, &target));
-            reply(entry(fs, dir, made));
+            unless_fenced(made, reply, |reply, made| reply(entry(fs, dir, made)))
         });
     }
 
     pub(crate) fn unlink(&self, (dir, name): Name<'_>, from: From, reply: impl Reply<()>) {
         let (held_up, once, name) = (self.watch(from), self.exactly_once(from), name.to_vec());
-        self.fs.under_names((vec![dir], from.caller.pid), Vec::new(), move |fs, leased| {
-            let (_held_up, _doing) = (held_up, once.doing());
-            reply(plain(leased.and_then(|()| fs.unlink((dir, &name)))));
+        let lease = name_leases((vec![dir], from.caller.pid), Vec::new());
+        retrying(&self.fs, lease, reply, move |fs, leased, reply| {
+            let (_held_up, _doing) = (&held_up, once.doing());
+            unless_fenced(leased.and_then(|()| fs.unlink((dir, &name))), reply, |reply, done| {
+                reply(plain(done))
+            })
         });
     }
 
     pub(crate) fn rmdir(&self, (dir, name): Name<'_>, from: From, reply: impl Reply<()>) {
         let (held_up, once, name) = (self.watch(from), self.exactly_once(from), name.to_vec());
-        self.fs.under_names((vec![dir], from.caller.pid), vec![(dir, name.clone())], move |fs, leased| {
-            let (_held_up, _doing) = (held_up, once.doing());
-            reply(plain(leased.and_then(|()| fs.rmdir((dir, &name)))));
+        let lease = name_leases((vec![dir], from.caller.pid), vec![(dir, name.clone())]);
+        retrying(&self.fs, lease, reply, move |fs, leased, reply| {
+            let (_held_up, _doing) = (&held_up, once.doing());
+            unless_fenced(leased.and_then(|()| fs.rmdir((dir, &name))), reply, |reply, done| {
+                reply(plain(done))
+            })
         });
     }
 
@@ -118,15 +127,12 @@ impl<F: Fabric + 'static> Requests<F> {
         let (held_up, once) = (self.watch(from), self.exactly_once(from));
         let own = |(dir, name): Name<'_>| (dir, name.to_vec());
         let (old, new) = (own(from_name), own(to_name));
-        self.fs.under_names(
-            (vec![old.0, new.0], from.caller.pid),
-            vec![old.clone(), new.clone()],
-            move |fs, leased| {
-                let (_held_up, _doing) = (held_up, once.doing());
-                let rename = |()| fs.rename((old.0, &old.1), (new.0, &new.1), mode, from.caller);
-                reply(plain(leased.and_then(rename)));
-            },
-        );
+        let lease = name_leases((vec![old.0, new.0], from.caller.pid), vec![old.clone(), new.clone()]);
+        retrying(&self.fs, lease, reply, move |fs, leased, reply| {
+            let (_held_up, _doing) = (&held_up, once.doing());
+            let rename = |()| fs.rename((old.0, &old.1), (new.0, &new.1), mode, from.caller);
+            unless_fenced(leased.and_then(rename), reply, |reply, done| reply(plain(done)))
+        });
     }
 
     pub(crate) fn link(&self, node: Ino, (dir, name): Name<'_>, from: From, reply: impl Reply<Found>) {
@@ -135,15 +141,18 @@ impl<F: Fabric + 'static> Requests<F> {
             let _doing = once.doing();
             return reply(entry(&self.fs, dir, self.fs.link(node, (dir, &name), from.caller)));
         }
-        self.fs.under_names((vec![dir], from.caller.pid), Vec::new(), move |fs, leased| {
-            let (_held_up, _doing) = (held_up, once.doing());
+        let lease = name_leases((vec![dir], from.caller.pid), Vec::new());
+        retrying(&self.fs, lease, reply, move |fs, leased, reply| {
+            let (_held_up, _doing) = (&held_up, once.doing());
             let linked = leased.and_then(|()| fs.link(node, (dir, &name), from.caller));
             // Until the answer.
             let once = once.clone();
-            leased_entry(fs, dir, linked, move |found| {
-                reply(found);
-                drop(once);
-            });
+            unless_fenced(linked, reply, |reply, linked| {
+                leased_entry(fs, dir, linked, move |found| {
+                    reply(found);
+                    drop(once);
+                });
+            })
         });
     }
 
@@ -159,15 +168,25 @@ impl<F: Fabric + 'static> Requests<F> {
         let (held_up, once) = (self.watch(from), self.opens(from));
         let (name, bits) = (name.to_vec(), (mode & 0o7777, umask, 0));
         // Nothing of the file is kept yet, so it needs no lease of its own.
-        self.fs.under_names((vec![dir], from.caller.pid), Vec::new(), move |fs, leased| {
-            let (_held_up, _doing) = (held_up, once.doing());
+        let lease = name_leases((vec![dir], from.caller.pid), Vec::new());
+        // If a fence comes between creating and opening the file, only the open is repeated.
+        let made = Cell::new(None);
+        retrying(&self.fs, lease, reply, move |fs, leased, reply| {
+            let (_held_up, _doing) = (&held_up, once.doing());
             let make =
-                |()| fs.make((dir, &name), (FileKind::File, b""), bits, from.caller, Some(access(flags)));
-            let created = created(fs, dir, flags, leased.and_then(make));
-            if let Some(made) = created.as_ref().ok().filter(|made| made.found.ttl.is_zero()) {
-                fs.leases.just_made.add(from.caller.pid, &made.found.attr);
-            }
-            reply(created);
+                || fs.make((dir, &name), (FileKind::File, b""), bits, from.caller, Some(access(flags)));
+            let file = leased.and_then(|()| made.take().map_or_else(make, |attr| Ok((attr, false))));
+            let opened = file.and_then(|(attr, is_open)| {
+                made.set(Some(attr.clone()));
+                open_created(fs, dir, flags, (attr, is_open))
+            });
+            unless_fenced(opened, reply, |reply, opened| {
+                let created = created(fs, dir, flags, opened);
+                if let Some(made) = created.as_ref().ok().filter(|made| made.found.ttl.is_zero()) {
+                    fs.leases.just_made.add(from.caller.pid, &made.found.attr);
+                }
+                reply(created);
+            })
         });
     }
 
@@ -208,7 +227,8 @@ fn unnamed<F: Fabric>(
     made: &Attr,
     leased: Result<(), Error>,
 ) -> Answer<Created> {
-    let opened = created(fs, dir, flags, leased.map(|()| (made.clone(), false)));
+    let opened =
+        created(fs, dir, flags, leased.and_then(|()| open_created(fs, dir, flags, (made.clone(), false))));
     fs.unlinked(made);
     opened
 }
@@ -217,22 +237,27 @@ const fn access(flags: i32) -> Access {
     if may_change(flags) { Access::Write } else { Access::Read }
 }
 
-/// Open what was just created, and may be open in the fabric.
-fn created<F: Fabric>(
+/// A handle, how the kernel caches its file, and the file's attributes.
+type Opened = ((u64, Caching), Attr);
+
+/// Opens a file that was just created, and may already be open in the fabric.
+fn open_created<F: Fabric>(
     fs: &Fs<F>,
     dir: Ino,
     flags: i32,
-    result: Result<(Attr, bool), Error>,
-) -> Answer<Created> {
-    // Nothing of it is buffered yet, so the fabric's attributes are all.
-    let open = |(made, is_open): (Attr, bool)| {
-        let consistency = fs.consistency_in(dir);
-        if is_open && consistency.is_err() {
-            fs.fabric.close(made.ino, access(flags));
-        }
-        fs.open_stored((made.ino, is_open.then_some(made)), (flags, consistency?), &no_copy)
-    };
-    match result.and_then(open) {
+    (made, is_open): (Attr, bool),
+) -> Result<Opened, Error> {
+    let consistency = fs.consistency_in(dir);
+    if is_open && consistency.is_err() {
+        fs.fabric.close(made.ino, access(flags));
+    }
+    // Nothing of it is buffered yet, so the fabric's attributes are complete.
+    fs.open_stored((made.ino, is_open.then_some(made)), (flags, consistency?), &no_copy)
+}
+
+/// The answer to a request that creates and opens a file.
+fn created<F: Fabric>(fs: &Fs<F>, dir: Ino, flags: i32, opened: Result<Opened, Error>) -> Answer<Created> {
+    match opened {
         Ok(((handle, caching), attr)) => {
             let (ino, kept) = (attr.ino, fs.job_name_ttl(attr.ino));
             entry(fs, dir, Ok(attr)).map(|found| {

@@ -1,17 +1,20 @@
 //! A machine is cut off for longer than its mount's session lasts. The mount loses only what another client took, and reports that.
 
 use std::fs;
+use std::thread;
 
 use kos_tests::wait_for;
 
 use super::{Machine, cluster};
 
-/// Locks `argv[1].lock`, writes to `argv[1]` without fsync, and continues after the outage. Prints what each later step returned.
+/// Locks `argv[1].lock` unless the name ends in `-unlocked`, writes to `argv[1]` without fsync, and continues after the outage.
+/// Prints what each later step returned.
 const WRITER: &str = "
 import errno, fcntl, os, sys, time
 path = sys.argv[1]
 lock = os.open(path + '.lock', os.O_CREAT | os.O_RDWR)
-fcntl.flock(lock, fcntl.LOCK_EX)
+if not path.endswith('-unlocked'):
+    fcntl.flock(lock, fcntl.LOCK_EX)
 file = os.open(path, os.O_CREAT | os.O_WRONLY)
 os.write(file, b'before,')
 print('ready', flush=True)
@@ -28,7 +31,17 @@ print(*map(outcome, steps), flush=True)
 ";
 
 /// Runs [`WRITER`] on `writer` across an outage, during which `meanwhile` runs on `other`. Returns the outcomes that it printed.
-fn across_outage([other, writer, switch]: [&Machine; 3], name: &str, meanwhile: &str) -> String {
+fn across_outage(machines: [&Machine; 3], name: &str, meanwhile: &str) -> String {
+    across_outage_and(machines, name, meanwhile, || ())
+}
+
+/// Like [`across_outage`], and calls `before_return` at the end of the outage.
+fn across_outage_and(
+    [other, writer, switch]: [&Machine; 3],
+    name: &str,
+    meanwhile: &str,
+    before_return: impl FnOnce(),
+) -> String {
     let port = |state| switch.expect(&["ip", "link", "set", "port2", state]);
     let fences = || other.expect(&["cat", "/kos/sys/events"]).matches(" fenced ").count();
     let printed = || fs::read_to_string(writer.root().join("var/lib/printed")).unwrap_or_default();
@@ -40,6 +53,7 @@ fn across_outage([other, writer, switch]: [&Machine; 3], name: &str, meanwhile: 
     port("down");
     wait_for("the fence", || fences() > before);
     other.expect(&["sh", "-ec", &format!("cd /kos/mem; {meanwhile}")]);
+    before_return();
     port("up");
     writer.expect(&["touch", "/var/lib/continue"]);
     wait_for("the writer's end", || printed().matches('\n').count() > 1);
@@ -69,6 +83,75 @@ fn fenced_mount_loses_only_what_another_client_took_and_reports_it() {
     // The lock may protect any file, so its former holder changes none.
     assert_eq!(across_outage(all, "locked", "flock -w 20 locked.lock true"), "EIO EIO EIO\n");
     assert_eq!(other.read("locked"), b"");
+}
+
+#[test]
+fn buffered_writes_of_a_fenced_mount_survive_a_change_of_leader() {
+    let (machines, switch) = cluster(3);
+    let (other, writer) = (&machines[0], &machines[1]);
+    let all = [other, writer, &switch];
+    let leaders = || other.expect(&["cat", "/kos/sys/events"]).matches(" lead ").count();
+    let restart = |machine: &Machine| {
+        let before = leaders();
+        machine.kos(&["upgrade"]);
+        wait_for("a new leader", || leaders() > before);
+    };
+    let change_leader = || restart(if other.leads() { other } else { &machines[2] });
+
+    assert_eq!(
+        across_outage_and(all, "kept-unlocked", "chmod 600 kept-unlocked", change_leader),
+        "ok ok ok\n"
+    );
+    assert_eq!(other.read("kept-unlocked"), b"before,after");
+    wait_for("three replicas", || machines.iter().all(|machine| machine.copies() == 3));
+    let taken = across_outage_and(all, "taken-unlocked", "printf theirs, >taken-unlocked", change_leader);
+    assert_eq!((taken.as_str(), other.read("taken-unlocked")), ("ok EIO ok\n", b"theirs,after".to_vec()));
+}
+
+/// Four threads change names and attributes until `/var/lib/stop` exists. Every step fails if the one before it was skipped or
+/// applied twice.
+const CHANGES: &str = "
+import os, threading
+def fail(failure):
+    threading.__excepthook__(failure)
+    os._exit(1)
+threading.excepthook = fail
+def change(number):
+    os.mkdir(dir := f'/kos/mem/{number}')
+    while not os.path.exists('/var/lib/stop'):
+        os.close(os.open(dir + '/made', os.O_CREAT | os.O_EXCL))
+        os.close(os.open(dir + '/made', os.O_RDONLY))
+        os.close(os.open(dir + '/made', os.O_WRONLY))
+        os.truncate(dir + '/made', 9)
+        os.setxattr(dir + '/made', 'user.once', b'1', os.XATTR_CREATE)
+        os.link(dir + '/made', dir + '/linked')
+        os.rename(dir + '/made', dir + '/moved')
+        os.mkdir(dir + '/below')
+        os.unlink(dir + '/moved')
+        os.unlink(dir + '/linked')
+        os.rmdir(dir + '/below')
+for number in range(4):
+    threading.Thread(target=change, args=[number]).start()
+";
+
+#[test]
+fn changes_in_flight_at_a_fence_are_applied_exactly_once() {
+    let (machines, switch) = cluster(3);
+    let (other, writer) = (&machines[0], &machines[1]);
+    let fences = || other.expect(&["cat", "/kos/sys/events"]).matches(" fenced ").count();
+    let changed = || other.run(&["stat", "-c", "%y", "/kos/mem/3"]).1;
+    thread::scope(|scope| {
+        let changes = scope.spawn(|| writer.expect(&["python3", "-c", CHANGES]));
+        for _ in 0..3 {
+            let (before, last) = (fences(), changed());
+            wait_for("progress", || changed() != last || changes.is_finished());
+            switch.expect(&["ip", "link", "set", "port2", "down"]);
+            wait_for("the fence", || fences() > before);
+            switch.expect(&["ip", "link", "set", "port2", "up"]);
+        }
+        fs::write(writer.root().join("var/lib/stop"), b"").expect("the stop file");
+    });
+    assert_eq!(other.expect(&["find", "/kos/mem", "-mindepth", "2"]), "");
 }
 
 #[test]

@@ -1,0 +1,68 @@
+//! Records which files changed after a session was fenced, so that any leader can decide whether the fenced mount may still commit
+//! its buffered writes.
+//!
+//! A fence starts a *tracking period* of [`RECLAIM_SECS`], or extends the current one. During that period, each command that changes
+//! a file's bytes or size stores its sequence number as the file's *content version*. Outside it, commands store nothing extra.
+//!
+//! The period is part of the state record. Release 0.1.0 rewrites that record without it, so a leader that does not store content
+//! versions also ends the period, and no later leader trusts an incomplete record.
+
+use kos_types::{Ino, Op, Result, Seq, SessionId};
+
+use crate::record::{Reader, Tracking};
+use crate::txn::Txn;
+use crate::{Tables, keys, read};
+
+/// Seconds for which a fenced session can reclaim its buffered writes and locks.
+pub const RECLAIM_SECS: u32 = 3600;
+/// Expired fence records that one new fence removes. Any number above one keeps the table bounded.
+const REMOVED_MAX: usize = 16;
+
+/// The file whose bytes or size an operation changes. Compaction only moves bytes, and changes of other attributes do not matter
+/// to buffered writes.
+const fn contents_changed_by(op: &Op) -> Option<Ino> {
+    match op {
+        Op::Commit { ino, .. } | Op::Punch { ino, .. } | Op::Clone { to: ino, .. } => Some(*ino),
+        Op::SetAttr { ino, set } if set.size.is_some() => Some(*ino),
+        _ => None,
+    }
+}
+
+/// Records a session's first fence.
+pub(crate) fn record_fence<T: Tables>(txn: &mut Txn<'_, T>, session: SessionId) -> Result<()> {
+    let (first, end) = (keys::fence(SessionId(0)), keys::fence(SessionId(u64::MAX)));
+    for (key, value) in txn.tables.scan(&first, &end, REMOVED_MAX)? {
+        if Tracking::read(&mut Reader(&value))?.until <= txn.now.secs {
+            txn.tables.delete(key);
+        }
+    }
+    let fence = Tracking { since: txn.seq(), until: txn.now.secs.saturating_add(RECLAIM_SECS.into()) };
+    txn.tables.put(keys::fence(session), fence.encode().to_vec());
+    let period = txn.state.tracking.get_or_insert(fence);
+    period.until = period.until.max(fence.until);
+    Ok(())
+}
+
+/// Stores the content version of the file that a successful operation changed, and ends the tracking period when it is over.
+pub(crate) fn record_change<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) {
+    let now = txn.now.secs;
+    txn.state.tracking.take_if(|period| period.until <= now);
+    if let Some(ino) = contents_changed_by(op).filter(|_| txn.state.tracking.is_some()) {
+        let version = txn.seq().0.to_le_bytes().to_vec();
+        txn.tables.put(keys::content_version(ino), version);
+    }
+}
+
+/// Whether the file's contents are certain to be the same as when the session was fenced.
+///
+/// # Errors
+/// `Io` when the tables cannot be read.
+pub fn is_unchanged_since<T: Tables>(tables: &T, fenced: SessionId, ino: Ino) -> Result<bool> {
+    let Some(fence) = tables.get(&keys::fence(fenced))? else { return Ok(false) };
+    let fenced_at = Tracking::read(&mut Reader(&fence))?.since;
+    let version = tables.get(&keys::content_version(ino))?;
+    let version = version.map_or(Ok(0), |bytes| Reader(&bytes).u64()).map(Seq)?;
+    // Read last: if the period ended before the version was read, a change may be missing from it.
+    let is_tracked = read::state(tables)?.tracking.is_some_and(|period| period.since <= fenced_at);
+    Ok(is_tracked && version < fenced_at)
+}
