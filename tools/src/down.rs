@@ -238,9 +238,6 @@ fn unmount_dead(dir: &Path) -> Outcome<bool> {
     Err(failed(io::Error::other("too many mounts are stacked on this directory")))
 }
 
-/// What the daemon mounts its memory tier as.
-const RAM_SOURCE: &str = "kosfs-ram";
-
 /// Empties all directories of a stopped node. Everything is checked before anything is deleted.
 fn wipe_all(node: &State, given: &[State]) -> Outcome<()> {
     let failed = |error: io::Error| Failure::at("wipe", &node.path, &error);
@@ -286,10 +283,8 @@ fn wipe_all(node: &State, given: &[State]) -> Outcome<()> {
 
 /// Unmounts the memory tier that a killed daemon left behind.
 pub(crate) fn give_memory_back(state: &State) -> Outcome<()> {
-    let table =
-        mounts::table().map_err(|error| Failure::new(format!("cannot read the table of mounts: {error}")))?;
-    let ram = state.path.join("ram");
-    if table.iter().any(|mount| mount.point == ram && mount.source == RAM_SOURCE) {
+    if crate::memory_tier::is_mounted(state)? {
+        let ram = state.path.join("ram");
         // Programs may still read sealed files in place: their memory goes when they let go of it.
         rustix::mount::unmount(&ram, rustix::mount::UnmountFlags::DETACH)
             .map_err(|errno| Failure::at("unmount", &ram, &errno.into()))?;

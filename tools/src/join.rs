@@ -14,13 +14,13 @@ use crate::disks;
 use crate::failure_timeout;
 use crate::gpu_memory;
 use crate::ground;
+use crate::memory_tier;
 use crate::mounts;
 use crate::nodes;
 use crate::rack;
 use crate::recover;
 use crate::rejoin::{self, ELSEWHERE};
 use crate::state::{Condition, State};
-use crate::up;
 use clap::CommandFactory;
 use clap::error::ErrorKind;
 use kos_rpc::site::{self, JOINED};
@@ -109,12 +109,12 @@ fn join_cluster(args: &cli::Join) -> Outcome {
         )));
     }
     let mount = mount_dir(args.mount.as_deref())?;
-    let tier_ram = up::tier_ram(args.tier_ram)?;
     disks::look(std::iter::once(&state), state.condition()? != Condition::Ours)?;
     state.create()?;
     let _lock = state.lock()?;
     rack::put(&state, args.rack.as_deref())?;
     failure_timeout::put(&state, args.failure_timeout)?;
+    let tier_ram = memory_tier::size(&state, &[], args.tier_ram)?;
     let joined = join(&host, token, &state.path, !args.only_mount);
     let (node, seen_as) = joined.map_err(|error| Failure::new(format!("cannot join {host}: {error}")))?;
     let addr = node.map(|_| address::free(args.listen, seen_as.ip())).transpose()?;
@@ -126,7 +126,7 @@ fn join_cluster(args: &cli::Join) -> Outcome {
 /// This machine had the first node, and another one, which is there, has taken its place.
 fn again(state: &State, host: &str, args: &cli::Join) -> Outcome {
     let dir = state.path.display();
-    let (mount, tier_ram) = (mount_dir(args.mount.as_deref())?, up::tier_ram(args.tier_ram)?);
+    let mount = mount_dir(args.mount.as_deref())?;
     let _lock = state.lock()?;
     if Daemon::find(state)?.is_some() {
         return Err(Failure::new(format!(
@@ -141,7 +141,7 @@ fn again(state: &State, host: &str, args: &cli::Join) -> Outcome {
         )));
     }
     nodes::stop(nodes::here(state)?)?;
-    rejoin::at(state, &mount, &resolve(host)?)?.start(state, tier_ram)
+    rejoin::at(state, &mount, &resolve(host)?)?.start(state, memory_tier::size(state, &[], args.tier_ram)?)
 }
 
 /// An address of each `HOST:PORT,…` that has one.
@@ -251,7 +251,7 @@ impl Joined {
 
     /// `kos up` on such a machine.
     pub(crate) fn up(self, state: &State, tier_ram: Option<u64>) -> Outcome {
-        self.at_own_address(state)?.start(state, up::tier_ram(tier_ram)?)
+        self.at_own_address(state)?.start(state, memory_tier::size(state, &[], tier_ram)?)
     }
 
     /// The first machine has another address, `HOST:PORT`.
@@ -411,7 +411,7 @@ impl Joined {
 
     /// Have its node run.
     pub(crate) fn start_node(&self, state: &State) -> Outcome<()> {
-        nodes::start(self.node(state), up::tier_ram(None)?)
+        nodes::start(self.node(state), memory_tier::size(state, &[], None)?)
     }
 
     /// Have it end.

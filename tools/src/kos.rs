@@ -30,6 +30,7 @@ mod info;
 mod init;
 mod jobs;
 mod join;
+mod memory_tier;
 mod mount_servers;
 mod mounts;
 mod near;

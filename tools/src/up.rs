@@ -11,6 +11,7 @@ use crate::failure_timeout;
 use crate::gpu_memory;
 use crate::ground;
 use crate::join::Joined;
+use crate::memory_tier;
 use crate::mounts;
 use crate::nodes;
 use crate::notify::{self, Patience};
@@ -49,7 +50,7 @@ pub(crate) fn run(args: &cli::Up) -> Outcome {
     if notify::socket().is_some()
         && let Some(joined) = Joined::of(&node)?
     {
-        return joined.keep(&node, args.tier_ram);
+        return joined.keep(&node);
     }
     // The node runs all the same: whoever waits for the news will say that it did not come.
     if let Err(error) = notify::ready(&node) {
@@ -96,18 +97,12 @@ fn up(args: &cli::Up) -> Outcome {
     }
     nodes::take(node, args.nodes, args.netns)?;
     let here = nodes::here(node)?;
-    let tier_ram = tier_ram(args.tier_ram)? / (1 + here.len() as u64);
+    let others: Vec<State> = here.iter().map(|(_, state)| state.clone()).collect();
+    let tier_ram = memory_tier::size(node, &others, args.tier_ram)?;
     if let Some(daemon) = daemon {
         let asked = args.mount.is_some().then_some(mount.as_path());
         if let Some(exit) = already_running(node, &daemon, asked)? {
             nodes::start(here, tier_ram)?;
-            let has = daemon::option(daemon.pid, "--tier-ram").and_then(|bytes| bytes.parse::<u64>().ok());
-            if let Some(has) = has.filter(|&has| args.tier_ram.is_some() && has != tier_ram) {
-                say(format_args!(
-                    "the memory tier stays at {} MiB; to change it, run kos down, then kos up --tier-ram SIZE",
-                    has >> 20
-                ));
-            }
             if args.agents > 0 {
                 say(format_args!(
                     "the number of agents is unchanged; to change it, run kos down, then kos up --agents N"
@@ -399,58 +394,6 @@ pub(crate) fn answers(node: &State, run: &Run) -> io::Result<Option<PathBuf>> {
     Ok((is_there && probe::statfs(&dir, PROBE_LIMIT)? == Answer::Fuse).then_some(dir))
 }
 
-/// What `--tier-ram` says, with a word about sizes that nobody means; else a quarter of the available memory.
-pub(crate) fn tier_ram(asked: Option<u64>) -> Outcome<u64> {
-    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let limit = group_limit().unwrap_or(u64::MAX);
-    if let Some(bytes) = asked {
-        if let Some(remark) = odd_size(bytes, memory(&meminfo, "MemTotal:").map(|total| total.min(limit))) {
-            cli::complain(remark);
-        }
-        if bytes > 0 && !rustix::process::geteuid().is_root() {
-            cli::complain(
-                "--tier-ram: only a node that runs as root has a memory tier; all data is stored on disk",
-            );
-        }
-        return Ok(bytes);
-    }
-    let available = memory(&meminfo, "MemAvailable:");
-    available
-        .map(|bytes| bytes.min(limit) / 4)
-        .ok_or_else(|| Failure::new("cannot determine the available memory; give --tier-ram SIZE"))
-}
-
-/// What a container may have, or a control group of the machine.
-fn group_limit() -> Option<u64> {
-    const GROUPS: &str = "/sys/fs/cgroup";
-    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-    let own = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    let own = Path::new(GROUPS).join(own);
-    let above = own.ancestors().take_while(|group| group.starts_with(GROUPS));
-    let limit = |group: &Path| std::fs::read_to_string(group.join("memory.max")).ok()?.trim().parse().ok();
-    above.filter_map(limit).min()
-}
-
-fn odd_size(bytes: u64, total: Option<u64>) -> Option<String> {
-    match total {
-        _ if (1..1 << 20).contains(&bytes) => Some(format!(
-            "--tier-ram: {bytes} bytes is too small to hold data; for {bytes} MiB, write {bytes}M"
-        )),
-        Some(total) if bytes > total => Some(format!(
-            "--tier-ram: {} MiB is more than the {} MiB of RAM in this machine",
-            bytes >> 20,
-            total >> 20
-        )),
-        _ => None,
-    }
-}
-
-fn memory(meminfo: &str, key: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix(key))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    kib.checked_mul(1024)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -491,26 +434,5 @@ mod tests {
         assert!(refused(&["/a", "/b", "/a/c"], "/kos"));
         assert!(refused(&["/kos/state"], "/kos"));
         assert!(refused(&["/srv"], "/srv/mnt"));
-    }
-
-    #[test]
-    fn available_memory_is_read_in_bytes() {
-        assert_eq!(
-            memory("MemTotal:  10 kB\nMemAvailable:    4096 kB\n", "MemAvailable:"),
-            Some(4096 * 1024)
-        );
-        assert_eq!(memory("MemTotal:  10 kB\n", "MemAvailable:"), None);
-        assert_eq!(memory("MemAvailable: many kB\n", "MemAvailable:"), None);
-    }
-
-    #[test]
-    fn sizes_that_nobody_means_are_remarked() {
-        let said = |bytes| odd_size(bytes, Some(8 << 30)).unwrap_or_default();
-        assert_eq!(said(512), "--tier-ram: 512 bytes is too small to hold data; for 512 MiB, write 512M");
-        assert_eq!(
-            said(100 << 30),
-            "--tier-ram: 102400 MiB is more than the 8192 MiB of RAM in this machine"
-        );
-        assert_eq!([0, 1 << 20, 8 << 30].map(said), [""; 3]);
     }
 }

@@ -208,7 +208,7 @@ impl View {
 
     fn space(&self) -> Result<Space> {
         let SpaceUsage { bytes_total, bytes_free, .. } = self.node.usage()?;
-        let (ram_bytes_used, ram_bytes_total) = self.node.ram_usage()?;
+        let (ram_bytes_used, ram_bytes_total) = self.node.pool_ram_usage()?;
         Ok(Space { bytes_total, bytes_free, ram_bytes_total, ram_bytes_used })
     }
 
@@ -285,7 +285,7 @@ impl View {
             );
         }
         if !redundancy.is_full() {
-            why.push(format!("{redundancy}; they are rebuilt in the background"));
+            why.push(format!("{redundancy}; kosfs repairs them while enough nodes are up"));
         }
         match self.node.bytes_free() {
             Ok(free) if free >= FULL_BYTES => {}
@@ -337,11 +337,7 @@ impl View {
     fn usage(&self) -> Result<String> {
         let usage = self.node.usage()?;
         let used = usage.bytes_total - usage.bytes_free;
-        let others = self.node.others().into_iter().filter(|other| other.answers);
-        let (ram_used, ram_total) = others
-            .fold(self.node.ram_usage()?, |(used, total), Other { status, .. }| {
-                (used + status.ram_used, total + status.ram_total)
-            });
+        let (ram_used, ram_total) = self.node.pool_ram_usage()?;
         let mut text = format!(
             "bytes_total {}\nbytes_used {used}\nbytes_free {}\ninodes_used {}\n\
              ram_bytes_total {ram_total}\nram_bytes_used {ram_used}\n",

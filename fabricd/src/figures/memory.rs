@@ -88,9 +88,7 @@ pub(super) fn table(node: &NodeState, stored: &Stored) -> Result<String> {
         row(&usage.name, here(usage.bytes_max), None, &|other| other == *share);
     }
     row("other", None, None, &|other| shares.iter().all(|(share, _)| *share != other));
-    let others = tiers.nodes.all().iter().filter(|other| other.answers()).map(|other| other.status());
-    let (used, total) = others
-        .fold(tiers.ram_usage()?, |(used, total), other| (used + other.ram_used, total + other.ram_total));
+    let (used, total) = tiers.pool_ram_usage()?;
     row("all", Some(total), Some(used), &|_| true);
     Ok(table.text())
 }

@@ -26,7 +26,13 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("spiller", move |stop| {
         let mut said = None;
         let mut pause = PERIOD;
+        let mut size = None;
         while stop.sleep(pause) {
+            // Shares can be percentages of the tier, which `kos up --tier-ram` resizes.
+            let now = node.stripes.tiers().ram_usage().ok().map(|(_, total)| total);
+            if std::mem::replace(&mut size, now) != now {
+                node.share_memory();
+            }
             pause = match round(&node, stop, &mut said) {
                 Ok(()) => PERIOD,
                 Err(e) => {

@@ -341,6 +341,14 @@ impl Node {
         self.state.stripes.tiers().ram_usage()
     }
 
+    /// Bytes used and total bytes of the memory tiers of all nodes that answer.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn pool_ram_usage(&self) -> Result<(u64, u64)> {
+        self.state.stripes.tiers().pool_ram_usage()
+    }
+
     /// What the shares of the memory tier have and may have.
     #[must_use]
     pub fn shares(&self) -> Vec<ShareUsage> {

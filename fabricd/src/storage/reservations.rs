@@ -218,9 +218,9 @@ impl State {
             Some((when, disk, memory)) if when.elapsed() < age => (disk, memory),
             _ => {
                 let disk = tiers.usage()?.bytes_free;
-                let (used, total) = tiers.ram_usage()?;
-                self.free = Some((Instant::now(), disk, total - used));
-                (disk, total - used)
+                let memory = tiers.ram_for_stripes()?;
+                self.free = Some((Instant::now(), disk, memory));
+                (disk, memory)
             }
         };
         let (wanted_disk, wanted_memory) = match tier {

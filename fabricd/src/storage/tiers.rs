@@ -369,7 +369,25 @@ impl Tiers {
         Ok((usage.bytes_total - usage.bytes_free, usage.bytes_total))
     }
 
-    /// The same of a share, and without one of the whole tier.
+    /// The same summed over this node and all others that answer.
+    pub(crate) fn pool_ram_usage(&self) -> Result<(u64, u64)> {
+        let others = self.nodes.all().iter().filter(|node| node.answers()).map(|node| node.status());
+        Ok(others
+            .fold(self.ram_usage()?, |(used, total), other| (used + other.ram_used, total + other.ram_total)))
+    }
+
+    /// Coded bytes that new stripes can still put into memory. A cluster's leader has no tier of its own, and spreads each stripe
+    /// evenly over the nodes, so the fullest tier decides.
+    pub(crate) fn ram_for_stripes(&self) -> Result<u64> {
+        if !self.nodes.only_others() {
+            return self.ram_free();
+        }
+        let nodes = self.nodes.all().iter().filter(|node| node.takes_shards()).map(|node| node.status());
+        let free: Vec<u64> = nodes.map(|node| node.ram_total.saturating_sub(node.ram_used)).collect();
+        Ok(free.iter().min().map_or(0, |least| least.saturating_mul(free.len() as u64)))
+    }
+
+    /// Bytes used and bytes there are of a share, and without one of the whole tier.
     pub(crate) fn usage_of(&self, share: Share) -> Result<(u64, u64)> {
         if share == Share::NONE { self.ram_usage() } else { Ok(self.shares.usage(share)) }
     }

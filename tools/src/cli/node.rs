@@ -29,8 +29,8 @@ pub(crate) struct Up {
     pub(crate) mount: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) place: Place,
-    /// RAM to use for file data (the memory tier), such as 512M or 2G. All nodes on this machine share this amount
-    /// [default: a quarter of the available memory]
+    /// RAM to use for file data (the memory tier), such as 512M or 2G. All nodes on this machine share this amount.
+    /// The size is remembered, and a running node is resized [default: a quarter of the available memory]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(crate) tier_ram: Option<u64>,
     /// Memory to reserve on each GPU for caching sealed (immutable) files, such as 40G
@@ -97,7 +97,8 @@ pub(crate) struct Join {
     pub(crate) mount: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) place: Place,
-    /// RAM to use for file data on this machine (the memory tier), such as 512M or 2G [default: a quarter of the available memory]
+    /// RAM to use for file data on this machine (the memory tier), such as 512M or 2G. The size is remembered
+    /// [default: a quarter of the available memory]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(crate) tier_ram: Option<u64>,
     /// Name of this machine's rack. With three or more racks, kosfs places data and metadata so that they survive the

@@ -51,10 +51,10 @@ impl Joined {
     }
 
     /// Stay until somebody unmounts it.
-    pub(crate) fn keep(&self, state: &State, tier_ram: Option<u64>) -> Outcome {
+    pub(crate) fn keep(&self, state: &State) -> Outcome {
         tell("READY=1");
         while self.is_mounted()? {
-            if let Err(failure) = self.mend(state, tier_ram) {
+            if let Err(failure) = self.mend(state) {
                 if !self.is_mounted()? {
                     return Err(failure);
                 }
@@ -82,7 +82,7 @@ impl Joined {
         Ok(())
     }
 
-    fn mend(&self, state: &State, tier_ram: Option<u64>) -> Outcome<()> {
+    fn mend(&self, state: &State) -> Outcome<()> {
         if self.is_whole(state)? {
             return Ok(());
         }
@@ -91,7 +91,7 @@ impl Joined {
         if !self.is_mounted()? || self.is_whole(state)? {
             return Ok(());
         }
-        Self::of(state)?.map_or(Ok(()), |joined| joined.up(state, tier_ram).map(drop))
+        Self::of(state)?.map_or(Ok(()), |joined| joined.up(state, None).map(drop))
     }
 
     /// Whether all runs that belongs to this machine. A mount whose first machine is away only waits.

@@ -9,6 +9,7 @@ mod handover;
 mod jobs;
 mod joining;
 mod membership;
+mod memory;
 mod near;
 mod outages;
 mod power_cut;

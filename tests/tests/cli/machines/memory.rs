@@ -1,0 +1,58 @@
+//! The memory tier of a cluster: its size, and files that are pinned in it.
+
+use kos_tests::{Rng, wait_for};
+
+use super::{Machine, cluster};
+
+const MIB: u64 = 1 << 20;
+
+fn usage(machine: &Machine, key: &str) -> u64 {
+    machine.status()["usage"][key].as_u64().expect("a number")
+}
+
+#[test]
+fn pinned_files_stay_in_memory_until_it_is_full() {
+    let (machines, _switch) = cluster(3);
+    let (leader, writer) = (&machines[0], &machines[1]);
+    wait_for("three tiers", || usage(leader, "ram_bytes_total") == 3 * 64 * MIB);
+    writer.expect(&["mkdir", "/kos/mem/pinned", "/kos/mem/other"]);
+    writer.kos(&["set", "/kos/mem/pinned", "durability=memory", "pin=ram"]);
+    writer.kos(&["set", "/kos/mem/other", "durability=memory"]);
+    let data = Rng::new(5).bytes(8 << 20);
+    writer.write("pinned/file", &data);
+    wait_for("its shards", || usage(leader, "ram_bytes_used") >= 12 * MIB);
+
+    // Files that are not pinned move to disk to make room for each other.
+    writer.expect(&["sh", "-ec", "head -c 200M /dev/urandom >/kos/mem/other/large; rm /kos/mem/other/large"]);
+    let is_on_disk = |machine: &Machine| {
+        machine
+            .run(&["sh", "-c", "du -sm /var/lib/kosfs/ram | cut -f1"])
+            .1
+            .trim()
+            .parse::<u64>()
+            .expect("MiB")
+            < 4
+    };
+    assert!(!machines.iter().any(is_on_disk));
+    assert!(machines[2].read("pinned/file") == data);
+
+    let (code, said) = writer.run(&["sh", "-c", "head -c 200M /dev/urandom 2>&1 >/kos/mem/pinned/large"]);
+    assert!(code == Some(1) && said.contains("No space left on device"), "{code:?}: {said}");
+}
+
+#[test]
+fn a_machine_remembers_the_size_of_its_tier_and_resizes_it() {
+    let (machines, _switch) = cluster(3);
+    let (leader, member) = (&machines[0], &machines[1]);
+    let await_total = |mib| wait_for("the tiers", || usage(leader, "ram_bytes_total") == mib * MIB);
+    member.reboot();
+    member.kos(&["up"]);
+    await_total(3 * 64);
+    assert!(member.kos(&["up", "--tier-ram", "96M"]).contains("from 64 MiB to 96 MiB"));
+    await_total(2 * 64 + 96);
+    assert!(member.kos(&["up", "--tier-ram", "0"]).contains("stays at 96 MiB"));
+    member.kos(&["down"]);
+    member.kos(&["up"]);
+    wait_for("the member", || leader.status()["nodes_up"] == 3);
+    await_total(2 * 64);
+}
