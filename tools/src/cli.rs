@@ -52,7 +52,7 @@ pub(crate) enum Command {
     ///
     /// A cluster elects a new leader automatically as long as it has a quorum, a majority of its metadata replicas. Use
     /// this command when so many machines are lost that no quorum is left, and only if you know that those machines are
-    /// not running. Data that was stored only on those machines is lost.
+    /// not running. Data that was stored only on those machines is missing afterwards.
     Recover(Recover),
     /// Permanently remove a machine from the cluster
     ///

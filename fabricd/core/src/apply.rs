@@ -97,7 +97,7 @@ fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
         Op::OpenSession | Op::EndSession { .. } | Op::ForgetSession { .. } | Op::FenceSession { .. } => {
             session::run(txn, op)
         }
-        Op::Retired => Err(Error::new(Kind::Unsupported, "this operation no longer exists")),
+        Op::Fence { .. } => Err(Error::new(Kind::Unsupported, "this operation no longer exists")),
         Op::TakeSnapshot { name } => history::take(txn, name).map(Reply::Snapshot),
         Op::DropSnapshot { name } => history::discard(txn, name).map(|()| Reply::Done),
         Op::TakeDueSnapshot => automatic::take(txn),

@@ -1,6 +1,6 @@
 //! Snapshots, and the history: the records that they hold, kept when they are overwritten.
 //!
-//! A versioned record begins with the sequence number of the commit it was born in. Overwriting or
+//! A versioned record begins with the sequence number of the command that created it. Overwriting or
 //! deleting one while a snapshot lies between its birth and now moves it to `H|key|death`.
 
 use alloc::vec::Vec;

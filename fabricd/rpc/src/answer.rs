@@ -4,7 +4,7 @@ use std::fs::File;
 
 use kos_types::fabric::{Changed, Copies as _, Files as _, Jobs as _, Locks as _, Stripes as _};
 use kos_types::limits::LIST_ENTRIES_MAX;
-use kos_types::{Access, Error, Fabric as _, Ino, Kind, Reply, Result};
+use kos_types::{Access, Error, Fabric as _, Ino, Kind, Reply, Result, StripeId};
 
 use crate::host::{Host, Numbered};
 use crate::limits::{DATA_BYTES_MAX, FRAME_DEADLINE};
@@ -43,15 +43,7 @@ pub(crate) fn answer<H: Host>(
             Answer::Done
         }
         Request::FindStripe(stripe) => Answer::Scattered(session.find_stripe(stripe)?),
-        Request::ReadStripe { stripe, at, len } => {
-            let len = len as usize;
-            if len > DATA_BYTES_MAX {
-                return Err(Error::new(Kind::Invalid, "read: longer than a stripe"));
-            }
-            data.resize(len, 0);
-            session.read_stripe(stripe, at, data)?;
-            Answer::Data
-        }
+        Request::ReadStripe { stripe, at, len } => read_stripe(session, stripe, (at, len as usize), data)?,
         Request::Reserve { ino, bytes, grows } => {
             session.reserve(ino, bytes, grows).map(|()| Answer::Done)?
         }
@@ -121,6 +113,20 @@ pub(crate) fn answer<H: Host>(
             for_members(session, host)?.write_control(&path, &bytes).map(|()| Answer::Done)?
         }
     })
+}
+
+fn read_stripe(
+    session: &impl Numbered,
+    stripe: StripeId,
+    (at, len): (u64, usize),
+    data: &mut Vec<u8>,
+) -> Result<Answer> {
+    if len > DATA_BYTES_MAX {
+        return Err(Error::new(Kind::Invalid, "read: longer than a stripe"));
+    }
+    data.resize(len, 0);
+    session.read_stripe(stripe, at, data)?;
+    Ok(Answer::Data)
 }
 
 /// Refuses a guest: control files show the whole cluster, and command it.

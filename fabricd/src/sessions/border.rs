@@ -131,7 +131,7 @@ impl Border {
             | Op::EndSession { .. }
             | Op::ForgetSession { .. }
             | Op::FenceSession { .. }
-            | Op::Retired
+            | Op::Fence { .. }
             | Op::OpenBatch
             | Op::Collected { .. }
             | Op::Move { .. }

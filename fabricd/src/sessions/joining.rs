@@ -103,16 +103,17 @@ impl Sessions {
         // Nobody comes back with a session that just ends.
         let _no_joining = lock(&self.joining);
         self.drop_left_of_all(now)?;
-        let mut away: Vec<(Instant, SessionId)> = {
+        // Sessions that have ended or were fenced come first, so that they never displace a live one.
+        let mut away: Vec<(bool, Instant, SessionId)> = {
             let table = lock(&self.table);
             let away = table.logged.iter().filter(|(_, logged)| logged.users == 0);
-            away.map(|(&id, logged)| (if logged.ended && !logged.is_fenced { now } else { logged.until }, id))
-                .collect()
+            let until = |logged: &Logged| if logged.ended && !logged.is_fenced { now } else { logged.until };
+            away.map(|(&id, logged)| (!logged.ended && !logged.is_fenced, until(logged), id)).collect()
         };
         away.sort_unstable();
         let excess = away.len().saturating_sub(KEPT_MAX);
-        let due = away.iter().enumerate().take_while(|(nth, (until, _))| *nth < excess || *until <= now);
-        for (_, &(_, session)) in due {
+        let due = away.iter().enumerate().filter(|(nth, (_, until, _))| *nth < excess || *until <= now);
+        for (_, &(_, _, session)) in due {
             self.drop_left_of(session, now, now)?;
             if lock(&self.table).logged.get(&session).is_some_and(|logged| !logged.ended) {
                 self.node.propose(Op::EndSession { session })?;

@@ -313,8 +313,13 @@ pub enum Op {
         /// The session.
         session: SessionId,
     },
-    /// Keeps the numbers of the following operations stable on the wire. No release has sent this one. Replies `Unsupported`.
-    Retired,
+    /// Retired, and kept only for the wire format. No release has sent it. Replies `Unsupported`.
+    Fence {
+        /// Unused.
+        ino: Ino,
+        /// Unused.
+        grant: u64,
+    },
     /// Keep the regions' tree as it is now, read-only, under this name. Replies `Snapshot`;
     /// `Exists` when the name is taken, `Busy` when there are too many.
     TakeSnapshot {

@@ -544,10 +544,10 @@ impl<F: Fabric> Files<F> {
         }
     }
 
-    /// The abandoned inodes that are not dropped yet. Waits for a running [`Self::reap`], whose inodes are no longer listed.
-    pub(crate) fn abandoned(&self) -> Vec<Ino> {
-        let _not_reaping = lock(&self.reaping);
-        lock(&self.reaps).clone()
+    /// The abandoned inodes that are not dropped yet. `None` during a [`Self::reap`], whose inodes are no longer listed.
+    pub(crate) fn abandoned(&self) -> Option<Vec<Ino>> {
+        let _not_reaping = self.reaping.try_lock().ok()?;
+        Some(lock(&self.reaps).clone())
     }
 
     /// Drop what was abandoned before this call.

@@ -1,7 +1,6 @@
 //! Leaving a mount to another program, where the fabric is another process: that cannot tell a request that comes twice, so none
 //! may be half done. What the arena does not have goes along as lines of text.
 
-use std::sync::PoisonError;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -47,7 +46,8 @@ impl<F: Fabric> Fs<F> {
         drop(self.files.flush_all(None));
         let tried = self.pause.during(PAUSE_MAX, || {
             drop(self.files.flush_all(None));
-            self.what_stays().map_or_else(|| go(self.leftovers()), busy)
+            let go_on = || self.leftovers().map_or_else(|| busy("deleted files are being freed"), go);
+            self.what_stays().map_or_else(go_on, busy)
         });
         tried.unwrap_or_else(|| busy("requests are waiting for the leader or for other mounts"))
     }
@@ -66,16 +66,17 @@ impl<F: Fabric> Fs<F> {
         self.drops.are_written().then_some("a job's file is being written")
     }
 
-    fn leftovers(&self) -> String {
-        let _no_forgetting = self.forgetting.write().unwrap_or_else(PoisonError::into_inner);
+    /// The state for the next process, or `None` while an inode is being freed and would be missing from it.
+    fn leftovers(&self) -> Option<String> {
+        let _no_forgetting = self.forgetting.try_write().ok()?;
         let orphans = self.kernel_inodes.all().into_iter().filter(|&ino| self.kernel_inodes.is_orphan(ino));
         let mut lines: Vec<String> = orphans.map(|ino| format!("unnamed {}\n", ino.0)).collect();
-        lines.extend(self.files.abandoned().iter().map(|ino| format!("unnamed {}\n", ino.0)));
+        lines.extend(self.files.abandoned()?.iter().map(|ino| format!("unnamed {}\n", ino.0)));
         let outputs = self.handles.files().into_iter().filter(|&(handle, _)| self.outputs.has(handle));
         lines.extend(outputs.map(|(handle, _)| format!("output {handle}\n")));
         lines.extend(self.confined.in_words().iter().map(|job| format!("confined {job}\n")));
         lines.extend(lock(&self.files.losses).unsynced().iter().map(|ino| format!("lost {}\n", ino.0)));
-        lines.concat()
+        Some(lines.concat())
     }
 
     /// Take over what those lines say.

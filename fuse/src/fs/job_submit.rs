@@ -345,9 +345,9 @@ impl<F: Fabric> Fs<F> {
         let moved = self.drop_name(from).and_then(|()| self.replace(to.1));
         if let Err(e) = moved {
             self.withdraw(id);
-            return Err(e);
+            return Err(after_submission(e));
         }
-        self.ready(id)?;
+        self.ready(id).map_err(after_submission)?;
         Ok(true)
     }
 
@@ -383,7 +383,16 @@ impl<F: Fabric> Fs<F> {
             return Err(Error::new(Kind::Exists, "link"));
         }
         let id = self.submit(to.1, ino, &who.submitter(self.shifts_users), None)?;
-        self.ready(id)?;
-        self.attr(ino).map(Some)
+        self.ready(id).and_then(|()| self.attr(ino)).map(Some).map_err(after_submission)
+    }
+}
+
+/// A request that fails with `Fenced` is repeated. Once its job is submitted, repeating it would submit a second job.
+fn after_submission(e: Error) -> Error {
+    match e.kind() {
+        Kind::Fenced => {
+            Error::new(Kind::Io, "the mount was fenced while it submitted a job, which may still run")
+        }
+        _ => e,
     }
 }

@@ -69,7 +69,7 @@ impl Reclaims {
     /// Records that this leader has fenced a session that no leader had fenced before. Call it before any of the session's leases
     /// is granted to another client.
     pub fn fenced(&mut self, now: u64, session: SessionId) {
-        self.fenced.entry(session).or_insert(now.saturating_add(STALE_MAX));
+        self.fenced.entry(session).or_insert_with(|| now.saturating_add(STALE_MAX));
         if self.fenced.len() > SESSIONS_MAX {
             self.fenced.pop_first();
         }

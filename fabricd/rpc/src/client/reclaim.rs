@@ -55,8 +55,6 @@ impl Client {
     pub(super) fn answer_across_fence(&self, request: &Request, fenced: Claim) -> Result<Answer> {
         let not_applied = || Error::new(Kind::Fenced, "the session ended before the request took effect");
         let seq = match request {
-            // Repeating a commit of the same bytes is harmless.
-            Request::Propose { op: Op::Commit { .. }, .. } => return Err(not_applied()),
             Request::Propose { seq, .. } | Request::ProposeIn { seq, .. } => *seq,
             _ => return Err(Error::new(Kind::Invalid, "rpc: the request is not a proposal")),
         };
@@ -66,6 +64,10 @@ impl Client {
             }
             Ok(Answer::Done) => Err(not_applied()),
             Ok(answer) => Ok(answer),
+            // Buffered bytes are committed again only if nobody has changed the file. Holes have no such check.
+            Err(_) if matches!(request.op(), Some(Op::Commit { holes, .. }) if holes.is_empty()) => {
+                Err(not_applied())
+            }
             Err(e) => Err(Error::new(
                 Kind::Io,
                 format!("the session ended during the request, which may or may not have taken effect: {e}"),

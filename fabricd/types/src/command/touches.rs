@@ -143,7 +143,7 @@ impl Op {
             | Self::EndSession { .. }
             | Self::ForgetSession { .. }
             | Self::FenceSession { .. }
-            | Self::Retired
+            | Self::Fence { .. }
             | Self::Prune { .. }
             | Self::Destage { .. }
             | Self::TakeDueSnapshot

@@ -130,7 +130,7 @@ impl Spec {
             | Op::EndSession { .. }
             | Op::ForgetSession { .. }
             | Op::FenceSession { .. }
-            | Op::Retired => panic!("sessions have tests of their own"),
+            | Op::Fence { .. } => panic!("sessions have tests of their own"),
             Op::OpenBatch => {
                 self.batch += 1;
                 Ok(Reply::Batch(self.batch))
