@@ -230,7 +230,12 @@ fn damage_is_told_and_is_never_taken_for_the_file() {
     let place = Place::new();
     place.expect(&["up"], 0);
     let data = Rng::new(33).bytes(LEN);
-    place.write_synced("file", &data);
+    // Stripes that are flushed together reach each place in any order. The first one must come first in all of them.
+    let (first, rest) = data.split_at(4 << 20);
+    place.write_synced("file", first);
+    let mut file = fs::File::options().append(true).open(place.mem("file")).expect("open");
+    file.write_all(rest).and_then(|()| file.sync_all()).expect("append");
+    drop(file);
     place.write_synced("other", b"small");
     place.expect(&["down"], 0);
     // Each place has one of six shards of each stripe: what the code covers, and more of the first stripe.

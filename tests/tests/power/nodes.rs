@@ -459,24 +459,17 @@ fn a_stripe_that_was_lost_with_its_number_does_not_come_back() {
 #[test]
 fn what_a_node_kept_while_others_repaired_it_is_freed() {
     let mut nodes = Nodes::start(seed());
-    let mut attempts = 0..5;
-    let hang = loop {
-        attempts.next().expect("a stripe that lacks the node's shards");
-        nodes.write_slowly(|nodes| {
-            nodes.node.end();
-            nodes.are_away("2");
-        });
-        // The node's shards are rebuilt elsewhere, and the rebuild finishes only when the node is back.
-        let hang = nodes.first.power.hang_syncs("shards");
-        thread::sleep(Duration::from_secs(1));
-        if nodes.health().contains("1 stripes lack shards") {
-            break hang;
-        }
-        // The node was killed before it confirmed its shards, so they were written elsewhere at once, or the rebuild came first.
-        drop(hang);
-        nodes.node.start("");
-        nodes.is_whole();
-    };
+    // With the default code, the stripe would be written again as 2+2 and lack nothing.
+    rustix::fs::setxattr(nodes.first.daemon.mem(), "user.kos.ec", b"2+1", rustix::fs::XattrFlags::empty())
+        .expect("a code");
+    nodes.write_slowly(|nodes| {
+        nodes.node.end();
+        nodes.are_away("2");
+    });
+    // What it has is written elsewhere, which goes on when it is back.
+    let hang = nodes.first.power.hang_syncs("shards");
+    wait_for("the repair", || nodes.health().contains("1 stripes lack shards"));
+    thread::sleep(Duration::from_secs(1));
     nodes.node.start("");
     thread::sleep(Duration::from_secs(2));
     drop(hang);
