@@ -3,7 +3,7 @@
 use std::fs;
 use std::fs::Permissions;
 use std::io::{BufRead, BufReader, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 use std::thread;
@@ -119,6 +119,23 @@ fn submits_of_one_name_at_once_each_tell_their_own_job() {
             });
         }
     });
+    place.expect(&["down"], 0);
+}
+
+#[test]
+fn an_abandoned_submission_does_not_block_its_name() {
+    let place = started();
+    let leave = |name: &str, mode| {
+        let path = place.mount().join("jobs").join(name);
+        fs::File::options().write(true).create_new(true).mode(mode).open(path).expect("a job file")
+    };
+    let unfinished = [leave("true", 0o1644), leave("false", 0o644)];
+    thread::scope(|scope| {
+        scope.spawn(|| kos(&place, &["submit", "--", "true"], 0));
+        kos(&place, &["submit", "--", "false"], 1);
+    });
+    assert!(place.mount().join("jobs/false").exists(), "another program's file stays");
+    drop(unfinished);
     place.expect(&["down"], 0);
 }
 

@@ -10,13 +10,15 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::IntoRawFd;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// How long somebody else may take to drop a file of the same name.
 const TAKEN_MAX: Duration = Duration::from_secs(10);
+/// The sticky bit marks the files that [`submit`] writes. Other programs may take any time to write theirs.
+const SUBMISSION: u32 = 0o1000;
 const TAKEN: Duration = Duration::from_millis(5);
 /// The kernel tells of a close after it has returned: how long at most it is waited for what the job is then.
 const BEGINS_MAX: Duration = Duration::from_secs(1);
@@ -126,11 +128,25 @@ pub(crate) fn submit(tree: &Tree, path: &Path, text: &[u8], mode: u32) -> Outcom
     Ok(job)
 }
 
+/// Creates the job file, and waits while another file has its name. A submission whose mount died leaves its file behind, which
+/// would block the name for ever. Such a file is removed if it stays for the whole wait.
 fn create(path: &Path, mode: u32) -> io::Result<File> {
-    let start = Instant::now();
+    let submission =
+        || fs::metadata(path).ok().filter(|file| file.mode() & SUBMISSION != 0).map(|file| file.ino());
+    let (mut start, mut first_seen) = (Instant::now(), None);
     loop {
-        match File::options().write(true).create_new(true).mode(mode).open(path) {
-            Err(e) if e.kind() == ErrorKind::AlreadyExists && start.elapsed() < TAKEN_MAX => sleep(TAKEN),
+        match File::options().write(true).create_new(true).mode(mode | SUBMISSION).open(path) {
+            Err(e) if e.kind() == ErrorKind::AlreadyExists => {
+                let first = *first_seen.get_or_insert_with(submission);
+                if start.elapsed() < TAKEN_MAX {
+                    sleep(TAKEN);
+                } else if first.is_some() && first == submission() {
+                    kos_types::gone(fs::remove_file(path))?;
+                    (start, first_seen) = (Instant::now(), Some(None));
+                } else {
+                    return Err(e);
+                }
+            }
             other => return other,
         }
     }
