@@ -124,6 +124,13 @@ pub(crate) fn submit(tree: &Tree, path: &Path, text: &[u8], mode: u32) -> Outcom
             "names like .*, *~, *.tmp and *.part mark unfinished files; choose another name".to_owned(),
         ));
     };
+    // If this process stalled, another submission may have removed the file as abandoned, and `job` may be that submission's.
+    if last.metadata().map_err(failed)?.nlink() == 0 {
+        return Err(refused(format!(
+            "{} was removed during the submission; submit the job again",
+            dropped.display()
+        )));
+    }
     close(last).map_err(failed)?;
     Ok(job)
 }

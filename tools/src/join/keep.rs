@@ -54,7 +54,7 @@ impl Joined {
     pub(crate) fn keep(&self, state: &State) -> Outcome {
         tell("READY=1");
         while self.is_mounted()? {
-            if let Err(failure) = self.mend(state) {
+            if let Err(failure) = self.repair(state) {
                 if !self.is_mounted()? {
                     return Err(failure);
                 }
@@ -82,7 +82,7 @@ impl Joined {
         Ok(())
     }
 
-    fn mend(&self, state: &State) -> Outcome<()> {
+    fn repair(&self, state: &State) -> Outcome<()> {
         if self.is_whole(state)? {
             return Ok(());
         }
