@@ -2,7 +2,6 @@
 //!
 //! Names and numbers are those of `csi.proto` of <https://github.com/container-storage-interface/spec> (version 1; Apache License
 //! 2.0), which says what they mean. A field of a `oneof` is an `Option` here, which is the same on the wire.
-#![expect(missing_docs, reason = "the specification has them")]
 
 use std::collections::BTreeMap;
 

@@ -19,7 +19,6 @@ pub const SLOW_MAX: usize = 50;
 /// A kind of call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-#[expect(missing_docs, reason = "they are called as the system calls that they serve")]
 pub enum Call {
     Lookup,
     Getattr,

@@ -12,7 +12,6 @@ use super::record::{About, Machine, State, Token};
 /// A change of the [`super::Record`]. Times are seconds since 1970, by the clock of whoever proposes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "each field says what it is by its name, or by the record's own")]
 pub enum Entry {
     /// A machine leads since this term: the first entry that it proposes. What it did not know of is in force before this.
     Leads { term: u64, node: NodeId },
