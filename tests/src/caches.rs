@@ -1,4 +1,5 @@
-//! What the kernel caches, which is one thing for all processes of the machine.
+//! Helpers to pin or drop entries in the kernel's caches. The caches are machine-wide, so concurrent tests
+//! affect each other.
 
 use std::fs::{self, File};
 use std::os::fd::OwnedFd;
@@ -7,13 +8,15 @@ use std::path::Path;
 use rustix::fs::{Mode, OFlags, open};
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
 
-/// Until this is closed the kernel keeps the inode of a file, whoever has it forget others. The file is not opened by it.
+/// Pins a file's inode in the kernel's cache until the returned descriptor is closed, even if another test
+/// drops the caches. Uses `O_PATH`, so the filesystem sees no open.
 #[must_use]
 pub fn pinned(path: &Path) -> OwnedFd {
     open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).expect("O_PATH")
 }
 
-/// Read a file into pipes. Until these are closed the kernel reclaims none of its pages, but drops those that a mount tells it to.
+/// Pins a file's pages by splicing them into pipes. Until the pipes are closed, the kernel cannot reclaim the
+/// pages, but the mount can still invalidate them.
 #[must_use]
 pub fn pinned_pages(path: &Path) -> Vec<OwnedFd> {
     const PIPE_BYTES: usize = 1 << 20;
@@ -27,7 +30,7 @@ pub fn pinned_pages(path: &Path) -> Vec<OwnedFd> {
     std::iter::from_fn(fill).collect()
 }
 
-/// Have the kernel forget names and inodes that nobody uses. A mount's inodes go with their pages.
+/// Makes the kernel drop unused dentries and inodes. Evicting a FUSE inode also drops its cached pages.
 pub fn forget_unused() {
     fs::write("/proc/sys/vm/drop_caches", "2").expect("drop caches");
 }

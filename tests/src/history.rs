@@ -1,4 +1,5 @@
-//! What several programs store into numbers of a file and read there, and whether all of it can have happened one by one.
+//! A linearizability checker. Concurrent clients read and write 64-bit registers in one file, and the
+//! recorded history must be equivalent to some sequential order.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -11,15 +12,15 @@ use kos_types::lock;
 
 use crate::Rng;
 
-/// Numbers in the file, each in a page of its own.
+/// Number of registers in the file. Each register is in its own page.
 const NUMBERS: u64 = 4;
-/// Its length.
+/// Required length of the test file.
 pub const BYTES: usize = 4096 * NUMBERS as usize;
 
-/// It ends after so long in any case.
+/// Time after which the workload stops even if it was not told to.
 const TIME_MAX: Duration = Duration::from_mins(3);
 
-/// One that was answered.
+/// A completed read or write, with its start and end times.
 #[derive(Debug, Clone, Copy)]
 struct Call {
     writes: bool,
@@ -27,7 +28,7 @@ struct Call {
     ended: Instant,
 }
 
-/// All of them, by the number in the file and by what was written or read.
+/// All completed reads and writes, grouped by register and by the value read or written.
 #[derive(Debug, Default)]
 pub struct History {
     last: AtomicU64,
@@ -35,13 +36,15 @@ pub struct History {
 }
 
 impl History {
-    /// Write and read a file that began as zeros, until all is over. Each value is written once.
+    /// Performs and records random reads and writes until `is_over` is set. The file must initially be all
+    /// zeros. Every write uses a unique value.
     ///
     /// # Panics
-    /// When a call fails.
+    ///
+    /// If a read or write fails.
     pub fn add(&self, file: &File, mut rng: Rng, is_over: &AtomicBool) {
         let start = Instant::now();
-        // A test that fails does not say that it is over.
+        // The time limit is needed because a test that panics never sets the stop flag.
         while !is_over.load(Ordering::Relaxed) && start.elapsed() < TIME_MAX {
             let (number, writes) = (rng.below(NUMBERS), rng.below(2) == 0);
             let (at, begun) = (number * 4096, Instant::now());
@@ -59,13 +62,15 @@ impl History {
         }
     }
 
-    /// Whether one order explains it, in which each read answers what was written last. Says how many calls that were.
+    /// Checks that the history is linearizable, and returns the number of calls checked.
     ///
-    /// Each value was in force from some moment of its write to one of its last read. Between the first end and the last
-    /// begin of these calls it was, if that is a time at all; else it was for a moment between the two.
+    /// For each value, take the earliest end and the latest start among the calls that wrote or read it. If
+    /// the earliest end comes first, the register must have held the value for that whole interval. Otherwise
+    /// it held the value at some instant between the two times. A register cannot hold two values at once.
     ///
     /// # Errors
-    /// What contradicts that.
+    ///
+    /// A description of the first violation found.
     pub fn check(&self) -> Result<usize, String> {
         let calls = lock(&self.calls);
         let (mut lasting, mut brief) = (Vec::new(), Vec::new());
@@ -79,7 +84,7 @@ impl History {
                 _ => {}
             }
             let begun = calls.iter().map(|call| call.begun).max();
-            // Nothing came before what was there from the start.
+            // The initial zero precedes every call, which `None` expresses by sorting first.
             let ended = calls.iter().map(|call| call.ended).min().filter(|_| value != 0);
             if ended < begun {
                 lasting.push((number, ended, begun, value))
@@ -108,7 +113,7 @@ impl History {
 mod tests {
     use super::*;
 
-    /// Calls on one number: what is written or read, from when to when.
+    /// Checks a history of one register. Each call is (operation, value, start time, end time).
     fn check(calls: &[(&str, u64, u64, u64)]) -> Result<usize, String> {
         let (history, start) = (History::default(), Instant::now());
         for &(what, value, begun, ended) in calls {

@@ -1,13 +1,14 @@
-//! Who imports whom: rooms whose files all import each other cannot be changed one at a time.
+//! Enforces module layering and limits import cycles, because modules that all import each other cannot be
+//! changed independently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The crates that have rooms.
+/// Source directories of the crates that are checked for import cycles.
 const CRATES: [&str; 3] = ["fabricd/src", "fabricd/core/src", "fuse/src"];
 
-/// Files of a crate that begin so must not import those that begin so.
+/// Layering rules: (source directory, path prefix of a layer, path prefixes that the layer must not import).
 const MUST_NOT_KNOW: [(&str, &str, &[&str]); 7] = [
     ("fabricd/src", "storage/", &["committer", "maintenance/", "node/", "sessions/", "jobs/"]),
     ("fabricd/src", "metadata/", &["storage/", "committer", "maintenance/", "node/", "sessions/", "jobs/"]),
@@ -22,12 +23,12 @@ const MUST_NOT_KNOW: [(&str, &str, &[&str]); 7] = [
     ("fabricd/src", "node/", &["sessions/"]),
 ];
 
-/// Files that import each other in a circle: a few of one folder may.
+/// Maximum number of files in an import cycle. Small cycles among related files are tolerated.
 const CIRCLE_MAX: usize = 7;
 
 type Module = Vec<String>;
 
-/// The modules of a crate, by their paths, each with its file.
+/// Recursively collects the modules under `at` into `found`, which maps module paths to source files.
 fn modules(root: &Path, at: &Module, found: &mut BTreeMap<Module, PathBuf>) {
     let dir = at.iter().fold(root.to_owned(), |dir, name| dir.join(name));
     for entry in fs::read_dir(&dir).expect("a folder of sources") {
@@ -45,13 +46,14 @@ fn modules(root: &Path, at: &Module, found: &mut BTreeMap<Module, PathBuf>) {
     }
 }
 
-/// Split off a name; none where there is none.
+/// Splits `text` into its leading identifier and the rest. Returns `None` if it starts with no identifier.
 fn name(text: &str) -> Option<(&str, &str)> {
     let end = text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
     (end > 0).then(|| text.split_at(end))
 }
 
-/// Every path of a tree like `a::{b, c::d}`, each below `above`; answers what follows the tree.
+/// Expands a use tree such as `a::{b, c::d}` into paths, resolved relative to `above`, and appends them to
+/// `out`. Returns the text after the tree.
 fn paths<'a>(text: &'a str, above: &Module, out: &mut Vec<Module>) -> &'a str {
     let text = text.trim_start();
     if let Some(mut rest) = text.strip_prefix('{') {
@@ -78,11 +80,11 @@ fn paths<'a>(text: &'a str, above: &Module, out: &mut Vec<Module>) -> &'a str {
         return paths(more, &path, out);
     }
     out.push(path);
-    // What it is called here does not matter.
+    // Skip an `as` alias, which does not affect dependencies.
     rest.strip_prefix(" as ").and_then(name).map_or(rest, |(_, rest)| rest)
 }
 
-/// What a file's code names of its crate, tests aside: what it uses, and what it only passes on.
+/// Returns the crate-internal paths in a file's non-test code, as `[used, re-exported]`.
 fn named(module: &Module, text: &str, all: &BTreeMap<Module, PathBuf>) -> [Vec<Module>; 2] {
     let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or(text);
     let code = code.lines().map(|line| line.split("//").next().unwrap_or(line));
@@ -102,7 +104,8 @@ fn named(module: &Module, text: &str, all: &BTreeMap<Module, PathBuf>) -> [Vec<M
     [used, passed_on]
 }
 
-/// Which file imports which, by their paths below `root`; what a file passes on is its maker's.
+/// Builds the import graph of the files under `root`. Importing a re-exported item counts as importing the
+/// file that defines it.
 fn graph(root: &Path) -> BTreeMap<String, BTreeSet<String>> {
     let mut all = BTreeMap::new();
     modules(root, &Module::new(), &mut all);
@@ -133,7 +136,7 @@ fn graph(root: &Path) -> BTreeMap<String, BTreeSet<String>> {
     named.iter().map(of).collect()
 }
 
-/// All that a file leads to.
+/// Returns all files that `from` imports, directly or transitively.
 fn reach<'a>(graph: &'a BTreeMap<String, BTreeSet<String>>, from: &'a str) -> BTreeSet<&'a str> {
     let (mut seen, mut next) = (BTreeSet::new(), vec![from]);
     while let Some(file) = next.pop() {

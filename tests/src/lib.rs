@@ -1,4 +1,13 @@
-//! A real daemon with a real mount for one test, and seeded randomness.
+//! The harness shared by the integration tests and benchmarks.
+//!
+//! `Daemon` runs a real `fabricd` process with a real FUSE mount. Each instance has its own temporary
+//! directory and is killed and unmounted on drop, so tests can run in parallel. Tests poll for conditions
+//! with `wait_for`, and take random data from `Rng`, whose seed `KOS_SEED` can reproduce.
+//!
+//! - `second` adds further mounts of a daemon, and `proxy` injects network faults between the two.
+//! - `power` simulates a disk that loses power, fails or hangs.
+//! - `history` checks linearizability.
+//! - `caches`, `seal` and `unnamed` have helpers for kernel caches, sealed files and `O_TMPFILE`.
 
 pub mod caches;
 pub mod history;
@@ -24,35 +33,36 @@ use kos_types::NodeId;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
 
-/// Far more than a start or an end takes on a busy machine.
+/// Timeout of `wait_for`. Far longer than a daemon takes to start or stop on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// A daemon with its own state and mount; killed and unmounted when dropped.
+/// A `fabricd` process with its own data directory and mount point. Killed and unmounted on drop.
 #[derive(Debug)]
 pub struct Daemon {
     root: TempDir,
     child: Option<Child>,
     ram_bytes: u64,
-    /// The process that is started is the supervisor of the one that serves.
+    /// True if `child` is a supervisor, which runs the actual daemon as its own child.
     supervised: bool,
-    /// Processes that run jobs for it.
+    /// Number of agent processes to start for running jobs.
     agents: u32,
-    /// State directories beside the first.
+    /// Additional data directories, each passed to the daemon with `--state`.
     pub further: Vec<PathBuf>,
     /// The daemon's binary.
     pub program: PathBuf,
-    /// Variables of its environment.
+    /// Extra environment variables for the daemon.
     pub env: Vec<(String, String)>,
 }
 
-/// The repository that the tests are of: as cargo says when it runs them, for a build may be used again for another copy.
+/// Returns the root of the repository under test. Prefers the path that cargo sets at run time, because a
+/// build may be reused for another checkout.
 #[must_use]
 pub fn repository() -> PathBuf {
     let tests = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
     Path::new(&tests).join("..")
 }
 
-/// Say, to stay, that a directory is a state of kosfs, as `kos up` does.
+/// Writes and syncs the marker file that identifies a kosfs data directory, as `kos up` does.
 pub fn mark_state(state: &Path) {
     let marker = File::create(state.join("kosfs-state"));
     let marked = marker.and_then(|mut file| {
@@ -63,33 +73,35 @@ pub fn mark_state(state: &Path) {
     marked.expect("marker");
 }
 
-/// A binary of this workspace, which `make build` has made.
+/// Returns the path of a workspace binary. `make build` must have built it.
 #[must_use]
 pub fn binary(name: &str) -> PathBuf {
     let own = std::env::current_exe().expect("own path");
-    // Tests are in `deps` below the binaries.
+    // Test executables are in `deps`, one level below the workspace binaries.
     let found = own.ancestors().skip(1).take(2).map(|dir| dir.join(name)).find(|path| path.exists());
     found.unwrap_or_else(|| panic!("{name} is not beside {}: run `make build` first", own.display()))
 }
 
-/// Directories that are always among the jobs.
+/// The subdirectories that always exist in a mount's `jobs` directory.
 pub const JOBS_TREE: [&str; 6] = ["by-name", "rejected", "queued", "running", "done", "failed"];
 
-/// Copy a binary of this workspace to where others may start it. By a process of its own: the new processes of other tests have our
-/// descriptors until they execute their programs, and what is open for writing cannot be executed.
+/// Copies a workspace binary to `to`, for example so that other users can run it.
+///
+/// The copy is made by `cp`. If this process opened the file for writing, children forked by concurrent tests
+/// would hold the descriptor until they exec, and running the copy could fail with `ETXTBSY`.
 pub fn copy_binary(name: &str, to: &Path) {
     let copied = Command::new("cp").arg(binary(name)).arg(to).status().expect("cp");
     assert!(copied.success(), "cp {name} {}", to.display());
 }
 
-/// The daemon with failpoints, which `KOS_FAULTS` sets: built here, as no installed binary has them.
-/// Only our own crates are compiled again.
+/// Builds the daemon with failpoints enabled and returns its path. `KOS_FAULTS` configures the failpoints,
+/// which regular binaries do not contain. Only the workspace's crates are recompiled.
 #[must_use]
 pub fn faulty_daemon() -> PathBuf {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     let build = || {
         let own = std::env::current_exe().expect("own path");
-        // TARGET/release/deps/test
+        // The test executable is in TARGET/release/deps.
         let target = own.ancestors().nth(3).expect("a target directory");
         let status = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
             .args(["build", "--quiet", "--release", "--locked", "--workspace"])
@@ -103,10 +115,11 @@ pub fn faulty_daemon() -> PathBuf {
     BUILT.get_or_init(build).clone()
 }
 
-/// Wait until two others have the metadata as the first node has it, whose state is here.
+/// Waits until the leader whose data directory is `state` has two up-to-date metadata replicas on other
+/// nodes.
 pub fn wait_for_copies(state: &Path) {
     let epochs = state.join("meta/KOSFS-EPOCHS");
-    // In the order in which they got it.
+    // Only count the voters, because they are listed in the order in which they caught up.
     let voters = || {
         let epochs: serde_json::Value = serde_json::from_slice(&fs::read(&epochs).ok()?).ok()?;
         epochs["voters"].as_array().map(Vec::len)
@@ -114,7 +127,7 @@ pub fn wait_for_copies(state: &Path) {
     wait_for("copies", || voters() == Some(3));
 }
 
-/// Wait until `done`, at most the deadline.
+/// Polls until `done` returns true. Panics after `DEADLINE`, naming `what` in the message.
 pub fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !done() {
@@ -124,13 +137,14 @@ pub fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
 }
 
 impl Daemon {
-    /// Start one on an empty state.
+    /// Starts a daemon on an empty data directory, without a memory tier.
     #[must_use]
     pub fn start() -> Self {
         Self::with_ram(0)
     }
 
-    /// Start one under a supervisor, with so many bytes of memory tier: another one goes on with its mount when it is killed.
+    /// Starts a supervised daemon with a memory tier of `ram_bytes`. If the daemon is killed, the supervisor
+    /// starts a replacement that takes over the mount.
     #[must_use]
     pub fn supervised(ram_bytes: u64) -> Self {
         let mut daemon = Self::unstarted(ram_bytes);
@@ -139,7 +153,7 @@ impl Daemon {
         daemon
     }
 
-    /// Start one under a supervisor whose jobs so many agents run, and wait for them.
+    /// Starts a supervised daemon with the given number of agents, and waits until they are all running.
     #[must_use]
     pub fn with_agents(agents: u32) -> Self {
         let mut daemon = Self::unstarted(0);
@@ -150,7 +164,7 @@ impl Daemon {
         daemon
     }
 
-    /// Its agents, in order.
+    /// Returns handles to the daemon's agents, ordered by agent number.
     #[must_use]
     pub fn agents(&self) -> Vec<Agent> {
         let host = fs::read_to_string("/proc/sys/kernel/hostname").expect("hostname");
@@ -158,12 +172,13 @@ impl Daemon {
         (1..=self.agents).map(agent).collect()
     }
 
-    /// From the next start on.
+    /// Makes the daemon run under a supervisor from its next start.
     pub const fn be_supervised(&mut self) {
         self.supervised = true;
     }
 
-    /// The process that serves, which is not [`Self::pid`] under a supervisor.
+    /// Returns the PID of the daemon that serves the mount. Under a supervisor, this differs from
+    /// [`Self::pid`].
     #[must_use]
     pub fn serving_pid(&self) -> Option<u32> {
         let text = fs::read(self.state().join("run.json")).ok()?;
@@ -171,13 +186,13 @@ impl Daemon {
         u32::try_from(run["pid"].as_u64()?).ok()
     }
 
-    /// What the supervisor has started last, whether it serves or not.
+    /// Returns the PID of the supervisor's live child, which may not be serving the mount yet.
     #[must_use]
     pub fn child_pid(&self) -> Option<u32> {
         let above = self.pid().to_string();
         let is_child = |pid: &u32| {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-            // Behind the name: the state, and the parent.
+            // In /proc/PID/stat, the command name is followed by the process state and the parent's PID.
             let mut words = stat.rsplit(") ").next().unwrap_or_default().split(' ');
             words.next().is_some_and(|state| state != "Z") && words.next() == Some(above.as_str())
         };
@@ -186,21 +201,22 @@ impl Daemon {
         names.filter_map(|name| name.parse().ok()).find(is_child)
     }
 
-    /// kill -9 of the process that serves, under a supervisor; the next one serves when this returns.
+    /// Kills a supervised daemon with SIGKILL, and waits until its replacement serves the mount.
     pub fn crash(&self) {
         let killed = self.serving_pid().expect("a daemon");
         send(killed, rustix::process::Signal::KILL);
         self.await_next(killed);
     }
 
-    /// Have the supervisor start a new daemon in place of the one that serves, which hands its mount over.
+    /// Asks the supervisor to replace the running daemon, and waits until the new daemon has taken over the
+    /// mount.
     pub fn upgrade(&self) {
         let before = self.serving_pid().expect("a daemon");
         send(self.pid(), rustix::process::Signal::HUP);
         self.await_next(before);
     }
 
-    /// The same, and it is of another program.
+    /// Like `upgrade`, but the new daemon runs the binary `program`.
     pub fn upgrade_to(&self, program: &Path) {
         fs::write(self.state().join("upgrade"), program.as_os_str().as_encoded_bytes()).expect("upgrade");
         self.upgrade();
@@ -210,7 +226,7 @@ impl Daemon {
         wait_for("the next daemon", || self.serving_pid().is_some_and(|pid| pid != before));
     }
 
-    /// Start one on a disk of so many bytes, which is a tmpfs.
+    /// Starts a daemon whose data directory is a tmpfs of size `bytes`, to simulate a small disk.
     #[must_use]
     pub fn on_disk(bytes: u64) -> Self {
         let mut daemon = Self::unstarted(0);
@@ -220,7 +236,7 @@ impl Daemon {
         daemon
     }
 
-    /// Start one on an empty state with so many bytes of memory tier.
+    /// Starts a daemon on an empty data directory, with a memory tier of `ram_bytes`.
     #[must_use]
     pub fn with_ram(ram_bytes: u64) -> Self {
         let mut daemon = Self::unstarted(ram_bytes);
@@ -228,8 +244,8 @@ impl Daemon {
         daemon
     }
 
-    /// One with a file, ended so that nothing of it is cached anywhere, and what is in the file: several stripes
-    /// of 4+2 and an end that is not whole.
+    /// Returns a stopped daemon that stores `mem/file`, along with the file's contents. Stopping ensures that
+    /// nothing is cached. The file spans two full 4+2 stripes and a partial one.
     #[must_use]
     pub fn with_file(seed: u64) -> (Self, Vec<u8>) {
         let mut daemon = Self::start();
@@ -239,7 +255,8 @@ impl Daemon {
         (daemon, data)
     }
 
-    /// The directories of one, so that something can be mounted at its state first.
+    /// Creates a daemon's directories without starting it, so that a test can first configure it or mount a
+    /// filesystem on its data directory.
     #[must_use]
     pub fn unstarted(ram_bytes: u64) -> Self {
         let root = tempfile::Builder::new().prefix("kos-test").tempdir().expect("temporary directory");
@@ -256,14 +273,16 @@ impl Daemon {
             program,
             env: Vec::new(),
         };
-        // All that holds between mounts of one machine holds over the network too.
+        // `KOS_REMOTE` runs the same tests over TCP, because remote mounts must give the same guarantees as
+        // local ones.
         if std::env::var_os("KOS_REMOTE").is_some() {
             daemon.let_machines_in();
         }
         daemon
     }
 
-    /// From its next start on other machines can mount it, who prove themselves as it does.
+    /// Makes the daemon accept network mounts from its next start. The mounts authenticate with the daemon's
+    /// own certificate.
     pub fn let_machines_in(&self) {
         let state = self.state();
         let authority = Authority::of(&state).expect("an authority");
@@ -273,34 +292,35 @@ impl Daemon {
         cluster.write(&state).expect("writes");
     }
 
-    /// Where other machines find it, if they do.
+    /// Returns the address on which the daemon accepts network mounts, if configured.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         Cluster::of(&self.state()).expect("its file").listen
     }
 
-    /// The mount directory.
+    /// Returns the mount point.
     #[must_use]
     pub fn mount(&self) -> PathBuf {
         self.root.path().join("mnt")
     }
 
-    /// The regions' tree.
+    /// Returns the mount's `mem` directory, which holds user files.
     #[must_use]
     pub fn mem(&self) -> PathBuf {
         self.mount().join("mem")
     }
 
-    /// The state directory.
+    /// Returns the daemon's primary data directory.
     #[must_use]
     pub fn state(&self) -> PathBuf {
         self.root.path().join("state")
     }
 
-    /// The process.
+    /// Returns the PID of the spawned process, which is the supervisor if there is one.
     ///
     /// # Panics
-    /// When it does not run.
+    ///
+    /// If the daemon is not running.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.as_ref().expect("running").id()
@@ -312,14 +332,15 @@ impl Daemon {
         self.state().join("ram")
     }
 
-    /// Everything the daemon said.
+    /// Returns everything that the daemon has written to stdout and stderr.
     #[must_use]
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_file()).unwrap_or_default()
     }
 
-    /// What the mount complained of. That an older kernel lacks something is none, nor that it was in use elsewhere when it ended:
-    /// tests beside this one make machines, which begin with copies of all mounts.
+    /// Returns the warnings that the FUSE layer has logged, except for two harmless kinds: missing kernel
+    /// features, and the mount being in use elsewhere at shutdown. The latter happens because concurrent
+    /// tests create mount namespaces, which start with copies of all mounts.
     #[must_use]
     pub fn complaints(&self) -> Vec<String> {
         let log = self.log();
@@ -330,7 +351,7 @@ impl Daemon {
         log.lines().filter(is_one).map(str::to_owned).collect()
     }
 
-    /// A number of sys/metrics.
+    /// Returns the value of the metric `name` from `sys/metrics`.
     #[must_use]
     pub fn metric(&self, name: &str) -> u64 {
         let text = fs::read_to_string(self.mount().join("sys/metrics")).expect("metrics");
@@ -345,21 +366,22 @@ impl Daemon {
         }
     }
 
-    /// On the state's disk, where it is in earnest, only when that is one of its own: tests clear
-    /// states away.
+    /// Returns the path of the daemon's log. If the data directory is a separate filesystem, the log is
+    /// stored there, as in production. Otherwise it is stored outside, because some tests delete the data
+    /// directory.
     fn log_file(&self) -> PathBuf {
         let dir = if is_mounted(&self.state()) { self.state() } else { self.root.path().to_path_buf() };
         dir.join("log.txt")
     }
 
-    /// Segment files of one place.
+    /// Returns the segment files in the shard directory with the given index.
     #[must_use]
     pub fn segments_of(&self, place: usize) -> Vec<PathBuf> {
         let dir = self.state().join("shards").join(place.to_string());
         self.segments().into_iter().filter(|segment| segment.starts_with(&dir)).collect()
     }
 
-    /// Segment files of all places.
+    /// Returns the segment files of all shard directories, sorted by path.
     #[must_use]
     pub fn segments(&self) -> Vec<PathBuf> {
         let mut found = Vec::new();
@@ -375,20 +397,22 @@ impl Daemon {
         found
     }
 
-    /// Start it again on the same state.
+    /// Starts or restarts the daemon on its data directory, and waits until it is ready.
     ///
     /// # Panics
-    /// When it does not start.
+    ///
+    /// If the daemon fails to start.
     pub fn spawn(&mut self) {
         if let Err(e) = self.try_spawn() {
             panic!("{e}");
         }
     }
 
-    /// The same, where a state may be beyond help.
+    /// Like `spawn`, for tests in which startup may fail.
     ///
     /// # Errors
-    /// What the daemon said when it ended instead.
+    ///
+    /// The daemon's exit status and log, if it exits during startup.
     pub fn try_spawn(&mut self) -> Result<(), String> {
         let log = File::options().create(true).append(true).open(self.log_file()).expect("log file");
         let run = self.state().join("run.json");
@@ -396,7 +420,7 @@ impl Daemon {
             assert_eq!(e.kind(), io::ErrorKind::NotFound, "{e}");
         }
         let child = Command::new(&self.program)
-            // By this name `kos` knows it, also the one with failpoints.
+            // `kos` recognizes the daemon by this process name, so the failpoint build must use it too.
             .arg0("fabricd")
             .envs(self.env.iter().map(|(name, value)| (name, value)))
             .args(self.supervised.then_some("--supervise"))
@@ -425,19 +449,19 @@ impl Daemon {
         ended.map_or(Ok(()), |status| Err(format!("fabricd ended, {status}: {}", self.log())))
     }
 
-    /// Whether the daemon has ended by itself.
+    /// Returns true if the daemon is not running, for example because it has exited by itself.
     pub fn has_ended(&mut self) -> bool {
         self.child.as_mut().is_none_or(|child| child.try_wait().expect("child").is_some())
     }
 
-    /// Its end, which something else than [`Self::stop`] brings about.
+    /// Waits for the daemon to exit, without signalling it.
     pub fn wait(&mut self) -> ExitStatus {
         let mut child = self.child.take().expect("running");
         wait_for("the end", || child.try_wait().expect("child").is_some());
         child.wait().expect("child")
     }
 
-    /// kill -9, and clear the dead mount away.
+    /// Kills the daemon with SIGKILL and detaches the dead mount.
     pub fn kill(&mut self) {
         if let Some(child) = self.child.take() {
             self.kill_all(child).expect("kill");
@@ -445,7 +469,8 @@ impl Daemon {
         self.detach();
     }
 
-    /// The supervisor first, or it would start another.
+    /// Kills the spawned process and any daemon that it supervises. The supervisor must die first, or it
+    /// would restart the daemon.
     fn kill_all(&self, mut child: Child) -> io::Result<()> {
         child.kill()?;
         child.wait()?;
@@ -458,14 +483,14 @@ impl Daemon {
         Ok(())
     }
 
-    /// SIGTERM: flush, unmount, exit.
+    /// Stops the daemon with SIGTERM, which makes it flush and unmount, and asserts that it exits cleanly.
     pub fn stop(&mut self) {
         let status = self.try_stop();
         assert!(status.success(), "{status}: {}", self.log());
         assert!(!is_mounted(&self.mount()), "still mounted");
     }
 
-    /// The same, where it may fail to.
+    /// Stops the daemon with SIGTERM and returns its exit status, for tests in which shutdown may fail.
     pub fn try_stop(&mut self) -> ExitStatus {
         terminate(self.child.as_ref().expect("running"));
         self.wait()
@@ -481,36 +506,36 @@ impl Daemon {
 /// A process that runs jobs for a daemon.
 #[derive(Debug)]
 pub struct Agent {
-    /// Its control files.
+    /// The directory under `nodes` that holds the agent's control files.
     dir: PathBuf,
 }
 
 impl Agent {
-    /// Its name.
+    /// Returns the agent's name, as listed under `nodes`.
     #[must_use]
     pub fn name(&self) -> String {
         self.dir.file_name().expect("a name").to_string_lossy().into_owned()
     }
 
-    /// A line of its status.
+    /// Returns the value of `key` in the agent's `status` file.
     #[must_use]
     pub fn status(&self, key: &str) -> Option<String> {
         let text = fs::read_to_string(self.dir.join("status")).expect("status");
         text.lines().find_map(|line| Some(line.strip_prefix(key)?.strip_prefix(' ')?.to_owned()))
     }
 
-    /// Its process, while it is there.
+    /// Returns the agent's PID, or `None` if it is not running.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.status("pid")?.parse().ok().filter(|&pid| pid != 0)
     }
 
-    /// Write a line to its ctl file.
+    /// Writes a command to the agent's `ctl` file.
     pub fn ctl(&self, line: &str) {
         fs::write(self.dir.join("ctl"), line).expect("ctl");
     }
 
-    /// Send a signal to its process.
+    /// Sends a signal to the agent's process.
     pub fn send(&self, signal: rustix::process::Signal) {
         send(self.pid().expect("an agent"), signal);
     }
@@ -544,7 +569,7 @@ impl Drop for Daemon {
     }
 }
 
-/// Whether a mount is at `dir`, dead or alive.
+/// Returns true if `dir` is a mount point, even if the process that served the mount has died.
 #[must_use]
 pub fn is_mounted(dir: &Path) -> bool {
     let table = fs::read_to_string("/proc/self/mountinfo").expect("mountinfo");
@@ -552,7 +577,8 @@ pub fn is_mounted(dir: &Path) -> bool {
     table.lines().any(|line| line.split(' ').nth(4) == Some(&*dir))
 }
 
-/// The seed of a randomised test: `KOS_SEED`, or the time. Printed, so that a failure shows it.
+/// Returns the seed for a randomized test: `KOS_SEED` if set, otherwise derived from the clock. Prints the
+/// seed so that a failure can be reproduced.
 #[must_use]
 pub fn seed() -> u64 {
     let seed = std::env::var("KOS_SEED").map_or_else(
@@ -563,18 +589,18 @@ pub fn seed() -> u64 {
     seed
 }
 
-/// Randomness from a seed, xorshift64*.
+/// A seeded pseudorandom number generator (xorshift64*).
 #[derive(Debug, Clone)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// The same numbers for the same seed.
+    /// Creates a generator. The same seed always produces the same sequence.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
-    /// Any number.
+    /// Returns the next pseudorandom number.
     pub const fn next(&mut self) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -582,12 +608,12 @@ impl Rng {
         self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)
     }
 
-    /// A number below `n`.
+    /// Returns a pseudorandom number in `0..n`.
     pub const fn below(&mut self, n: u64) -> u64 {
         self.next() % n
     }
 
-    /// `len` bytes that do not compress.
+    /// Returns `len` pseudorandom bytes, which are incompressible.
     pub fn bytes(&mut self, len: usize) -> Vec<u8> {
         let mut out = Vec::with_capacity(len + 8);
         while out.len() < len {

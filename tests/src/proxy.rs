@@ -1,5 +1,5 @@
-//! A network between a mount and its server that does what networks do: it cuts connections, brings nothing for a while, and
-//! brings late what nobody waits for any more.
+//! A TCP proxy that injects network faults between a mount and its server: broken connections, temporary
+//! partitions, and late delivery of stale requests.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -10,12 +10,12 @@ use std::time::Duration;
 
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// One connection of it.
+/// One proxied connection.
 #[derive(Debug)]
 struct Way {
     client: TcpStream,
     server: TcpStream,
-    /// What the client sends waits here.
+    /// While true, data from the client is held back instead of forwarded.
     holds: AtomicBool,
 }
 
@@ -23,12 +23,12 @@ struct Way {
 struct Shared {
     to: SocketAddr,
     ways: Mutex<Vec<Arc<Way>>>,
-    /// Nothing goes either way, and nobody is let in.
+    /// While true, no data is forwarded in either direction, even on new connections.
     is_down: AtomicBool,
     ended: AtomicBool,
 }
 
-/// Listens until it is dropped.
+/// A fault-injecting TCP proxy that listens on a loopback port until dropped.
 #[derive(Debug)]
 pub struct Proxy {
     addr: SocketAddr,
@@ -36,7 +36,7 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// A way to this address.
+    /// Starts a proxy that forwards connections to `to`.
     #[must_use]
     pub fn new(to: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -48,31 +48,32 @@ impl Proxy {
         Self { addr, shared }
     }
 
-    /// Where it listens.
+    /// Returns the address on which the proxy listens.
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Break all connections: their clients see it, and what is under way to the server still comes.
+    /// Closes the client side of every connection. Data already in flight still reaches the server.
     pub fn cut(&self) {
         for way in self.shared.present() {
-            // It may be closed.
+            // The connection may already be closed.
             let _closed = way.client.shutdown(Shutdown::Both);
         }
     }
 
-    /// What clients send over the present connections waits until [`Self::deliver`]. New ones are as quick as ever.
+    /// Holds back client data on all existing connections until [`Self::deliver`]. New connections are
+    /// unaffected.
     pub fn hold(&self) {
         self.shared.present().iter().for_each(|way| way.holds.store(true, Ordering::SeqCst));
     }
 
-    /// Bring what was held.
+    /// Forwards the data that `hold` delayed, and resumes normal forwarding.
     pub fn deliver(&self) {
         self.shared.present().iter().for_each(|way| way.holds.store(false, Ordering::SeqCst));
     }
 
-    /// Bring nothing, without a word to either end; or go on.
+    /// Starts or ends a network partition. Forwarding pauses without either side seeing an error.
     pub fn set_down(&self, is_down: bool) {
         self.shared.is_down.store(is_down, Ordering::SeqCst);
     }
@@ -82,7 +83,7 @@ impl Drop for Proxy {
     fn drop(&mut self) {
         self.shared.ended.store(true, Ordering::SeqCst);
         self.cut();
-        // Wakes whoever accepts.
+        // Connect once to wake the thread that is blocked in `accept`.
         drop(TcpStream::connect(self.addr));
     }
 }
@@ -97,7 +98,7 @@ impl Shared {
             if self.ended.load(Ordering::SeqCst) {
                 return;
             }
-            // A server that is away refuses the client too.
+            // If the server is down, drop the client's connection too.
             let Ok(server) = TcpStream::connect(self.to) else { continue };
             client.set_nodelay(true).and_then(|()| server.set_nodelay(true)).expect("sockets");
             let way = Arc::new(Way { client, server, holds: AtomicBool::new(false) });
@@ -109,7 +110,8 @@ impl Shared {
         }
     }
 
-    /// Bring what comes from one end to the other.
+    /// Forwards one direction of a connection until it closes: client to server if `up`, otherwise the
+    /// reverse.
     fn pump(&self, way: &Way, up: bool) {
         let (mut from, mut to) = if up { (&way.client, &way.server) } else { (&way.server, &way.client) };
         let mut bytes = vec![0; 64 << 10];

@@ -1,4 +1,4 @@
-//! Sealing files, and what is read of them in place.
+//! Helpers for testing sealed files and FUSE passthrough reads of their cached copies.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,28 +10,30 @@ use rustix::io::Errno;
 
 use crate::{Daemon, wait_for};
 
-/// The attribute that seals.
+/// The extended attribute that seals a file.
 pub const SEAL: &str = "user.kos.seal";
 
-/// A daemon, where the kernel reads copies in place of sealed files.
+/// Starts a daemon if the kernel supports FUSE passthrough (Linux 6.9). Otherwise returns `None`, so that the
+/// test is skipped.
 pub fn in_place(start: impl FnOnce() -> Daemon) -> Option<Daemon> {
     (!lacks_linux((6, 9))).then(start)
 }
 
-/// Seal a file.
+/// Seals a file, making its contents immutable.
 pub fn seal(path: &Path) {
     setxattr(path, SEAL, b"1", XattrFlags::empty()).expect("seal");
 }
 
-/// Unseal a file.
+/// Unseals a file.
 ///
 /// # Errors
-/// `BUSY` while it is read in place.
+///
+/// `EBUSY` while the file is open for passthrough reads.
 pub fn unseal(path: &Path) -> Result<(), Errno> {
     removexattr(path, SEAL)
 }
 
-/// Write a file through one mount, seal it, and wait for its copy.
+/// Writes and seals a file, then waits until the daemon has cached it. Returns `path`.
 pub fn sealed(daemon: &Daemon, path: PathBuf, data: &[u8]) -> PathBuf {
     fs::write(&path, data).expect("write");
     let before = daemon.metric("kos_copies_made_total");
@@ -40,11 +42,11 @@ pub fn sealed(daemon: &Daemon, path: PathBuf, data: &[u8]) -> PathBuf {
     path
 }
 
-/// A mapping of a sealed file.
+/// Maps a sealed file read-only.
 #[must_use]
 pub fn map(file: &File) -> Mmap {
     #[expect(unsafe_code, reason = "mapping a file is unsafe in Rust; nobody changes a sealed one")]
-    // SAFETY: the file is sealed.
+    // SAFETY: the file is sealed, so its contents cannot change while it is mapped.
     unsafe { Mmap::map(file) }.expect("map")
 }
 
@@ -54,7 +56,7 @@ pub fn bytes_cached(mapping: &Mmap) -> usize {
     const PAGE: usize = 4096;
     let mut pages = vec![0_u8; mapping.len().div_ceil(PAGE)];
     #[expect(unsafe_code, reason = "no safe wrapper knows mincore")]
-    // SAFETY: the mapping is there, and it has no more pages than there is room for.
+    // SAFETY: `mapping` is a live mapping, and `pages` has one byte for each of its pages.
     let done = unsafe {
         libc::mincore(mapping.as_ptr().cast_mut().cast(), mapping.len(), pages.as_mut_ptr().cast())
     };

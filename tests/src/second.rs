@@ -1,4 +1,4 @@
-//! A second mount of a test's daemon.
+//! Additional mounts of a test daemon, each served by its own `mount.kosfs` process.
 
 use std::fs;
 use std::io::{Read, Seek};
@@ -12,29 +12,29 @@ use tempfile::TempDir;
 
 use crate::{Daemon, binary, is_mounted, wait_for};
 
-/// For one call of the helper.
+/// Timeout for one external command, such as `mount.kosfs`.
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// Unmounted when dropped.
+/// An additional mount of a daemon in a temporary directory. Unmounted on drop.
 #[derive(Debug)]
 pub struct Second {
     root: TempDir,
 }
 
 impl Second {
-    /// Where something may be mounted.
+    /// Creates an empty mount point without mounting anything.
     #[must_use]
     pub fn place() -> Self {
         Self { root: tempfile::Builder::new().prefix("kos-second").tempdir().expect("temporary directory") }
     }
 
-    /// Mount a daemon's tree.
+    /// Mounts the daemon's whole filesystem read-write.
     #[must_use]
     pub fn mount(daemon: &Daemon) -> Self {
         Self::mount_with(daemon, "", "rw")
     }
 
-    /// The same of a part of it, with mount(8)'s options.
+    /// Mounts a subtree of the daemon's filesystem with the given mount(8) options.
     #[must_use]
     pub fn mount_with(daemon: &Daemon, subtree: &str, options: &str) -> Self {
         let second = Self::place();
@@ -43,26 +43,26 @@ impl Second {
         second
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.root.path()
     }
 
-    /// The regions' tree.
+    /// Returns the mount's `mem` directory, which holds user files.
     #[must_use]
     pub fn mem(&self) -> PathBuf {
         self.dir().join("mem")
     }
 
-    /// The helper on this place: its exit code and what it said.
+    /// Runs `mount.kosfs` on this mount point, and returns its exit code and output.
     #[must_use]
     pub fn run(&self, source: &str, options: &str) -> (Option<i32>, String) {
         run(Command::new(binary("mount-kosfs")).arg(source).arg(self.dir()).args(["-o", options]))
     }
 
-    /// umount(8), as users do. Processes that other tests of this binary start have its open files until they are
-    /// another program.
+    /// Unmounts with umount(8), as a user would. Retries while the mount is busy, because children forked by
+    /// concurrent tests hold this process's open files until they exec.
     pub fn umount(&self, lazy: bool) {
         let mut said = (None, String::new());
         wait_for("umount", || {
@@ -84,32 +84,33 @@ impl Drop for Second {
     }
 }
 
-/// Set a policy, named without `user.kos.`, of all regions.
+/// Sets the policy `user.kos.<name>` on the `mem` directory, from which all files inherit it.
 pub fn set_policy(daemon: &Daemon, name: &str, value: &str) {
     let name = format!("user.kos.{name}");
     let set = run(Command::new("setfattr").args(["-n", &name, "-v", value]).arg(daemon.mem()));
     assert_eq!(set, (Some(0), String::new()));
 }
 
-/// Regions of class memory, so that no disk is waited for.
+/// Makes `memory` the default durability class, so that the test does not wait for disks.
 pub fn in_memory(daemon: &Daemon) {
     set_policy(daemon, "durability", "memory");
 }
 
-/// What mount(8) calls the daemon's tree, or a part of it: by its address, where it lets other machines in.
+/// Returns the mount(8) source for a subtree of the daemon. Uses the daemon's network address if it has one,
+/// otherwise its Unix socket.
 #[must_use]
 pub fn source(daemon: &Daemon, subtree: &str) -> String {
     let socket = || daemon.state().join("kos.sock").display().to_string();
     format!("{}{subtree}", daemon.address().map_or_else(socket, |addr| addr.to_string()))
 }
 
-/// Options with which a mount from another machine proves that it may.
+/// Appends the `state=` option, which lets a network mount authenticate with the daemon's certificate.
 #[must_use]
 pub fn as_member(daemon: &Daemon, options: &str) -> String {
     format!("{options},state={}", daemon.state().display())
 }
 
-/// Mounts that the daemon knows of.
+/// Returns the mount points listed in the daemon's `status.json`.
 #[must_use]
 pub fn mounts_known(daemon: &Daemon) -> Vec<String> {
     let text = fs::read(daemon.state().join("status.json")).expect("status");
@@ -125,7 +126,8 @@ pub fn process(daemon: &Daemon) -> Pid {
     process_at(daemon, Path::new(&mounts_known(daemon)[1]))
 }
 
-/// The same of one of more mounts, by its directory: the status has them in no fixed order.
+/// Returns the PID of the process that serves the mount at `dir`. Use this with more than two mounts, because
+/// the status lists them in no fixed order.
 #[must_use]
 pub fn process_at(daemon: &Daemon, dir: &Path) -> Pid {
     let dir = dir.to_str().expect("a directory");
@@ -134,7 +136,7 @@ pub fn process_at(daemon: &Daemon, dir: &Path) -> Pid {
         let text = fs::read(daemon.state().join("status.json")).expect("status");
         let status: serde_json::Value = serde_json::from_slice(&text).expect("json");
         let mount = status["mounts"].as_array().expect("mounts").iter().find(|mount| mount["dir"] == dir);
-        // Of another machine's the daemon knows only the directory.
+        // The status has no PID for a network mount. In that case, search /proc below.
         known = mount.and_then(|mount| i32::try_from(mount["pid"].as_i64()?).ok());
         mount.is_some()
     });
@@ -150,12 +152,13 @@ pub fn process_at(daemon: &Daemon, dir: &Path) -> Pid {
     Pid::from_raw(pid.expect("a process")).expect("a process")
 }
 
-/// A process that does nothing until this is dropped: else a test that fails would wait for it for ever.
+/// A guard that keeps a process suspended. It resumes the process on drop, so that a failing test does not
+/// hang.
 #[derive(Debug)]
 pub struct Stopped(Pid);
 
 impl Stopped {
-    /// Stop it.
+    /// Suspends the process with SIGSTOP.
     #[must_use]
     pub fn new(process: Pid) -> Self {
         kill_process(process, Signal::STOP).expect("stop");
@@ -169,12 +172,12 @@ impl Drop for Stopped {
     }
 }
 
-/// Until the status names so many mounts.
+/// Waits until the daemon's status lists exactly `count` mounts.
 pub fn wait_for_mounts(daemon: &Daemon, count: usize) {
     wait_for("the status", || mounts_known(daemon).len() == count);
 }
 
-/// Run it: its exit code and what it said.
+/// Runs a command with a timeout, and returns its exit code and its combined stdout and stderr.
 pub fn run(command: &mut Command) -> (Option<i32>, String) {
     let mut said = tempfile::tempfile().expect("temporary file");
     command.stdin(Stdio::null());

@@ -1,4 +1,4 @@
-//! Files that are made without a name.
+//! Helpers for testing unnamed files (`O_TMPFILE`).
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -10,7 +10,7 @@ use rustix::fs::{AtFlags, CWD, linkat};
 use crate::Daemon;
 
 impl Daemon {
-    /// One on an empty state whose mount makes such files.
+    /// Starts a daemon on an empty data directory, with a FUSE backend that supports `O_TMPFILE`.
     #[must_use]
     pub fn that_makes_unnamed() -> Self {
         let mut daemon = Self::unstarted(0);
@@ -19,33 +19,36 @@ impl Daemon {
         daemon
     }
 
-    /// From its next start on its mount makes such files.
+    /// Selects a FUSE backend that supports `O_TMPFILE` for the daemon's next start.
     pub fn make_unnamed(&mut self) {
         self.env.push((SESSION.into(), own_session().into()));
     }
 }
 
-/// What says who speaks with the kernel.
+/// The environment variable that selects the FUSE backend.
 pub const SESSION: &str = "KOS_SESSION";
 
-/// A session of our own: the one that the tests run by, if that is one.
+/// Returns the name of one of kosfs's native FUSE backends: `uring` if the test run selects it, otherwise
+/// `dev`.
 #[must_use]
 pub fn own_session() -> &'static str {
     if std::env::var_os(SESSION).is_some_and(|session| session == "uring") { "uring" } else { "dev" }
 }
 
-/// Make one.
+/// Creates an unnamed file in `dir` with `O_TMPFILE`.
 ///
 /// # Errors
-/// As open(2).
+///
+/// Any error from open(2).
 pub fn unnamed(dir: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(dir)
 }
 
-/// Give it a name.
+/// Links an unnamed file into the filesystem at `to`.
 ///
 /// # Errors
-/// As linkat(2).
+///
+/// Any error from linkat(2).
 pub fn link(file: &File, to: &Path) -> io::Result<()> {
     Ok(linkat(file, "", CWD, to, AtFlags::EMPTY_PATH)?)
 }

@@ -1,4 +1,5 @@
-//! Commits, holes, clones and truncation of two files, beside arrays that hold where each byte is.
+//! Fuzzes commits, hole punching, clones and truncation on two files, and compares their extent maps with a
+//! byte-by-byte model.
 
 use kos_core::read;
 use kos_types::{ExtentPut, FileKind, Ino, Op, Policy, ROOT, Reply, SetAttr, SetSize, Source, StripeId};
@@ -6,20 +7,20 @@ use kos_types::{ExtentPut, FileKind, Ino, Op, Policy, ROOT, Reply, SetAttr, SetS
 use crate::fs::Fs;
 use crate::input::Input;
 
-/// Bytes of a file that are looked at.
+/// Upper bound for generated offsets and lengths.
 const BYTES: u64 = 64;
 
-/// Enough for every state, few enough to be fast.
+/// Maximum operations per input: enough to reach every state, but few enough to keep fuzzing fast.
 const STEPS_MAX: u64 = 100;
 
-/// Where a byte is.
+/// Where one byte of a file is stored: at an offset in a stripe, or inline in the metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Byte {
     In(StripeId, u64),
     Inline(u8),
 }
 
-/// Where each byte below the file's end is; none in a hole.
+/// The expected location of each byte of a file. `None` marks a byte in a hole.
 type Model = Vec<Option<Byte>>;
 
 pub(crate) fn run(data: &[u8]) {
@@ -100,7 +101,7 @@ fn commit(
         mtime: None,
         promised: false,
     };
-    // Ranges that overlap may be refused; a refusal changes nothing.
+    // A commit with overlapping ranges may be rejected, in which case the file is unchanged.
     if fs.run(op).is_err() {
         return;
     }

@@ -1,4 +1,4 @@
-//! A filesystem in memory, one call a command.
+//! An in-memory filesystem for the fuzz targets. Each call applies one metadata command.
 
 use kos_core::{MemTables, apply, initialise};
 use kos_types::{Command, Cred, FileKind, Ino, Op, Origin, Reply, Result, Time};

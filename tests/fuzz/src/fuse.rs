@@ -1,5 +1,5 @@
-//! The kernel's protocol: any bytes are a request or an error, what a request names lies within its bytes,
-//! and terms never hold more than both sides have.
+//! Fuzzes the FUSE wire protocol. Any input must decode to a request or an error, decoded names must point
+//! into the request's buffer, and `INIT` must negotiate only features that both sides support.
 
 use crate::protocol::reply::{Attr, Entry};
 use crate::protocol::{
@@ -9,7 +9,7 @@ use crate::protocol::{
 
 use crate::input::Input;
 
-/// A ring's part for args.
+/// Size of the argument area of an io_uring entry.
 const OP_IN: usize = ring::PART_BYTES;
 
 pub(crate) fn run(data: &[u8]) {
@@ -27,7 +27,8 @@ fn agreed(input: &mut Input<'_>) -> Agreed {
     Agreed { minor: 45, flags, max_write: 4096, max_readahead: 0, max_pages: 32 }
 }
 
-/// The opcode is mostly one that is known, and the extensions few: else hardly any bytes would be a request.
+/// Decodes a request header, biased towards known opcodes and short extensions. Without the bias, almost no
+/// input would be a valid request.
 fn header(input: &mut Input<'_>) -> Result<Header, Malformed> {
     let mut bytes = [0; HEADER_BYTES];
     let given = input.bytes(HEADER_BYTES);
@@ -41,7 +42,7 @@ fn header(input: &mut Input<'_>) -> Result<Header, Malformed> {
     Ok(header)
 }
 
-/// As /dev/fuse gives it.
+/// Decodes a request in the layout that `/dev/fuse` delivers.
 fn device(input: &mut Input<'_>) {
     let agreed = agreed(input);
     let Ok(header) = header(input) else { return };
@@ -53,13 +54,13 @@ fn device(input: &mut Input<'_>) {
     assert_eq!(args.len() + payload.len(), body.len());
     let result = decode(&header, args, payload, &agreed);
     check(&header, payload, &result);
-    // What a ring has behind the args changes nothing.
+    // In an io_uring entry, leftover bytes after the arguments must not affect decoding.
     let mut op_in = [0xa5; OP_IN];
     op_in[..args.len()].copy_from_slice(args);
     assert_eq!(decode(&header, &op_in, payload, &agreed), result);
 }
 
-/// As a ring gives it, but that any length is tried.
+/// Decodes a request in the io_uring layout, but with an argument area of arbitrary length.
 fn entry(input: &mut Input<'_>) {
     let agreed = agreed(input);
     let Ok(header) = header(input) else { return };
@@ -123,7 +124,7 @@ fn check(header: &Header, payload: &[u8], result: &Result<Operation<'_>, Malform
     assert!(known || matches!(operation, Operation::Unknown(_)));
 }
 
-/// What names come from.
+/// The request payload into which all decoded names must point.
 struct Payload<'a>(&'a [u8]);
 
 impl Payload<'_> {
@@ -132,7 +133,7 @@ impl Payload<'_> {
         assert!(self.0.as_ptr_range().contains(&name.as_ptr()), "it lies where it was sent");
     }
 
-    /// The names and their ends.
+    /// Asserts that the names and their NUL terminators fill the payload exactly.
     fn is_all(&self, names: &[&[u8]]) {
         names.iter().for_each(|name| self.name(name));
         assert_eq!(names.iter().map(|name| name.len() + 1).sum::<usize>(), self.0.len());
@@ -168,7 +169,7 @@ fn terms(input: &mut Input<'_>) {
     }
 }
 
-/// What is listed is read as the kernel reads it.
+/// Encodes a directory listing, then parses it as the kernel would and compares the entries.
 fn listing(input: &mut Input<'_>) {
     let mut buffer = vec![0xa5; usize::from(input.u8()) * 4];
     let plus = input.below(2) == 0;

@@ -1,4 +1,4 @@
-//! Numbers and choices from the fuzzer's bytes; zeros when they are used up.
+//! Turns the fuzzer's input into numbers and choices. Returns zeros once the input is exhausted.
 
 pub(crate) struct Input<'a>(pub(crate) &'a [u8]);
 
@@ -24,12 +24,12 @@ impl<'a> Input<'a> {
         u64::from_le_bytes(bytes)
     }
 
-    /// Below `n`, of one byte.
+    /// Consumes one byte and returns a number less than `n`.
     pub(crate) fn below(&mut self, n: u64) -> u64 {
         u64::from(self.u8()) % n
     }
 
-    /// A length byte and so many bytes.
+    /// Consumes a byte string that is prefixed with a one-byte length.
     pub(crate) fn text(&mut self) -> &'a [u8] {
         let len = usize::from(self.u8());
         self.bytes(len)

@@ -1,4 +1,5 @@
-//! Compressed chunks: any bytes are an error or as many as were asked for; what was compressed comes back.
+//! Fuzzes LZ4 chunks. Decompressing arbitrary bytes must fail or yield the requested length, and compressed
+//! data must round-trip.
 
 use kos_code::compress::{self, Layout};
 use kos_types::{Error, Kind, Result};

@@ -1,5 +1,8 @@
-//! Fuzz targets: each takes any bytes and panics when a promise is broken. libFuzzer chooses the
-//! bytes by the code they reach; KOS_FUZZ names the target.
+//! Coverage-guided fuzz targets for the parsers, the encodings and the metadata logic.
+//!
+//! Each target accepts arbitrary bytes from libFuzzer and panics if an invariant is violated. All targets
+//! share this binary, and `KOS_FUZZ` selects one from `TARGETS`. The modules `input` and `fs` are shared
+//! helpers.
 #![no_main]
 
 mod extents;
@@ -7,7 +10,7 @@ mod fs;
 mod fuse;
 mod input;
 mod lz4;
-// By itself: its crate needs fuser, and a third more to build.
+// Included by path, because depending on kos-fuse would pull in fuser and enlarge the build by a third.
 #[path = "../../../fuse/src/session/protocol/mod.rs"]
 mod protocol;
 mod records;
@@ -21,7 +24,7 @@ use std::sync::LazyLock;
 
 type Target = fn(&[u8]);
 
-/// run.sh reads the names from here: one in each line.
+/// All fuzz targets by name. Keep one per line, because run.sh extracts the names from this list.
 const TARGETS: [(&str, Target); 9] = [
     ("records", records::run),
     ("shard", shard::run),

@@ -1,4 +1,4 @@
-//! Records of the tables and their keys: what decodes is still the same when encoded and decoded again.
+//! Fuzzes metadata records and keys. Any record that decodes must survive an encode/decode round trip.
 
 use kos_core::record::{Dentry, ExtentRecord, Inode, Session, SnapshotRecord, State, Stripe};
 use kos_core::{MemTables, apply, initialise, keys};
@@ -29,7 +29,7 @@ pub(crate) fn run(data: &[u8]) {
     key(bytes);
 }
 
-/// A kept answer, found by the command that is repeated.
+/// Stores `bytes` as a session's cached reply, then retries the command so that the reply is decoded.
 fn answer(bytes: &[u8]) {
     let mut tables = MemTables::default();
     tables.write(initialise(Time::default()));
@@ -37,13 +37,14 @@ fn answer(bytes: &[u8]) {
     tables.write([(keys::answer(session, 1), Some(bytes.to_vec()))].into());
     let origin = Origin { session, epoch: 1, seq: 1, ..Origin::default() };
     let command = Command { now: Time::default(), origin, op: Op::OpenBatch, placed: Vec::new() };
-    // Either answer will do; what counts is that there is one.
+    // Both success and an error are acceptable. The call only must not panic.
     drop(apply(&tables, &command));
 }
 
 fn key(bytes: &[u8]) {
     let end = keys::end_of(bytes);
-    // All that begins with a prefix is below its end; only 0xff… has none.
+    // Every key with a given prefix sorts below the prefix's upper bound. Only an all-0xff prefix has no
+    // bound.
     assert!(end.is_empty() == bytes.iter().all(|&byte| byte == 0xff));
     let longer = [bytes, &[0xff; 3]].concat();
     assert!(end.is_empty() || (bytes < end.as_slice() && longer < end));

@@ -1,5 +1,5 @@
-//! Shard headers and checksum tables. The fuzzer cannot guess a checksum, so it chooses the fields
-//! as well as the bytes.
+//! Fuzzes shard headers and checksum tables. The fuzzer cannot guess a valid checksum, so its input is used
+//! both as raw bytes and as field values for a correctly checksummed header.
 
 use kos_code::compress::{self, Layout};
 use kos_code::shard::{self, HEADER_BYTES, ShardHeader};
@@ -8,7 +8,7 @@ use kos_types::{Geometry, StripeId, limits};
 use crate::input::Input;
 
 pub(crate) fn run(data: &[u8]) {
-    // Hardly ever one.
+    // Raw input is almost never a valid header.
     if let Ok(header) = shard::decode_header(data) {
         assert_eq!(shard::encode_header(&header)[..], data[..HEADER_BYTES]);
     }
@@ -18,7 +18,7 @@ pub(crate) fn run(data: &[u8]) {
     sealed(&mut input, geometry);
 }
 
-/// Whatever the fields of a header with a right checksum are: it is refused, or safe to use.
+/// Checks that a header with arbitrary fields and a valid checksum is either rejected or safe to use.
 fn chosen(input: &mut Input<'_>, geometry: Geometry) {
     let user_len = input.u64() as usize;
     let count = user_len.div_ceil(compress::CHUNK_BYTES).min(compress::CHUNKS_MAX);
@@ -46,7 +46,7 @@ fn chosen(input: &mut Input<'_>, geometry: Geometry) {
     assert!(shard::decode_header(&block).is_err(), "a changed byte shows");
 }
 
-/// A shard of the fuzzer's bytes: whole it reads, changed it does not.
+/// Builds a shard from the input, and checks that it verifies when intact and fails after a bit flip.
 fn sealed(input: &mut Input<'_>, geometry: Geometry) {
     let (flip, index) = (input.u64() as usize, input.u8());
     let mut payload = input.0.to_vec();

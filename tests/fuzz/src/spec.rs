@@ -1,4 +1,5 @@
-//! Job files, dropped by anybody: every one is accepted or refused with a reason, and what was accepted can be run.
+//! Fuzzes the parser of job files, which any user can submit. Each input must either be rejected with a
+//! reason or produce a runnable specification.
 
 use kos_core::job::spec::parse;
 use kos_types::Kind;

@@ -1,4 +1,5 @@
-//! Stripes: whatever m shards are lost, the bytes come back; and shards that do not fit are refused.
+//! Fuzzes erasure coding. A stripe must be recoverable after the loss of any m shards, and inconsistent
+//! shards must be rejected.
 
 use kos_code::stripe;
 use kos_types::Geometry;
@@ -11,7 +12,7 @@ pub(crate) fn run(data: &[u8]) {
     let (lost, odd) = (input.u64(), input.u64());
     misfits(geometry, lost, odd);
     let (at, len) = (input.u64() as usize % 4096, input.u64() as usize % 4096);
-    // Short inputs stand for longer stripes.
+    // Repeat the input so that short inputs also exercise longer stripes.
     let data = input.0.repeat(1 + odd as usize % 64);
     let Ok(whole) = stripe::encode(geometry, &data) else {
         assert!(data.is_empty());
@@ -36,7 +37,8 @@ pub(crate) fn run(data: &[u8]) {
     assert!(found == data[at.min(data.len())..(at + len).min(data.len())]);
 }
 
-/// Shards of different lengths or too few or too many.
+/// Tries to reconstruct from shards of unequal length or the wrong count. A failure must leave them
+/// unchanged.
 fn misfits(geometry: Geometry, lens: u64, count: u64) {
     let mut shards: Vec<Option<Vec<u8>>> = (0..count % 24)
         .map(|index| match lens >> (2 * index) & 3 {

@@ -1,5 +1,5 @@
-//! Messages of the socket: what decodes is the same when encoded and decoded again, and no length
-//! in it is believed before its bytes are there.
+//! Fuzzes the RPC message decoders. Any message that decodes must round-trip, and a length field must not be
+//! trusted unless that many bytes are present.
 
 use kos_rpc::DECODERS;
 

@@ -1,4 +1,5 @@
-//! Extended attributes that mean something: access lists and policies, set by anybody's bytes.
+//! Fuzzes the extended attributes that kosfs interprets, ACLs and storage policies, whose values any user can
+//! set.
 
 use kos_core::{policy, read};
 use kos_types::{FileKind, Op, ROOT, XattrMode};
@@ -17,7 +18,7 @@ const NAMES: [&[u8]; 8] = [
     b"user.kos.",
 ];
 
-/// Enough for every state, few enough to be fast.
+/// Maximum operations per input: enough to reach every state, but few enough to keep fuzzing fast.
 const STEPS_MAX: usize = 64;
 
 pub(crate) fn run(data: &[u8]) {
@@ -39,11 +40,11 @@ pub(crate) fn run(data: &[u8]) {
         if name.starts_with(b"user.") && is_set {
             assert_eq!(read::xattr(&fs.0, ino, &name), Ok(value));
         } else if let Ok(kept) = read::xattr(&fs.0, ino, &name) {
-            // An access list is kept in its normal form, which is a valid one too.
+            // An ACL is stored in normalized form, which must itself be accepted as input.
             let op = Op::SetXattr { ino, name, value: kept, mode: XattrMode::Any };
             fs.run(op).expect("what was kept is valid");
         }
-        // What is below inherits.
+        // Recreate the file so that it inherits the directory's current attributes.
         if below != dir {
             fs.run(Op::Unlink { parent: dir, name: b"file".to_vec() }).expect("it is there");
         }

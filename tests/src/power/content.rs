@@ -1,32 +1,33 @@
-//! The bytes of one file: sparse blocks, and changes of them that can be done in part.
+//! The contents of a file on the simulated disk: sparse blocks, and changes that a power cut may apply
+//! partially.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// What is allocated at once.
+/// Allocation unit of the simulated disk, in bytes.
 pub(crate) const BLOCK: u64 = 4096;
 
-/// Bytes with holes. A hole reads as zeros. Clones share what is equal.
+/// The contents of a sparse file. Holes read as zeros. Clones share blocks copy-on-write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Content {
     size: u64,
     blocks: BTreeMap<u64, Arc<[u8]>>,
 }
 
-/// One change of a file that is not stable yet.
+/// A change to a file that is not durable yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// These bytes at this offset; the file grows to hold them.
+    /// Writes the bytes at the offset, extending the file if needed.
     Write(u64, Vec<u8>),
-    /// This size.
+    /// Truncates or extends the file to the given size.
     Size(u64),
-    /// No bytes in this range; the size stays.
+    /// Punches a hole in the range without changing the file size.
     Punch(Range<u64>),
 }
 
 impl Change {
-    /// Memory that it takes until it is stable.
+    /// Returns the bytes of memory that the change occupies until it is synced.
     pub(crate) const fn bytes(&self) -> usize {
         match self {
             Self::Write(_, data) => data.len(),
@@ -34,7 +35,7 @@ impl Change {
         }
     }
 
-    /// The blocks it touches, at most.
+    /// Returns the range of block numbers that the change can affect.
     fn blocks(&self) -> Range<u64> {
         match self {
             Self::Write(at, data) => at / BLOCK..(at + data.len() as u64).div_ceil(BLOCK),
@@ -62,7 +63,8 @@ impl Content {
         }
     }
 
-    /// Become `now`, which differs by this change and later ones that are adopted too.
+    /// Takes the size, and the blocks that `change` affects, from `now`. Calling this for every pending
+    /// change makes `self` equal to `now` without copying data.
     pub(crate) fn adopt(&mut self, now: &Self, change: &Change) {
         let old: Vec<u64> = self.blocks.range(change.blocks()).map(|(&block, _)| block).collect();
         old.into_iter().for_each(|block| drop(self.blocks.remove(&block)));

@@ -1,4 +1,5 @@
-//! What a power cut leaves of a disk, from a seed.
+//! Computes which unsynced changes survive a simulated power cut. The result is deterministic for a given
+//! seed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -6,23 +7,23 @@ use super::content::{Change, Content};
 use super::disk::{self, Disk, Inode, NameChange, ROOT};
 use crate::Rng;
 
-/// How a cut treats what was not synced.
+/// How a power cut treats changes that were not synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
-    /// All of it is lost.
+    /// No unsynced change survives.
     Nothing,
-    /// All of it was written back just before.
+    /// All unsynced changes survive, as if they had been written back just before the power cut.
     Everything,
-    /// A journal in order: the first changes of names survive, of each file the first writes, and
-    /// the last of those is torn.
+    /// Models in-order writeback. A prefix of the directory changes survives, as does a prefix of each file's
+    /// writes, the last of which is torn.
     Prefix,
-    /// Written back in no order: of each file any pieces survive, of the names any changes that
-    /// build on none that is lost.
+    /// Models unordered writeback. Arbitrary sectors or pages of each write survive. A directory change can
+    /// survive only if the changes on which it depends do.
     Pieces,
 }
 
 impl Cut {
-    /// Mostly the two in between.
+    /// Picks a kind of power cut at random, favouring `Prefix` and `Pieces`.
     #[must_use]
     pub fn choose(rng: &mut Rng) -> Self {
         match rng.below(6) {
@@ -35,7 +36,7 @@ impl Cut {
 }
 
 impl Disk {
-    /// The disk as it is when the power is back.
+    /// Returns the state of the disk after a power cut of the given kind.
     #[must_use]
     pub fn after(&self, cut: Cut, rng: &mut Rng) -> Self {
         let mut names = self.stable_names.clone();
@@ -44,7 +45,7 @@ impl Disk {
         }
         let mut after = Self { ignores_fsync: self.ignores_fsync, ..Self::new(self.capacity) };
         after.next = self.next;
-        // What no name leads to any more is gone.
+        // Walk the tree from the root, so that unreachable inodes are dropped.
         let mut wanted = vec![ROOT];
         while let Some(dir) = wanted.pop() {
             for (name, &ino) in names.range((dir, Vec::new())..(dir + 1, Vec::new())) {
@@ -100,7 +101,8 @@ fn surviving_content(inode: &Inode, cut: Cut, rng: &mut Rng) -> Content {
             }
         }
         Cut::Pieces => {
-            // Some files nearly whole, some nearly nothing.
+            // Pick a survival rate per file, so that some files lose almost nothing and others almost
+            // everything.
             let percent = rng.below(101);
             inode.unsynced.iter().for_each(|change| apply_pieces(&mut content, change, percent, rng));
         }
@@ -108,12 +110,12 @@ fn surviving_content(inode: &Inode, cut: Cut, rng: &mut Rng) -> Content {
     content
 }
 
-/// Apply each piece of a change with a chance.
+/// Applies each sector or page of a change with a probability of `percent`.
 fn apply_pieces(content: &mut Content, change: &Change, percent: u64, rng: &mut Rng) {
     let mut kept = || rng.below(100) < percent;
     match change {
         Change::Write(at, data) => {
-            // Sectors, or pages.
+            // Tear the write at either sector or page boundaries.
             let piece = if kept() { 512 } else { 4096 };
             let end = at + data.len() as u64;
             let mut from = *at;
@@ -124,7 +126,7 @@ fn apply_pieces(content: &mut Content, change: &Change, percent: u64, rng: &mut 
                 }
                 from = to;
             }
-            // The size may be stable before the bytes are.
+            // The new file size may reach the disk before the data does.
             if kept() && content.size() < end {
                 content.resize(end);
             }
@@ -156,7 +158,7 @@ mod tests {
         (dir, name.as_bytes().to_vec())
     }
 
-    /// What each of many cuts leaves.
+    /// Returns the disks that result from 100 power cuts of each kind.
     fn cuts(disk: &Disk) -> Vec<(Cut, Disk)> {
         let mut rng = Rng::new(5);
         let mut cuts = Vec::new();

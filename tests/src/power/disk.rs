@@ -1,5 +1,5 @@
-//! A whole filesystem as programs see it, and beside it what is on stable storage. Pure: a cut is
-//! a function of it and a seed.
+//! An in-memory filesystem model that tracks both the state visible to programs and the durable state. The
+//! model does no I/O, so the result of a power cut depends only on the model and a seed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -8,19 +8,19 @@ use rustix::io::Errno;
 
 use super::content::{Change, Content};
 
-/// Number of the root.
+/// Inode number of the root directory.
 pub(crate) const ROOT: u64 = 1;
-/// Changes of names that wait for an fsync; the oldest become stable by themselves beyond it, as
-/// a journal's do.
+/// Maximum number of unsynced directory changes. Beyond this limit they become durable without an fsync, as
+/// when a journal commits.
 const NAMES_MAX: usize = 4096;
-/// Bytes of one file that wait for an fsync; they become stable by themselves beyond it, as
-/// written-back pages do.
+/// Maximum unsynced bytes per file. Beyond this limit they become durable without an fsync, as with
+/// background writeback.
 const UNSYNCED_MAX: usize = 64 << 20;
 
-/// A name in a directory.
+/// The key of a directory entry: the directory's inode number and the file name.
 pub(crate) type Name = (u64, Vec<u8>);
 
-/// Names that change together or not at all.
+/// A set of directory entries that change atomically.
 #[derive(Debug, Clone)]
 pub(crate) struct NameChange {
     pub(crate) set: Vec<(Name, Option<u64>)>,
@@ -28,14 +28,14 @@ pub(crate) struct NameChange {
     pub(crate) inodes: Vec<u64>,
 }
 
-/// What stat shows, less the size.
+/// The inode attributes that `stat` reports, except for size and link count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Meta {
     pub(crate) is_dir: bool,
     pub(crate) mode: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// Of the last write; passed in, as there is no clock here.
+    /// Time of the last write. The caller supplies it, because the model has no clock.
     pub(crate) mtime: SystemTime,
 }
 
@@ -50,13 +50,13 @@ pub(crate) struct Inode {
     unsynced_bytes: usize,
 }
 
-/// The filesystem.
+/// A simulated filesystem that distinguishes visible from durable state.
 #[derive(Debug, Clone)]
 pub struct Disk {
     pub(crate) capacity: u64,
-    /// fsync answers and does nothing.
+    /// If true, fsync reports success without making anything durable.
     pub(crate) ignores_fsync: bool,
-    /// Changes of these inodes are refused, with this error.
+    /// An injected fault: creates, writes and fsyncs on these inodes fail with this error.
     pub(crate) refused: Option<(BTreeSet<u64>, Errno)>,
     pub(crate) inodes: BTreeMap<u64, Inode>,
     pub(crate) names: BTreeMap<Name, u64>,
@@ -89,7 +89,7 @@ impl Inode {
 }
 
 impl Disk {
-    /// An empty one of so many bytes.
+    /// Creates an empty filesystem with a capacity in bytes.
     #[must_use]
     pub fn new(capacity: u64) -> Self {
         let mut disk = Self {
@@ -107,7 +107,7 @@ impl Disk {
         disk
     }
 
-    /// Bytes allocated for what programs see.
+    /// Returns the bytes allocated to files that are still linked or open.
     #[must_use]
     pub fn bytes_used(&self) -> u64 {
         self.inodes
@@ -129,7 +129,7 @@ impl Disk {
         self.names.get(name).copied().ok_or(Errno::NOENT)
     }
 
-    /// Names of a directory with inodes above `after`, in their order.
+    /// Lists the entries of `dir` whose inode numbers exceed `after`, sorted by inode number.
     pub(crate) fn list(&self, dir: u64, after: u64) -> Vec<(u64, &[u8])> {
         let range = self.names.range((dir, Vec::new())..(dir + 1, Vec::new()));
         let mut all: Vec<_> =
@@ -138,7 +138,7 @@ impl Disk {
         all
     }
 
-    /// A directory and everything below it.
+    /// Returns the inode numbers of `dir` and all its descendants.
     pub(crate) fn tree(&self, dir: u64) -> BTreeSet<u64> {
         let mut tree = BTreeSet::from([dir]);
         let mut dirs = vec![dir];
@@ -151,7 +151,7 @@ impl Disk {
         tree
     }
 
-    /// Whether a change of this inode is refused.
+    /// Returns the injected error if a fault is configured for `ino`.
     fn admit(&self, ino: u64) -> Result<(), Errno> {
         self.refused
             .as_ref()
@@ -203,7 +203,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Change names, all together.
+    /// Atomically sets or removes the given directory entries.
     fn rename_all(&mut self, set: Vec<(Name, Option<u64>)>) {
         let mut inodes = Vec::new();
         for (name, new) in &set {
@@ -218,7 +218,8 @@ impl Disk {
             }
         }
         self.unsynced_names.push_back(NameChange { set, inodes });
-        // The bytes of files without names are kept for as long as a cut can bring those back.
+        // Unlinked files stay in memory while a power cut could still undo the unlink. Sync if they grow too
+        // large.
         let dead = |inode: &&Inode| inode.links + inode.opens == 0;
         let kept: u64 =
             self.inodes.values().filter(dead).map(|inode| inode.now.bytes() + inode.stable.bytes()).sum();
@@ -271,7 +272,7 @@ impl Disk {
         Ok(())
     }
 
-    /// The bytes and the size of a file are stable; its name is not.
+    /// Makes a file's data and size durable, but not its directory entry.
     pub(crate) fn fsync(&mut self, ino: u64) -> Result<(), Errno> {
         self.admit(ino)?;
         let ignored = self.ignores_fsync;
@@ -282,7 +283,7 @@ impl Disk {
         Ok(())
     }
 
-    /// The names in a directory are stable, and with them what those changes build on.
+    /// Makes a directory's entries durable, along with the earlier directory changes on which they depend.
     pub(crate) fn fsync_dir(&mut self, dir: u64) {
         if self.ignores_fsync {
             return;
@@ -306,7 +307,7 @@ impl Disk {
         self.reap();
     }
 
-    /// Drop inodes that nothing can bring back.
+    /// Frees inodes that are unlinked, closed, and cannot reappear after a power cut.
     fn reap(&mut self) {
         let mut kept: BTreeSet<u64> = self.stable_names.values().copied().collect();
         kept.extend(self.unsynced_names.iter().flat_map(|change| change.inodes.iter().copied()));
@@ -314,7 +315,7 @@ impl Disk {
     }
 }
 
-/// Put a change of names in force.
+/// Applies a directory change to the entries in `names`.
 pub(crate) fn settle(names: &mut BTreeMap<Name, u64>, change: NameChange) {
     for (name, ino) in change.set {
         match ino {

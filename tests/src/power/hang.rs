@@ -1,5 +1,6 @@
-//! Requests that a hanging disk does not answer: they wait here until it is let go. A process that is killed
-//! meanwhile ends only then, so whoever lets it hang holds a [`Hang`].
+//! Simulates a hung disk by queueing FUSE requests until they are released. A process that is blocked in such
+//! a request cannot exit even if killed, so the test holds a [`Hang`] guard that releases the requests on
+//! drop.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 type Request = Box<dyn FnOnce() + Send>;
 
-/// What hangs of a disk.
+/// Tracks which inodes of a disk are stalled, and queues their requests.
 #[derive(Default)]
 pub(crate) struct Hanging(Mutex<State>);
 
@@ -21,9 +22,9 @@ struct State {
 pub(crate) enum What {
     #[default]
     Nothing,
-    /// These inodes.
+    /// All disk I/O on these inodes stalls.
     These(BTreeSet<u64>),
-    /// fsync of these; the page cache takes what is written.
+    /// Only fsync on these inodes stalls. Writes succeed, as if absorbed by the page cache.
     SyncsOf(BTreeSet<u64>),
 }
 
@@ -48,7 +49,8 @@ impl Hanging {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Let this hang; directories together with those that do already.
+    /// Starts stalling the given requests. Two `These` scopes are merged; any other scope replaces the
+    /// current one.
     pub(crate) fn hang(&self, what: What) {
         let mut state = self.state();
         match (&mut state.what, what) {
@@ -57,12 +59,12 @@ impl Hanging {
         }
     }
 
-    /// Whether requests to this inode wait, but for fsync.
+    /// Returns true if requests other than fsync stall on `ino`.
     pub(crate) fn holds(&self, ino: u64) -> bool {
         self.state().what.holds(ino, false)
     }
 
-    /// Answer a request to this inode, now or when it is let go.
+    /// Runs `request` immediately, or queues it until release if `ino` is stalled.
     pub(crate) fn answer(&self, ino: u64, is_sync: bool, request: impl FnOnce() + Send + 'static) {
         let mut state = self.state();
         if state.what.holds(ino, is_sync) {
@@ -87,13 +89,14 @@ impl Hanging {
     }
 }
 
-/// Directories of a disk answer nothing until this is dropped; the first of several lets all go.
+/// A guard that keeps directories of a simulated disk stalled. Dropping any guard releases all stalls on that
+/// disk.
 #[derive(Debug)]
 #[must_use]
 pub struct Hang(pub(crate) Arc<Hanging>);
 
 impl Hang {
-    /// Requests that wait.
+    /// Returns the number of requests that are currently stalled.
     #[must_use]
     pub fn requests(&self) -> usize {
         self.0.requests()

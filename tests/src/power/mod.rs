@@ -1,13 +1,14 @@
-//! A filesystem for tests that can lose its power.
+//! An in-memory FUSE filesystem that simulates power cuts and hung disks.
 //!
-//! It keeps everything in memory: what programs see, and apart from it what is on stable storage.
-//! fsync and fdatasync of a file make its bytes and size stable, and nothing else; fsync of a
-//! directory makes the names in it stable. Owners, modes and times count as stable at once: nothing
-//! under test relies on them. A cut chooses from a seed what of the rest survives (see [`Cut`]), as
-//! POSIX allows and no better than the filesystems people use. Directories of it can also hang:
-//! what needs the disk is answered only when it is let go (see [`Hang`]).
+//! The filesystem tracks the state that programs see separately from the durable state. fsync and fdatasync
+//! on a file make only its data and size durable, and fsync on a directory makes its entries durable. Owners,
+//! modes and timestamps are durable immediately, because no code under test relies on them.
 //!
-//! `content`, `disk` and `cut` decide and do no I/O; `mount` translates the kernel's requests.
+//! A power cut uses a seed to choose which unsynced changes survive (see [`Cut`]). Every outcome is allowed
+//! by POSIX, and the model is no more forgiving than common filesystems. A test can also stall a directory,
+//! so that I/O under it blocks until released (see [`Hang`]).
+//!
+//! `content`, `disk` and `cut` implement the model and do no I/O. `mount` connects the model to FUSE.
 
 mod content;
 mod cut;

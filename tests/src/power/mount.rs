@@ -1,4 +1,4 @@
-//! The kernel's requests as calls of [`Disk`]. Nothing is decided here.
+//! Translates FUSE requests into calls on [`Disk`], which implements the filesystem semantics.
 
 use std::collections::BTreeSet;
 use std::ffi::{CString, OsStr};
@@ -23,14 +23,15 @@ use super::disk::{Disk, Meta, Name, ROOT};
 use super::hang::{Hang, Hanging, What};
 use crate::{Rng, is_mounted};
 
-/// Only this mount changes the disk.
+/// How long the kernel may cache entries and attributes. A long time is safe because only this mount changes
+/// the disk.
 const TTL: Duration = Duration::from_secs(3600);
 const THREADS: usize = 4;
-/// More than any test needs.
+/// Time after which a stall is released automatically. Longer than any test needs.
 const HANG_MAX: Duration = Duration::from_mins(10);
 const WRITE_BYTES_MAX: u32 = 1 << 20;
 
-/// A mounted disk that can lose its power; unmounted when dropped.
+/// A mounted simulated disk whose power can be cut. Unmounted on drop.
 #[derive(Debug)]
 pub struct PowerFs {
     dir: PathBuf,
@@ -45,46 +46,50 @@ struct Shared {
 }
 
 impl PowerFs {
-    /// Mount `disk` at `dir`.
+    /// Mounts `disk` at `dir`.
     ///
     /// # Panics
-    /// When the kernel refuses.
+    ///
+    /// If the mount fails.
     #[must_use]
     pub fn mount(dir: &Path, disk: Disk) -> Self {
         Self { dir: dir.to_path_buf(), shared: serve(dir, disk) }
     }
 
-    /// The power goes: from now on every operation fails. What was answered before is all there is.
+    /// Cuts the power, so that every later operation fails with `EIO`. Returns the disk's state at that
+    /// moment.
     #[must_use]
     pub fn cut_power(&self) -> Disk {
         self.shared.lock().take().expect("has power")
     }
 
-    /// The power comes back: mount what the cut left. Whoever used the old mount must be gone.
+    /// Restores power: applies `cut` to the disk `off` and mounts the result. All processes that used the old
+    /// mount must have exited.
     pub fn restart(&mut self, off: &Disk, cut: Cut, rng: &mut Rng) {
         self.unmount();
         self.shared = serve(&self.dir, off.after(cut, rng));
     }
 
-    /// From now on fsync answers and does nothing, over cuts too.
+    /// Makes fsync report success without syncing. The setting persists across power cuts.
     pub fn ignore_fsync(&self) {
         if let Some(disk) = self.shared.lock().as_mut() {
             disk.ignores_fsync = true;
         }
     }
 
-    /// Others fill the disk, or leave it: it has so many bytes from now on.
+    /// Changes the disk's capacity, to simulate other programs consuming or freeing space.
     pub fn set_capacity(&self, bytes: u64) {
         if let Some(disk) = self.shared.lock().as_mut() {
             disk.capacity = bytes;
         }
     }
 
-    /// Refuse what would change a directory, which is given as a path below the mount, and what is in it now: new files, writes
-    /// and fsync. None ends it.
+    /// Makes creates, writes and fsyncs fail with the given error in a directory and everything currently
+    /// under it. The path is relative to the mount. `None` clears the fault.
     ///
     /// # Panics
-    /// When it is not there.
+    ///
+    /// If the directory does not exist.
     pub fn refuse(&self, what: Option<(&str, rustix::io::Errno)>) {
         let refused = what.map(|(dir, errno)| (self.tree(dir), errno));
         if let Some(disk) = self.shared.lock().as_mut() {
@@ -92,18 +97,20 @@ impl PowerFs {
         }
     }
 
-    /// Let what needs the disk hang of a directory, which is given as a path below the mount.
+    /// Stalls all disk I/O under `dir`, a path relative to the mount.
     ///
     /// # Panics
-    /// When it is not there.
+    ///
+    /// If the directory does not exist.
     pub fn hang_dir(&self, dir: &str) -> Hang {
         self.hang_what(What::These(self.tree(dir)))
     }
 
-    /// The same of fsync alone.
+    /// Stalls only fsync under `dir`, a path relative to the mount.
     ///
     /// # Panics
-    /// When it is not there.
+    ///
+    /// If the directory does not exist.
     pub fn hang_syncs(&self, dir: &str) -> Hang {
         self.hang_what(What::SyncsOf(self.tree(dir)))
     }
@@ -122,7 +129,7 @@ impl PowerFs {
     fn hang_what(&self, what: What) -> Hang {
         self.shared.hanging.hang(what);
         let hanging = Arc::downgrade(&self.shared.hanging);
-        // A test that hangs itself must not leave processes behind that nothing ends.
+        // Release the stall eventually, so that a hung test does not leave unkillable processes behind.
         std::thread::spawn(move || {
             std::thread::sleep(HANG_MAX);
             hanging.upgrade().inspect(|hanging| hanging.let_go());
@@ -130,7 +137,7 @@ impl PowerFs {
         Hang(Arc::clone(&self.shared.hanging))
     }
 
-    /// Bytes allocated for what programs see.
+    /// Returns the bytes allocated to files that are still linked or open, or 0 while the power is off.
     #[must_use]
     pub fn bytes_used(&self) -> u64 {
         self.shared.lock().as_ref().map_or(0, Disk::bytes_used)
@@ -139,7 +146,7 @@ impl PowerFs {
 
 impl Drop for PowerFs {
     fn drop(&mut self) {
-        // The daemon's end may have unmounted it with everything else.
+        // Dropping the `Daemon` may already have unmounted this directory.
         if is_mounted(&self.dir) {
             self.unmount();
         }
@@ -154,7 +161,7 @@ impl PowerFs {
     }
 }
 
-/// Mount `disk` and answer the kernel until it is unmounted.
+/// Mounts `disk` and serves FUSE requests in the background until it is unmounted.
 fn serve(dir: &Path, disk: Disk) -> Arc<Shared> {
     let shared = Arc::new(Shared { disk: Mutex::new(Some(disk)), hanging: Arc::default() });
     let device = attach(dir).expect("mount: needs root and /dev/fuse");
@@ -239,8 +246,8 @@ fn empty(reply: ReplyEmpty, result: Result<(), Errno>) {
 }
 
 impl Session {
-    /// Answer what needs the disk: at once, or when it hangs no more. Attributes, names and sizes that are known
-    /// are answered from memory by disk filesystems too.
+    /// Runs a request that needs disk I/O, or queues it while the inode is stalled. Lookups and `getattr`
+    /// bypass this function, because real filesystems also serve them from memory.
     fn answer(&self, ino: INodeNo, request: impl FnOnce(&Self) + Send + 'static) {
         let own = Self(Arc::clone(&self.0));
         self.0.hanging.answer(ino.0, false, move || request(&own));
@@ -271,7 +278,7 @@ impl Session {
 
 impl Filesystem for Session {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Kernels without these are slower here, not wrong.
+        // Ignore errors, because these settings only affect speed.
         let _ = config.add_capabilities(InitFlags::FUSE_MAX_PAGES);
         let _ = config.set_max_write(WRITE_BYTES_MAX);
         Ok(())
@@ -442,7 +449,7 @@ impl Filesystem for Session {
                 disk.set_meta(ino.0, |meta| meta.mtime = SystemTime::now())
             });
             match written {
-                // A request holds at most WRITE_BYTES_MAX bytes.
+                // The cast cannot truncate, because a request holds at most `WRITE_BYTES_MAX` bytes.
                 Ok(()) => reply.written(data.len() as u32),
                 Err(e) => reply.error(e),
             }
@@ -508,7 +515,7 @@ impl Filesystem for Session {
         self.answer(ino, move |own| {
             let done = own.0.with(|disk| match mode {
                 PUNCH => disk.change(ino.0, Change::Punch(offset..end)),
-                // Nothing is reserved: a full disk shows at the write.
+                // Preallocation reserves no space, so a full disk is only reported by the later write.
                 libc::FALLOC_FL_KEEP_SIZE => Ok(()),
                 0 if disk.inode(ino.0)?.now.size() < end => disk.change(ino.0, Change::Size(end)),
                 0 => Ok(()),

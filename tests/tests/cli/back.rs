@@ -1,4 +1,5 @@
-//! Ways back: from snapshots, and out of the state directories of a node that does not start any more.
+//! Tests of recovering files: `kos restore` from snapshots, and `kos rescue` from the data directories of a
+//! node that no longer starts.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -13,7 +14,8 @@ use rustix::fs::{XattrFlags, getxattr, listxattr, setxattr};
 use crate::cluster::Cluster;
 use crate::place::*;
 
-/// What somebody sees of everything below a directory, but how kosfs keeps it.
+/// Describes the attributes and contents of everything under `top`, for comparing trees. Omits kosfs's own
+/// extended attributes.
 pub(crate) fn tree(top: &Path) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
     let mut dirs = vec![top.to_owned()];
@@ -61,7 +63,8 @@ pub(crate) fn tree(top: &Path) -> BTreeMap<PathBuf, String> {
     found
 }
 
-/// Files of all kinds, in a directory of a mount.
+/// Populates `dir` with files of many kinds: large, compressible, sparse, linked, a FIFO, and files with ACLs
+/// or extended attributes.
 pub(crate) fn fill(dir: &Path) {
     fs::create_dir_all(dir.join("deep/er")).expect("mkdir");
     fs::write(dir.join("large"), Rng::new(31).bytes(LEN)).expect("write");
@@ -138,7 +141,7 @@ fn files_come_back_from_a_snapshot_as_they_were() {
     );
     place.exactly(&["unseal", &sealed], 0);
 
-    // All at once, and beside what is there.
+    // Restoring all of `mem` brings back the deleted files and keeps files created since the snapshot.
     fs::remove_dir_all(&project).expect("rm -rf");
     fs::write(place.mem("new"), "stays").expect("write");
     let said = place.exactly(&["restore", &word(&place.mount().join("mem")), "--from", "monday"], 0);
@@ -156,7 +159,8 @@ fn files_come_back_from_a_snapshot_as_they_were() {
     place.expect(&["down"], 0);
 }
 
-/// Everything below a directory with the time of its last change, which no read alters.
+/// Lists everything under `top` with its size, mtime and ctime, to detect modifications. Reads do not affect
+/// the result.
 fn changes(top: &Path) -> Vec<String> {
     let out =
         Command::new("find").arg(top).args(["-printf", "%P %s %T@ %C@ %m %n\n"]).output().expect("find");
@@ -196,7 +200,7 @@ fn files_are_copied_out_after_the_loss_of_two_machines() {
     assert_eq!(tree(&to.join("mem/files")), before);
     assert_eq!(changes(&state), untouched);
 
-    // As one that was ended leaves it: it goes on.
+    // Simulate an interrupted rescue. A second run must resume it without copying finished files again.
     let (kept, gone) = (to.join("mem/files/large"), to.join("mem/files/later"));
     let inode = fs::metadata(&kept).expect("stat").ino();
     fs::remove_file(&gone).expect("unlink");
@@ -210,7 +214,7 @@ fn files_are_copied_out_after_the_loss_of_two_machines() {
     rescue(place, &[&state], &old, &["--snapshot", "then"], 0);
     assert_eq!(tree(&old.join("mem/files")), then);
 
-    // One more than the code covers.
+    // Lose a third node, one more than the erasure code tolerates.
     fs::rename(state.join("nodes/6"), aside.join("6")).expect("rename");
     let less = place.root.path().join("less");
     let said = rescue(place, &[&state], &less, &[], 4);
@@ -220,7 +224,7 @@ fn files_are_copied_out_after_the_loss_of_two_machines() {
     }
     assert!(!less.join("mem/files/large").exists());
     assert_eq!(fs::read(less.join("mem/files/deep/small")).expect("reads"), b"a few words");
-    // Its disk is found.
+    // With the third node's data directory supplied again, the rescue recovers everything.
     rescue(place, &[&state, &aside.join("6")], &less, &[], 0);
     assert_eq!(tree(&less.join("mem/files")), before);
 }
@@ -230,7 +234,8 @@ fn damage_is_told_and_is_never_taken_for_the_file() {
     let place = Place::new();
     place.expect(&["up"], 0);
     let data = Rng::new(33).bytes(LEN);
-    // Stripes that are flushed together reach each place in any order. The first one must come first in all of them.
+    // Stripes that are flushed together reach a segment in any order. Sync the first stripe separately, so
+    // that it is at the start of every segment.
     let (first, rest) = data.split_at(4 << 20);
     place.write_synced("file", first);
     let mut file = fs::File::options().append(true).open(place.mem("file")).expect("open");
@@ -238,7 +243,8 @@ fn damage_is_told_and_is_never_taken_for_the_file() {
     drop(file);
     place.write_synced("other", b"small");
     place.expect(&["down"], 0);
-    // Each place has one of six shards of each stripe: what the code covers, and more of the first stripe.
+    // Each shard directory holds one of a stripe's six shards. Corrupt three shards of the first stripe, one
+    // more than the erasure code tolerates.
     for place_dir in ["0", "1", "2"] {
         let dir = place.state().join("shards").join(place_dir);
         let segment = entries(&dir).into_iter().find(|name| name.ends_with(".kos")).expect("a segment");
@@ -258,7 +264,8 @@ fn damage_is_told_and_is_never_taken_for_the_file() {
             .all(|(part, was)| part == was || part.iter().all(|b| *b == 0))
     );
 
-    // The metadata as well: what is left of it has the names.
+    // Corrupt the RocksDB manifest too. The rescue must still find the file names in the remaining metadata
+    // files.
     let meta = place.state().join("meta");
     let manifest = entries(&meta).into_iter().find(|name| name.starts_with("MANIFEST")).expect("a manifest");
     fs::write(meta.join(manifest), "damaged").expect("damage");
@@ -273,7 +280,7 @@ fn damage_is_told_and_is_never_taken_for_the_file() {
     assert!(said.contains("no metadata was found"), "{said}");
 }
 
-/// As tests/states/look.py says it of a mount, without attributes.
+/// A script that lists a directory tree in the format of tests/states/look.py, without extended attributes.
 const LOOK: &str = "
 import os, sys
 from pathlib import Path

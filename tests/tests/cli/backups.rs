@@ -1,4 +1,4 @@
-//! Backups of the metadata: what is left when all its copies are gone.
+//! Tests of metadata backups, which allow recovery after all metadata replicas and mirrors are lost.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -12,7 +12,7 @@ use crate::back::{fill, rescue, tree};
 use crate::cluster::Cluster;
 use crate::place::{LEN, Place, entries, expect, names, shard_bytes};
 
-/// Have one made now. Answers its file in the first state directory.
+/// Triggers a metadata backup and returns the path of the backup file in the first data directory.
 fn back_up(place: &Place) -> PathBuf {
     let made = || {
         let events = fs::read_to_string(place.mount().join("sys/events")).expect("events");
@@ -41,7 +41,7 @@ fn a_node_goes_on_from_a_backup_when_it_is_told_to() {
     place.expect(&["up"], 0);
     let (files, state) = (place.mem("files"), place.state());
     fill(&files);
-    // Its shards move to disk after the backup.
+    // A memory-class file, whose shards move to disk only after the backup is taken.
     fs::create_dir(files.join("memory")).expect("mkdir");
     setxattr(files.join("memory"), "user.kos.durability", b"memory", XattrFlags::empty()).expect("a class");
     place.write_synced("files/memory/file", &Rng::new(61).bytes(LEN));
@@ -50,7 +50,8 @@ fn a_node_goes_on_from_a_backup_when_it_is_told_to() {
     fs::remove_file(place.mem("gone")).expect("unlink");
     place.expect(&["down"], 0);
     assert!(place.expect(&["up", "--from-backup"], 1).contains("is intact and newer than the backups"));
-    // Numbers of a later start, which the backup knows nothing of.
+    // Allocate inode numbers in a later run. The backup does not know them, but they must not be reused after
+    // the restore.
     place.expect(&["up"], 0);
     wait_for("its bytes to go", || shard_bytes(&state) < 3 * LEN as u64 / 4);
     place.write_synced("later", &Rng::new(63).bytes(LEN));
@@ -63,7 +64,7 @@ fn a_node_goes_on_from_a_backup_when_it_is_told_to() {
     fs::write(&current, "damaged").expect("damage");
     let said = place.expect(&["up"], 1);
     assert!(names(&said, &backup) && said.contains("kos up --from-backup"), "{said}");
-    // A newer one is damaged, too.
+    // Add a newer but corrupted backup, which the restore must skip.
     let newer = backup.with_file_name("tables-1-99999999");
     fs::copy(&backup, &newer).expect("copies");
     damage(&newer);
@@ -91,7 +92,7 @@ fn each_node_has_one_by_which_files_outlive_the_first_node() {
     let (place, state) = (&cluster.0, cluster.0.state());
     let files = place.mem("files");
     fill(&files);
-    // In the tables, and more than one message takes.
+    // Small files are stored in the metadata. Create enough that the backup needs more than one RPC message.
     let mut rng = Rng::new(65);
     for number in 0..1200 {
         fs::write(files.join(number.to_string()), rng.bytes(4000)).expect("write");
@@ -105,7 +106,7 @@ fn each_node_has_one_by_which_files_outlive_the_first_node() {
     );
     place.expect(&["down"], 0);
 
-    // Of the first node and one more nothing is named, and one that is left has a damaged backup.
+    // Rescue without the data directories of the leader and node 2, and with a corrupted backup on node 6.
     damage(&nodes[4].join(below));
     let (left, to): (Vec<&Path>, _) =
         (nodes[1..].iter().map(PathBuf::as_path).collect(), place.root.path().join("out"));
@@ -114,7 +115,8 @@ fn each_node_has_one_by_which_files_outlive_the_first_node() {
     assert_eq!(tree(&to.join("mem/files")), before);
     assert_eq!(entries(&to).iter().filter(|name| name.starts_with('.')).count(), 0);
 
-    // New tables would have the others free all that they have.
+    // The leader must refuse to start with empty metadata, which would make the other nodes free all their
+    // shards.
     for name in ["meta", "shards"] {
         fs::remove_dir_all(state.join(name)).expect("lose it");
     }
@@ -140,7 +142,7 @@ fn tables_that_come_back_do_not_replace_those_that_went_on_from_a_backup() {
         ([0, 1].map(|nth| place.states[nth].join("meta")), place.root.path().join("away"));
     fs::remove_dir_all(one).expect("lose it");
     assert!(place.expect(&["up", "--from-backup"], 1).contains("is intact"), "the other disk has them");
-    // Without a start, which would make a copy in its place.
+    // Restore without starting the node, because a start would create a new mirror on the second disk.
     fs::rename(&two, &away).expect("rename");
     let mut go_back = Command::new(binary("fabricd"));
     go_back.arg("--from-backup").arg(place.state());

@@ -1,5 +1,5 @@
-//! Several nodes on this machine, as `kos up --nodes` starts them: what they keep for each other, and what becomes of it
-//! when some of them fail.
+//! Tests of a multi-node cluster on one machine, as started by `kos up --nodes`: how data is spread over the
+//! nodes, and how it survives node failures.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use crate::place::{LEN, Place, cmdline, entries, expect, run, within};
 
-/// A place whose other nodes end with it.
+/// A test environment with several nodes on one machine. The additional nodes are killed on drop.
 pub(crate) struct Cluster(pub(crate) Place);
 
 impl Cluster {
@@ -33,7 +33,7 @@ impl Cluster {
         self.0.state().join("nodes").join(node.to_string())
     }
 
-    /// The process of a node beside the first, if it runs.
+    /// Returns the PID of a storage node (node 2 or higher), if it is running.
     pub(crate) fn pid_of(&self, node: u64) -> Option<u32> {
         let names = fs::read_dir("/proc").expect("/proc").map(|entry| entry.expect("/proc").file_name());
         let mut pids = names.filter_map(|name| name.to_str()?.parse().ok());
@@ -54,7 +54,7 @@ impl Cluster {
         wait_for("its end", || self.pid_of(node).is_none());
     }
 
-    /// `kos status --json`, whatever its exit code.
+    /// Returns the output of `kos status --json`, whether the cluster is healthy or degraded.
     pub(crate) fn status(&self) -> Value {
         let mut command = self.0.command();
         command.args(["status", "--json", "--state"]).arg(self.0.state());
@@ -63,15 +63,15 @@ impl Cluster {
         serde_json::from_str(&said).expect("json")
     }
 
-    /// Wait until so many nodes may fail and nothing is wrong.
+    /// Waits until the cluster is healthy and tolerates `spare` node failures.
     pub(crate) fn is_whole(&self, spare: u64) {
-        // What `kos status` says may be a second old.
+        // Read `sys/health` directly, because `kos status` can be up to a second out of date.
         let health = self.0.mount().join("sys/health");
         wait_for("all to be well", || fs::read_to_string(&health).expect("health") == "ok\n");
         self.is_spare(spare);
     }
 
-    /// Wait until so many nodes may fail.
+    /// Waits until the status reports that the cluster tolerates exactly `nodes` node failures.
     fn is_spare(&self, nodes: u64) {
         wait_for("the news of it", || self.status()["nodes_may_fail"] == nodes);
     }
@@ -80,15 +80,16 @@ impl Cluster {
         fs::read_to_string(self.0.mount().join("sys/events")).expect("events")
     }
 
-    /// Have two programs write files until it is done, each in one of these mounts, with a pause after each. Answers what
-    /// they wrote: none may have met an error.
+    /// Runs `act` while one thread per mount writes and syncs files, sleeping for `pause` after each file.
+    /// Returns the names and contents written. Panics if any write fails.
     pub(crate) fn while_writing(
         &self,
         mounts: &[PathBuf; 2],
         pause: Duration,
         act: impl FnOnce(),
     ) -> Vec<(String, Vec<u8>)> {
-        // Gone also where the test fails, which would wait for them.
+        // The writers stop when this is dropped. A panic drops it too, so a failing test does not wait for
+        // them forever.
         let goes_on = Arc::new(());
         let seen = Arc::downgrade(&goes_on);
         let write = |seed: u64, mount: &Path| {
@@ -117,12 +118,12 @@ impl Cluster {
         })
     }
 
-    /// Mount it a second time, where nothing is cached.
+    /// Creates another mount over the Unix socket. The new mount has empty caches.
     pub(crate) fn second(&self, name: &str) -> Second {
         self.mount(name, self.0.state().join("kos.sock").as_os_str())
     }
 
-    /// The same as another machine does.
+    /// Creates another mount over TCP, as a remote machine would.
     pub(crate) fn far(&self, name: &str) -> Second {
         let addr = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a free port");
         let addr = addr.to_string();
@@ -175,7 +176,7 @@ impl Drop for Second {
     }
 }
 
-/// Bytes of the segments in all places of a node.
+/// Returns the disk space used by all shard directories of a node.
 fn bytes_of(state: &Path) -> u64 {
     let places = entries(&state.join("shards")).into_iter().map(|place| state.join("shards").join(place));
     let files = places.flat_map(|place| fs::read_dir(place).expect("a place"));
@@ -197,7 +198,8 @@ fn two_nodes_die_while_programs_write_and_read_and_nobody_sees_an_error() {
     let about = |file| fs::read_to_string(place.mount().join("nodes/node-2").join(file)).expect("a file");
     assert!(about("cpu").starts_with("cores ") && about("memory").contains("\ntier_bytes_total "));
     assert!(about("disks").contains(&format!("dir {}/shards/0\n", cluster.state_of(2).display())));
-    // It codes what it writes, and reads shards where they are: the first node has little to do with it.
+    // A remote mount encodes stripes itself and reads shards directly from the nodes, so little data passes
+    // through the leader.
     let second = cluster.far("second");
     let read = cluster.metric("kos_bytes_read_total");
     assert!(second.read("old") == old);
@@ -225,7 +227,7 @@ fn two_nodes_die_while_programs_write_and_read_and_nobody_sees_an_error() {
     let said = place.expect(&["up"], 0);
     assert!(said.contains("started node 3, 5"), "{said}");
     cluster.is_whole(2);
-    // What was written without them is spread again: other two may go.
+    // Data written during the outage is now fully redundant again, so two different nodes may fail.
     cluster.kill(2);
     cluster.kill(6);
     let fresh = cluster.second("fifth");
@@ -244,14 +246,14 @@ fn damage_a_lost_disk_and_a_node_that_hangs_cost_no_byte() {
     let data = Rng::new(4).bytes(LEN);
     place.write_synced("file", &data);
 
-    // One hangs: it is read around, and written past.
+    // One node hangs. Reads and writes must succeed without it.
     cluster.signal(4, Signal::STOP);
     assert!(cluster.second("second").read("file") == data);
     place.write_synced("other", &data);
     cluster.signal(4, Signal::CONT);
     cluster.is_whole(2);
 
-    // One has damaged bytes.
+    // Corrupt all segments of one node.
     let segment =
         (0..6).map(|place| cluster.state_of(2).join(format!("shards/{place}/seg-0000000000000000.kos")));
     for segment in segment.filter(|path| path.exists()) {
@@ -261,7 +263,7 @@ fn damage_a_lost_disk_and_a_node_that_hangs_cost_no_byte() {
     }
     assert!(cluster.second("third").read("file") == data);
     assert!(cluster.second("fourth").read("other") == data);
-    // Nobody has read the parity.
+    // The reads did not touch the parity shards, so a scrub is needed to repair them.
     let nodes = place.mount().join("nodes");
     let control =
         entries(&nodes).into_iter().map(|node| nodes.join(node).join("ctl")).find(|path| path.exists());
@@ -269,7 +271,7 @@ fn damage_a_lost_disk_and_a_node_that_hangs_cost_no_byte() {
     wait_for("a look at all shards", || cluster.events().contains("all shards were checked"));
     cluster.is_whole(2);
 
-    // One loses all that was on its disks.
+    // One node loses the contents of its disks.
     cluster.kill(6);
     for dir in ["shards", "meta"] {
         fs::remove_dir_all(cluster.state_of(6).join(dir)).expect("removes");
@@ -278,14 +280,14 @@ fn damage_a_lost_disk_and_a_node_that_hangs_cost_no_byte() {
     wait_for("the news", || cluster.events().contains(" lacks "));
     cluster.is_whole(2);
 
-    // One is to go.
+    // Drain one node for removal.
     let about = nodes.join("node-4");
     fs::write(about.join("ctl"), "drain\n").expect("drains");
     let may_go = || fs::read_to_string(about.join("status")).expect("status").contains("\nmay_go yes\n");
     wait_for("its data to move", may_go);
     cluster.kill(4);
     cluster.is_whole(1);
-    // What `kos status` says may be a second old.
+    // Poll, because `kos status` can be up to a second out of date.
     let word = Value::from("node 4 is drained and can be removed");
     wait_for("the word", || cluster.status()["remarks"].as_array().is_some_and(|said| said.contains(&word)));
     place.expect(&["up"], 0);
@@ -320,7 +322,7 @@ fn what_one_node_has_spreads_over_those_that_are_added() {
 
     let said = cluster.0.expect(&["up", "--nodes", "2"], 1);
     assert!(said.contains("has 3 nodes"), "{said}");
-    // Without the list nobody knows where the rest is: nothing is deleted.
+    // Without nodes.toml the other nodes cannot be found. Startup must fail without deleting anything.
     let list = cluster.0.state().join("nodes.toml");
     let text = fs::read(&list).expect("the list");
     fs::remove_file(&list).expect("removes");
@@ -333,7 +335,8 @@ fn what_one_node_has_spreads_over_those_that_are_added() {
     assert!(entries(&cluster.0.state()).is_empty());
 }
 
-/// Each machine says which rack it is in; here the nodes' directories do.
+/// Shard placement must tolerate the loss of a rack. Each node reads its rack from a file in its data
+/// directory.
 #[test]
 fn a_whole_rack_may_fail() {
     let cluster = Cluster::start(&["9"]);
@@ -365,7 +368,7 @@ fn a_disk_that_all_nodes_are_on_counts_once_and_keeps_what_it_took() {
     let state = place.state();
     fs::create_dir(&state).expect("mkdir");
     mount("kos-test", &state, "tmpfs", MountFlags::empty(), Some(c"size=600M")).expect("tmpfs");
-    // Unmounted at the end, as another mount is.
+    // Reuse the mount guard to unmount the tmpfs when the test ends.
     let disk = Second(state);
     let cluster = Cluster(place);
     cluster.0.expect(&["up", "--nodes", "6"], 0);
@@ -389,7 +392,7 @@ fn a_disk_that_all_nodes_are_on_counts_once_and_keeps_what_it_took() {
     drop(disk);
 }
 
-/// What a program of each format has stored on several nodes, as its users see it.
+/// Starts the archived cluster of each on-disk format, and compares its files with the recorded listing.
 #[test]
 fn clusters_of_earlier_programs_open_whole() {
     let states = repository().join("tests/states/clusters");
@@ -401,7 +404,7 @@ fn clusters_of_earlier_programs_open_whole() {
         let mut unpack = Command::new("tar");
         unpack.arg("-xzf").arg(states.join(&archive)).arg("-C").arg(&state);
         expect(unpack, 0);
-        // Its ports may be others' now.
+        // Assign new ports, because the ports recorded in the archive may be in use.
         let list = fs::read_to_string(state.join("nodes.toml")).expect("the list");
         let ports =
             list.lines().filter(|line| line.starts_with("addr")).map(|_| TcpListener::bind("127.0.0.1:0"));
@@ -428,7 +431,7 @@ fn clusters_of_earlier_programs_open_whole() {
 #[test]
 fn what_a_node_had_that_stays_away_is_written_anew() {
     let place = Place::new();
-    // A minute is ten seconds for a daemon with failpoints.
+    // Use the failpoint build, in which `KOS_HASTE=6` shortens a one-minute timeout to ten seconds.
     copy_binary("kos", &place.root.path().join("kos"));
     fs::copy(faulty_daemon(), place.root.path().join("fabricd")).expect("copies");
     let kos = |args: &[&str], code| {
@@ -450,9 +453,9 @@ fn what_a_node_had_that_stays_away_is_written_anew() {
             && after.contains(" rebuilt 0 stripes lack shards")
     };
     wait_for("the rebuilding", || rebuilt(1));
-    // Five nodes have it now.
+    // The data is now spread over the five remaining nodes.
     cluster.is_spare(1);
-    // Three nodes less than there were.
+    // Lose two more nodes. The rebuilds let the data survive three failures in total.
     cluster.kill(4);
     wait_for("the rebuilding", || rebuilt(2));
     cluster.kill(6);

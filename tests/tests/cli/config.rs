@@ -1,4 +1,4 @@
-//! The file of settings, `/etc/kosfs.toml`, under another name.
+//! Tests of the configuration file `/etc/kosfs.toml`, using a temporary file in its place.
 
 use std::fs;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::place::*;
 
-/// A file that names the state and the mount of a place.
+/// Writes a configuration file with the test's data directory and mount point, followed by the text `more`.
 fn write(place: &Place, more: &str) -> PathBuf {
     let file = place.root.path().join("kosfs.toml");
     let (state, mount) = (place.state(), place.mount());
@@ -38,7 +38,8 @@ fn what_is_not_typed_comes_from_the_file() {
     for words in [&["status"][..], &["sync"], &["ps"], &["up"]] {
         expect(kos(&place, words), 0);
     }
-    // `expect` takes the two that name the node out of the environment.
+    // Set the variable through env(1), because `expect` removes `KOS_STATE` and `KOS_MOUNT` from the
+    // environment.
     let env = |words: &[&str], name: &str, value: &str| {
         let mut command = Command::new("env");
         let kos = kos(&place, words);

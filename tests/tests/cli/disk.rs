@@ -1,4 +1,4 @@
-//! Disks that are added and taken away while programs go on, and a node that remembers them.
+//! Tests of `kos disk`: adding and draining disks under load, and remembering them across restarts.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::place::{LEN, Place, cmdline, entries, names, shard_bytes};
 
-/// A filesystem of its own in the place, and a directory on it that is not there yet.
+/// Mounts a tmpfs to act as a new disk. Returns a path on it for a data directory, which does not exist yet.
 fn disk(place: &Place, name: &str, options: &std::ffi::CStr) -> PathBuf {
     let at = place.root.path().join(name);
     fs::create_dir(&at).expect("mkdir");
@@ -21,7 +21,7 @@ fn disk(place: &Place, name: &str, options: &std::ffi::CStr) -> PathBuf {
     at.join("kosfs")
 }
 
-/// `kos disk` with these words, for the node of the place's first state.
+/// Runs `kos disk` with the given arguments and `dir`, and asserts its exit code.
 fn kos_disk(place: &Place, words: &[&str], dir: &Path, code: i32) -> String {
     let dir = dir.to_str().expect("a path");
     place.on(&[&place.states[0]], &[&["disk"], words, &[dir]].concat(), code)
@@ -34,7 +34,8 @@ fn state_of(place: &Place, dir: &Path) -> Option<String> {
     disk["state"].as_str().map(str::to_owned)
 }
 
-/// A program that writes, syncs and reads until it is told to end.
+/// Starts a thread that repeatedly writes, syncs and verifies a file. Returns its stop flag and a handle that
+/// yields the number of rounds.
 fn program(place: &Place) -> (Arc<AtomicBool>, JoinHandle<u32>) {
     let (stop, path) = (Arc::new(AtomicBool::new(false)), place.mem("busy"));
     let stopped = Arc::clone(&stop);
@@ -73,7 +74,8 @@ fn a_disk_comes_and_goes_while_programs_write() {
     wait_for("its end", || state_of(&place, &new).as_deref() == Some("gone"));
     assert!(place.on(&[&place.states[0]], &["disk"], 0).contains("can be removed"));
     assert!(entries(&new).is_empty(), "{:?}", entries(&new));
-    // The processes that other tests begin have what is open here until they are another program.
+    // Retry the unmount, because children forked by concurrent tests hold this process's open files until
+    // they exec.
     let at = new.parent().expect("a mount").to_owned();
     wait_for("nothing that is open there", || unmount(&at, UnmountFlags::empty()).is_ok());
     stop.store(true, Ordering::SeqCst);
@@ -82,7 +84,7 @@ fn a_disk_comes_and_goes_while_programs_write() {
     assert!(place.read("file") == data);
     wait_for("health", || place.health() == Some(0));
     place.expect(&["down"], 0);
-    // As a script may have it that was written before.
+    // An outdated start script may still name the drained disk. The node must start without using it.
     let said = place.on(&[&place.states[0], &new], &["up"], 0);
     assert!(names(&said, &new) && said.contains("was drained"), "{said}");
     assert!(place.read("file") == data && !new.exists());
@@ -99,7 +101,8 @@ fn the_first_directory_is_enough_and_the_others_know_it_too() {
     let said = kos_disk(&place, &["add"], &three, 0);
     assert!(said.contains("on the same disk"), "{said}");
     place.write_synced("later", &data);
-    // By the supervisor, who was told of two.
+    // The supervisor was started with two data directories, but the restarted daemon must also find the
+    // third.
     place.signal(rustix::process::Signal::KILL);
     wait_for("the next daemon", || place.health() == Some(0));
     assert!(place.read("later") == data && state_of(&place, &three).as_deref() == Some("up"));
@@ -134,7 +137,7 @@ fn a_dead_disk_is_given_up_for_another_one() {
     wait_for("its end", || state_of(&place, &place.states[1]).as_deref() == Some("gone"));
     wait_for("health", || place.health() == Some(0));
     place.expect(&["down"], 0);
-    // Any one of three.
+    // With redundancy restored, the data must survive the loss of another of the three disks.
     fs::remove_dir_all(&place.states[2]).expect("remove");
     place.on(&[&place.states[0]], &["up"], 0);
     assert!(place.read("file") == data);

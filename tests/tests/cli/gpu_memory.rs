@@ -1,5 +1,5 @@
-//! GPU memory that a node holds, as programs get it. The GPU is a device node, and its memory files in memory: `mover.py` is in
-//! the place of the program that calls CUDA.
+//! Tests of the GPU memory tier from a client's point of view. No GPU is needed: the device node is fake, and
+//! `mover.py` replaces the helper that calls CUDA, using in-memory files as GPU memory.
 
 use std::fs::{self, File};
 use std::io::{IoSlice, IoSliceMut};
@@ -21,13 +21,14 @@ use rustix::thread::{Uid, UnshareFlags, set_thread_res_uid, unshare_unsafe};
 
 use crate::place::*;
 
-/// A GPU's memory comes in units of so many bytes.
+/// Allocation granularity of GPU memory, in bytes.
 const UNIT: usize = 2 << 20;
 const USER: u32 = 4321;
-/// The GPU here is known by its number.
+/// The index by which requests identify the fake GPU.
 const GPU: &str = "0";
 
-/// In mounts of its own, as that node is for nobody else.
+/// A script that installs the fake GPU device and the fake mover. It runs in a private mount namespace, so
+/// that other tests do not see them.
 const MOUNTS: &str = r#"
     set -eu
     mount --make-rprivate /
@@ -43,18 +44,18 @@ const MOUNTS: &str = r#"
     mount --bind "$MOVER" "$KERNEL"
 "#;
 
-/// A node on a machine with a GPU. What this thread starts is there, too.
+/// A node with a fake GPU. The test thread and the processes that it starts share the node's mount namespace.
 struct Machine {
     place: Place,
-    /// Of `mover.py`.
+    /// The directory through which the test controls and observes `mover.py`.
     mover: PathBuf,
 }
 
 impl Machine {
-    /// With room for so many units.
+    /// Starts a node whose GPU memory tier holds `units` allocation units.
     fn with(units: usize) -> Self {
         #[expect(unsafe_code, reason = "descriptors could be unshared, too")]
-        // SAFETY: only mounts are.
+        // SAFETY: only the mount namespace is unshared, not the file descriptor table.
         unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.expect("mounts of its own");
         let place = Place::new();
         let mut command = Command::new("bash");
@@ -79,7 +80,7 @@ impl Machine {
         fs::write(self.mover.join("wish"), wish).expect("wish");
     }
 
-    /// What movers were asked for.
+    /// Returns the requests that `mover.py` has received so far.
     fn orders(&self) -> Vec<String> {
         let orders = fs::read_to_string(self.mover.join("orders")).unwrap_or_default();
         orders.lines().map(str::to_owned).collect()
@@ -94,7 +95,7 @@ impl Machine {
         Program::connect(&self.socket())
     }
 
-    /// A sealed file with other bytes than all others.
+    /// Creates a sealed file of random data and returns its contents.
     fn sealed(&self, name: &str, len: usize) -> Vec<u8> {
         let data = Rng::new(name.len() as u64 + len as u64).bytes(len);
         self.place.write(name, &data);
@@ -112,7 +113,7 @@ impl Machine {
     }
 }
 
-/// Whether somebody listens.
+/// Returns true if the GPU memory server accepts connections at `path`.
 fn gpu_memory_answers(path: &Path) -> bool {
     let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
     connect(socket.expect("socket"), &SocketAddrUnix::new(path).expect("address")).is_ok()
@@ -123,7 +124,7 @@ fn expect_with(command: &mut Command) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// A program that is connected to the holder.
+/// A client connection to the GPU memory server.
 struct Program(OwnedFd);
 
 impl Program {
@@ -134,7 +135,7 @@ impl Program {
         Self(socket)
     }
 
-    /// Of a user without rights.
+    /// Connects as the unprivileged user `USER`.
     fn of_user(path: &Path) -> Self {
         let path = path.to_owned();
         let connect = move || {
@@ -166,13 +167,13 @@ impl Program {
         (String::from_utf8(text[..heard].to_vec()).expect("text"), file)
     }
 
-    /// The memory of a file.
+    /// Requests a file's GPU memory and returns the descriptor for that memory.
     fn take(&self, file: &File) -> File {
         let (said, memory) = self.ask(&format!("take {GPU}"), &[file.as_fd()]);
         memory.unwrap_or_else(|| panic!("{said}"))
     }
 
-    /// Why there is none.
+    /// Requests a file's GPU memory, expects a refusal, and returns the error message.
     fn refused(&self, file: &File) -> String {
         let (said, memory) = self.ask(&format!("take {GPU}"), &[file.as_fd()]);
         assert!(memory.is_none(), "{said}");
@@ -180,7 +181,7 @@ impl Program {
     }
 }
 
-/// The same memory has the same number.
+/// Returns the inode number that identifies a fake GPU allocation.
 fn number(memory: &File) -> u64 {
     memory.metadata().expect("metadata").ino()
 }
@@ -202,7 +203,7 @@ fn a_sealed_file_is_loaded_once_and_outlives_programs_the_daemon_and_its_upgrade
     assert!(bytes(&first, 2 * UNIT) == [data, vec![0; UNIT - 5]].concat(), "zeros are behind it");
     assert_eq!(number(&machine.program().take(&file)), number(&first));
 
-    // The daemon is killed, and replaced.
+    // The allocation survives a crash and an upgrade of the daemon.
     let pid = machine.place.pid();
     machine.place.signal(Signal::KILL);
     wait_for("the next daemon", || machine.place.pid().is_some_and(|now| Some(now) != pid));
@@ -210,7 +211,7 @@ fn a_sealed_file_is_loaded_once_and_outlives_programs_the_daemon_and_its_upgrade
     assert_eq!(number(&machine.program().take(&machine.open("model"))), number(&first));
     assert_eq!(machine.orders().len(), 1);
 
-    // So is the holder: what programs have stays.
+    // Kill the GPU memory server. Clients keep their memory, and the new server loads the file again.
     let holder = machine.holder();
     assert!(machine.place.send(holder, Signal::KILL));
     let next = || !machine.place.processes().contains(&holder) && gpu_memory_answers(&machine.socket());
@@ -249,7 +250,7 @@ fn only_the_owner_and_root_get_memory_and_only_of_sealed_files_here() {
     assert!(machine.program().refused(&machine.open("changes")).contains("kos seal"));
     let other = File::open("/proc/self/exe").expect("open");
     assert!(machine.program().refused(&other).contains("not on kosfs"));
-    // The next orders are answered all the same.
+    // Malformed requests get an error, and the connection stays usable.
     let program = machine.program();
     for (order, why) in [
         ("take 0", "lacks a file descriptor"),
@@ -282,7 +283,7 @@ fn what_no_program_has_makes_way() {
         machine.program().ask(&format!("take {GPU}"), &[c.as_fd()]).1.is_some()
     });
     assert_eq!(number(&machine.program().take(&a)), kept);
-    // The GPU has lost it.
+    // A client reports with `again` that the GPU lost the allocation, which forces a reload.
     let (said, memory) = machine.program().ask(&format!("take {GPU} again"), &[a.as_fd()]);
     assert_ne!(number(&memory.expect(&said)), kept);
 }
@@ -297,7 +298,7 @@ fn a_mover_that_fails_is_told_of_and_the_next_one_works() {
     machine.wish("die");
     assert!(program.refused(&file).contains("ended without an answer"));
     machine.wish("hang");
-    // The program that waits is killed meanwhile, and so is the mover.
+    // While the mover hangs, disconnect the waiting client and then kill the mover.
     let hangs = machine.program();
     let mut control = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut control);
@@ -310,7 +311,7 @@ fn a_mover_that_fails_is_told_of_and_the_next_one_works() {
     assert!(program.ask("status", &[]).0.starts_with("status"), "others are answered");
     let mover = fs::read_to_string(machine.mover.join("pid")).expect("pid");
     kos_tests::send(mover.parse().expect("a number"), Signal::KILL);
-    // Who asks before its end is seen waits for it, too, and is told.
+    // Retry, because a request made before the server notices the mover's death joins the failed load.
     wait_for("the next one", || program.ask(&format!("take {GPU}"), &[file.as_fd()]).1.is_some());
 }
 
@@ -358,7 +359,7 @@ fn files_of_a_directory_are_loaded_when_they_are_closed() {
     assert_eq!((bytes(&memory, 2), machine.orders().len()), (vec![1; 2], 1));
 }
 
-/// Takes the memory of a file, and says how it begins.
+/// A job that requests a file's GPU memory and prints its first two bytes.
 const JOB: &str = r#"#!/usr/bin/env python3
 #KOS --gpus=1
 import os, socket

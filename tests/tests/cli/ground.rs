@@ -1,4 +1,4 @@
-//! What becomes of the mount directory while nothing is mounted there.
+//! Tests that the mount point is write-protected while kosfs is not mounted on it.
 
 use std::fs::{self, Permissions};
 use std::io::ErrorKind;
@@ -10,7 +10,8 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 use crate::place::*;
 
-/// As root, whom no mode keeps from it.
+/// Returns true if a file can be created in `dir`. The tests run as root, which permission bits do not
+/// restrict.
 fn takes_files(dir: &Path) -> bool {
     match fs::write(dir.join("file"), "") {
         Ok(()) => fs::remove_file(dir.join("file")).is_ok(),
@@ -25,7 +26,7 @@ fn mode(dir: &Path) -> u32 {
     fs::metadata(dir).expect("stat").permissions().mode() & 0o7777
 }
 
-/// What a power cut leaves.
+/// Simulates a power cut: kills the node and removes its mount without any cleanup.
 fn lose_power(place: &Place) {
     place.kill();
     unmount(place.mount(), UnmountFlags::DETACH).expect("unmount");
@@ -43,7 +44,7 @@ fn below_the_mount_nothing_is_written() {
     place.expect(&["down"], 0);
     assert!(!place.mount().exists());
 
-    // One that was there is the user's again in the end.
+    // A pre-existing mount point becomes writable again, with its original mode, after `kos down`.
     fs::create_dir(place.mount()).expect("mkdir");
     fs::set_permissions(place.mount(), Permissions::from_mode(0o1770)).expect("chmod");
     place.expect(&["up"], 0);
@@ -52,7 +53,7 @@ fn below_the_mount_nothing_is_written() {
     place.expect(&["down"], 0);
     assert!(takes_files(&place.mount()) && mode(&place.mount()) == 0o1770);
 
-    // Nor after a start that failed.
+    // The mount point also stays protected after a failed start.
     let (meta, aside) = (place.state().join("meta"), place.state().join("aside"));
     fs::rename(&meta, &aside).and_then(|()| fs::write(&meta, "no directory")).expect("rename");
     place.expect(&["up"], 1);
@@ -69,7 +70,7 @@ fn without_the_flag_its_mode_keeps_users_out() {
     let place = Place::new();
     let old = place.root.path().join("old");
     fs::create_dir(&old).expect("mkdir");
-    // One that has no attributes of files.
+    // Use ramfs, which does not support the immutable flag.
     mount("none", &old, "ramfs", MountFlags::empty(), None).expect("ramfs");
     let dir = old.join("kos");
     fs::create_dir(&dir).expect("mkdir");

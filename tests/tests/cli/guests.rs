@@ -1,4 +1,5 @@
-//! Machines that are let in to one directory: what their programs see, and what the first node refuses whatever they ask.
+//! Tests of guests, which are machines that may mount only one directory: what their programs see, and which
+//! requests the leader refuses.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -18,7 +19,7 @@ use rustix::mount::{UnmountFlags, unmount};
 
 use crate::place::{LEN, Place};
 
-/// Its programs have this user, as all but root's may.
+/// An ordinary user ID. A guest may act as any user except root.
 const USER: u32 = 1234;
 const NOBODY: u32 = 65534;
 
@@ -29,7 +30,8 @@ struct Guest<'a> {
 }
 
 impl<'a> Guest<'a> {
-    /// Type what `kos init` says, on a machine that has nothing but that.
+    /// Runs `kos init`, then runs the join command that it prints with an empty data directory, as on a new
+    /// machine.
     fn join(place: &'a Place, name: &str, init: &[&str]) -> Self {
         let said = place.expect(&[&["init"], init].concat(), 0);
         let line =
@@ -110,12 +112,12 @@ fn a_guest_sees_its_directory_and_its_root_is_nobody() {
     fs::remove_file(guest.file("own")).expect("removes");
     symlink("../secret", guest.file("link")).expect("a link");
     assert!(fs::read(guest.file("link")).is_err(), "it leads out");
-    // What no other user may.
+    // The guest's root user has no more rights than an ordinary user.
     assert!(is_denied(fs::read(guest.file("roots"))) && is_denied(chown(guest.file("users"), Some(0), None)));
     let open = fs::Permissions::from_mode(0o666);
     assert!(is_denied(fs::set_permissions(guest.file("roots"), open)));
 
-    // Another one, whose root is trusted.
+    // A guest that joins with `--trust-root` has root's rights, but only inside the shared directory.
     let trusted = Guest::join(&place, "trusted", &[&share[..], &["--trust-root"]].concat());
     assert!(fs::read(trusted.file("roots")).expect("reads") == data);
     chown(trusted.file("users"), Some(0), None).expect("chown");
@@ -127,7 +129,7 @@ fn a_guest_sees_its_directory_and_its_root_is_nobody() {
     drop(guest);
     has_mounts(&place, 1);
 
-    // Its rights are taken back.
+    // Revoke the guest's access by deleting its permissions file.
     let guests = place.state().join("tls/guests");
     let of =
         |entry: &fs::DirEntry| fs::read_to_string(entry.path()).expect("rights").contains("root = false");
@@ -140,7 +142,7 @@ fn a_guest_sees_its_directory_and_its_root_is_nobody() {
     place.expect(&["down"], 0);
 }
 
-/// One that is gone has ended its session first.
+/// Waits until the status lists `count` mounts. A mount leaves the list only after its session has ended.
 fn has_mounts(place: &Place, count: usize) {
     wait_for("mounts to end", || place.status(0)["mounts"].as_array().map(Vec::len) == Some(count));
 }
@@ -154,7 +156,8 @@ fn options(state: &Path) -> Options {
     Options { server, dir: "test".into(), source: "test".into(), patience: Duration::from_secs(5) }
 }
 
-/// A machine may ask for anything, whatever its own mount would.
+/// Sends forbidden requests directly over RPC. The leader must refuse them, because a guest can bypass its
+/// own mount's checks.
 fn asked_without_its_mount(guest: &Guest<'_>) {
     fn refused<T: std::fmt::Debug>(what: &str, done: Result<T>) {
         let is_refusal = |e: &Error| {
@@ -185,7 +188,7 @@ fn asked_without_its_mount(guest: &Guest<'_>) {
     refused("snapshot", client.propose(Op::TakeSnapshot { name: b"x".to_vec() }));
     refused("control", client.control("sys/events"));
 
-    // Where the bytes of others are it may guess.
+    // A guest must not be able to read or reference other files' stripes by guessing their IDs.
     let map = client.extents(users, 0, LEN as u64).expect("its own");
     let Source::Stripe(own, _) = map.extents[0].source else { panic!("{map:?}") };
     client.read_stripe(own, 0, &mut [0; 16]).expect("reads");

@@ -1,4 +1,4 @@
-//! The commands about jobs, on a node that runs them.
+//! Tests of the job commands of `kos`, such as `submit`, `ps`, `logs` and `cancel`.
 
 use std::fs;
 use std::fs::Permissions;
@@ -139,7 +139,7 @@ fn an_abandoned_submission_does_not_block_its_name() {
     place.expect(&["down"], 0);
 }
 
-/// What `kos` prints meanwhile.
+/// Spawns a command and returns the child with a reader for its stdout.
 fn printing(mut command: Command) -> (Child, BufReader<impl Read>) {
     let mut child = command.stdout(Stdio::piped()).spawn().expect("kos");
     let printed = BufReader::new(child.stdout.take().expect("stdout"));
@@ -159,10 +159,10 @@ fn logs_follow_a_job_until_its_end() {
         printed.read_line(&mut line).expect("a line");
         assert_eq!(line, "one\n");
     }
-    // Nothing more is printed that could tell that the reader is gone.
+    // `kos logs -f` must notice that its reader is gone even though it has nothing more to write.
     drop(last);
     wait_for("the end without a reader", || unread.try_wait().expect("kos").is_some());
-    // Not SIGINT: what a shell starts in the background ignores that, and so would `kos`.
+    // Use SIGTERM, because `kos` would inherit an ignored SIGINT if the tests run as a background shell job.
     kill_process(Pid::from_child(&interrupted), Signal::TERM).expect("signal");
     assert_eq!(interrupted.wait().expect("kos").signal(), Some(Signal::TERM.as_raw()));
     assert!(following.try_wait().expect("kos").is_none(), "the job still runs");

@@ -1,4 +1,4 @@
-//! A node from its first start to its end, also when it is killed.
+//! Tests of a node's lifecycle: `kos up`, `status`, `sync` and `down`, and cleanup after a crash.
 
 use std::fs::{self, File, Permissions};
 use std::io::Write;
@@ -60,7 +60,7 @@ fn agents_come_and_go_with_the_node() {
     place.expect(&["down"], 0);
     assert_eq!(left(), 0);
     up();
-    // Nobody will go on with the mount.
+    // With the supervisor killed too, no daemon will take over the mount, so the agents must exit.
     place.kill();
     wait_for("the agents' end", || left() == 0);
     place.expect(&["down"], 0);
@@ -221,7 +221,7 @@ fn the_daemon_gets_the_state_as_it_was_given() {
         let words = cmdline(pid.expect("pid"));
         let state = words.windows(2).find(|pair| pair[0] == b"--state").map(|pair| pair[1].clone());
         assert_eq!(state.as_deref(), Some(given.as_bytes()));
-        // The other names of the same directory mean the same node.
+        // Other paths to the same data directory must address the same node.
         for other in ["./state", "real"] {
             place.on(&[Path::new(other)], &["status"], 0);
             place.on(&[Path::new(other)], &["sync"], 0);
@@ -260,7 +260,7 @@ fn sync_makes_durable_and_needs_a_node() {
 fn users_see_how_a_node_is_and_have_it_synced() {
     let place = Place::new();
     place.expect(&["up"], 0);
-    // Where everybody may run the programs.
+    // Copy `kos` to a directory from which an unprivileged user can run it.
     let programs = tempfile::tempdir().expect("directory");
     fs::set_permissions(programs.path(), Permissions::from_mode(0o755)).expect("chmod");
     fs::set_permissions(place.root.path(), Permissions::from_mode(0o755)).expect("chmod");
@@ -270,7 +270,7 @@ fn users_see_how_a_node_is_and_have_it_synced() {
         command.uid(65534).gid(65534).current_dir("/").args(args).arg("--mount").arg(place.mount());
         expect(command, code)
     };
-    // Others fill the same disk and empty it.
+    // Ignore the free-space line, because concurrent tests use the same disk.
     let lines = |said: &str| {
         said.lines().filter(|line| !line.starts_with("space ")).map(str::to_owned).collect::<Vec<_>>()
     };
@@ -302,7 +302,7 @@ fn what_cannot_be_undone_is_asked_at_a_terminal() {
         terminal.args(["-c", script, "sh", &typed, answer]);
         expect(terminal, code)
     };
-    // Nothing is undone by it: the job goes on.
+    // An upgrade needs no confirmation, because it loses nothing and the job keeps running.
     assert!(asked("upgrade", "n", 0).contains("upgraded"));
     let status = fs::read_to_string(place.mount().join("jobs/1/status")).expect("status");
     assert!(status.contains("state = \"running\"") && status.contains("attempt = 1\n"), "{status}");
@@ -396,7 +396,8 @@ fn a_daemon_that_hangs_is_degraded() {
     let place = Place::new();
     place.expect(&["up"], 0);
     place.signal(Signal::STOP);
-    // A thread that has not seen the signal yet still answers.
+    // Wait until all threads have stopped, because a thread that is still running could answer the status
+    // check.
     wait_for("the stop", || place.is_stopped());
     let status = place.status(4);
     assert_eq!((&status["health"], &status["mounts"][0]["state"]), (&"degraded".into(), &"hung".into()));
@@ -412,7 +413,7 @@ fn a_daemon_that_hangs_is_degraded() {
 #[test]
 fn without_words_it_is_kos_and_var_lib_kosfs() {
     let place = Place::new();
-    // In a mount namespace of its own, where the machine's own node, if there is one, is out of the way.
+    // Use a private mount namespace, so that a real node on the host is not affected.
     let script = r#"
         set -eu
         awk '$5 == "/kos" { print $5 }' /proc/self/mountinfo | xargs -r -n 1 umount -l
@@ -440,6 +441,6 @@ fn without_words_it_is_kos_and_var_lib_kosfs() {
         after("--tier-ram").parse().expect("bytes"),
         read("available").trim().parse::<u64>().expect("kB") * 1024,
     );
-    // Others use memory meanwhile.
+    // Allow a wide range, because other processes change the amount of available memory.
     assert!((available / 8..available / 2).contains(&given), "{given} of {available}");
 }

@@ -1,4 +1,8 @@
-//! `kos` as a user types it, each test on a state and a mount of its own.
+//! End-to-end tests of the `kos` command line.
+//!
+//! The tests run the real binaries as a user would, and check exit codes, messages and the resulting files.
+//! Each test has its own data directories and mount point (see `place`), so tests can run in parallel.
+//! `cluster` runs several nodes on the host, and `machines` simulates separate machines with namespaces.
 
 mod back;
 mod backups;

@@ -1,4 +1,4 @@
-//! Copies of sealed files in the memory of the nodes that are to have them, and `kos near`.
+//! Tests of `kos near` and the `user.kos.near` policy, which selects the nodes that cache a sealed file.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use crate::cluster::Cluster;
 use crate::place::LEN;
 
-/// The nodes that have a whole copy.
+/// Returns the names of the nodes that have cached the whole file.
 fn holders(file: &Path) -> Vec<String> {
     let mut text = [0_u8; 4096];
     let len = getxattr(file, "user.kos.copies", &mut text).expect("it is sealed");
@@ -26,7 +26,7 @@ fn set_near(path: &Path, nodes: &str) {
 #[test]
 fn named_nodes_have_copies_before_anybody_reads() {
     let cluster = Cluster::start(&["3", "--tier-ram", "384M"]);
-    // Copies are for other machines.
+    // Other nodes cache files only in a cluster that other machines can reach.
     let _other = cluster.far("other");
     let [before, after] = ["before", "after"].map(|name| cluster.0.mem(name));
     let write = |dir: &Path| {
@@ -35,7 +35,8 @@ fn named_nodes_have_copies_before_anybody_reads() {
         fs::write(&file, Rng::new(3).bytes(LEN)).expect("write");
         file
     };
-    // Files of a directory that says so, also those that are sealed before it does, and below it.
+    // A directory's policy applies to its whole subtree, whether a file is sealed before or after the policy
+    // is set.
     let file = write(&before);
     set_near(&before, "all");
     seal(&file);
@@ -56,7 +57,7 @@ fn named_nodes_have_copies_before_anybody_reads() {
     };
     assert!(near(&["--list"], &below, 0).ends_with("below/model: node-1 (here), node-3\n"));
     assert!(near(&[], &file, 0).ends_with("before/model: node-1 (here), node-2, node-3\n"));
-    // Without a seal there is none, and nothing of them is left.
+    // An unsealed file cannot be cached, and unsealing removes its existing cache entries.
     unseal(&file).expect("unseal");
     let said = near(&[], &file, 1);
     assert!(said.contains("run `kos seal"), "{said}");

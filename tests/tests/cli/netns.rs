@@ -1,4 +1,4 @@
-//! `kos up --nodes N --netns`: a node whose network fails in one direction.
+//! Tests one-way network partitions, using the network namespaces of `kos up --nodes N --netns`.
 
 use std::net::SocketAddrV4;
 use std::process::Command;
@@ -9,16 +9,16 @@ use kos_tests::{Rng, wait_for};
 use crate::cluster::Cluster;
 use crate::place::{LEN, entries, expect, run};
 
-/// Between two files, so that there are not too many to compare.
+/// Delay after each file written, which limits the number of files to verify.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Namespaces and their cables, which have the same names.
+/// A guard that deletes the named network namespaces and their links, which share those names.
 struct Spaces(Vec<String>);
 
 impl Drop for Spaces {
     fn drop(&mut self) {
         for name in &self.0 {
-            // They are there only where the test fails.
+            // Ignore errors, because the link and namespace are left over only if the test failed.
             let _ = (run(ip(&format!("link del {name}"))), run(ip(&format!("netns del {name}"))));
         }
     }
@@ -48,7 +48,8 @@ fn a_node_that_only_hears_or_is_only_heard_costs_no_byte() {
     ];
     let written = cluster.while_writing(&[cluster.0.mount(), cluster.0.mount()], PAUSE, || {
         for (nth, (neigh, way)) in ways.iter().enumerate() {
-            // What is sent to a card that nobody has is lost, and who sent it is not told.
+            // Point the neighbour entry at an unused MAC address, so that packets in this direction are
+            // dropped silently.
             expect(ip(&format!("{neigh} replace {way} lladdr 02:00:00:00:00:01")), 0);
             assert!(cluster.second(&format!("cut-{nth}")).read("old") == old);
             wait_for("the news", || cluster.status()["nodes_may_fail"] == 1);
@@ -56,7 +57,7 @@ fn a_node_that_only_hears_or_is_only_heard_costs_no_byte() {
             wait_for("its return", || cluster.status()["nodes_up"] == 6);
         }
     });
-    // Namespaces outlive who is in them.
+    // The namespaces must persist when an upgrade restarts the nodes inside them.
     cluster.0.expect(&["upgrade"], 0);
     cluster.is_whole(2);
     let fresh = cluster.second("healed");

@@ -1,4 +1,4 @@
-//! A state and a mount of one test alone, and `kos` on them.
+//! An isolated environment for one CLI test, with helpers to run `kos` in it.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -17,13 +17,13 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Longer than `kos` itself ever waits, but for a sync.
+/// Timeout for one `kos` command. It exceeds all of `kos`'s own timeouts, except when syncing.
 pub(crate) const KOS_DEADLINE: Duration = Duration::from_secs(200);
-/// For a file operation through the mount.
+/// Timeout for one file operation through the mount.
 pub(crate) const FILE_DEADLINE: Duration = Duration::from_secs(60);
-/// Bytes of a test's file: several stripes of 4+2 and an end that is not whole.
+/// Standard size of a test file: two full 4+2 stripes and a partial one.
 pub(crate) const LEN: usize = (9 << 20) + 12_345;
-/// Names the file of settings.
+/// The environment variable that overrides the path of the configuration file.
 pub(crate) const CONFIG: &str = "KOS_CONFIG";
 pub(crate) const PROMISED: [&str; 9] = [
     "health",
@@ -37,7 +37,7 @@ pub(crate) const PROMISED: [&str; 9] = [
     "under_spread_stripes",
 ];
 
-/// States and a mount of this test alone.
+/// One test's temporary data directories and mount point. Dropping it kills the node and removes its mounts.
 pub(crate) struct Place {
     pub(crate) root: TempDir,
     pub(crate) states: Vec<PathBuf>,
@@ -76,14 +76,15 @@ impl Place {
         command
     }
 
-    /// `kos` with these words and nothing else, in the root of the place.
+    /// Runs `kos` with only the given arguments, asserts its exit code, and returns its output.
     pub(crate) fn exactly(&self, args: &[&str], code: i32) -> String {
         let mut command = self.command();
         command.args(args);
         expect(command, code)
     }
 
-    /// `kos` with these words, on these states.
+    /// Runs `kos` on the given data directories, asserts its exit code, and returns its output. For `up`,
+    /// adds a default mount point and memory tier size.
     pub(crate) fn on(&self, states: &[&Path], args: &[&str], code: i32) -> String {
         let mut command = self.command();
         command.args(args);
@@ -101,13 +102,13 @@ impl Place {
         expect(command, code)
     }
 
-    /// `kos` with these words, on all states of the place.
+    /// Runs `kos` on all of the test's data directories, asserts its exit code, and returns its output.
     pub(crate) fn expect(&self, args: &[&str], code: i32) -> String {
         let states: Vec<&Path> = self.states.iter().map(PathBuf::as_path).collect();
         self.on(&states, args, code)
     }
 
-    /// What `kos status` exits with.
+    /// Returns the exit code of `kos status`: 0 if healthy, 3 if down, 4 if degraded.
     pub(crate) fn health(&self) -> Option<i32> {
         let mut command = self.command();
         command.arg("status").arg("--state").arg(self.state());
@@ -137,60 +138,62 @@ impl Place {
         within("read", move || fs::read(path))
     }
 
-    /// The daemon, as it wrote itself down, if it lives and is ours.
+    /// Returns the PID in `run.json`, if that process is a running daemon of this test.
     pub(crate) fn pid(&self) -> Option<Pid> {
         let run: Value = serde_json::from_slice(&fs::read(self.state().join("run.json")).ok()?).ok()?;
         let pid = Pid::from_raw(i32::try_from(run["pid"].as_i64()?).ok()?)?;
         self.serves(pid).then_some(pid)
     }
 
-    /// Whether a process is a daemon with our state.
+    /// Returns true if `pid` is a daemon, not a supervisor, that uses this test's data directory.
     pub(crate) fn serves(&self, pid: Pid) -> bool {
         self.is_ours(pid) && !supervises(pid)
     }
 
-    /// Whether it is one, or the supervisor of one.
+    /// Returns true if `pid` is a daemon or supervisor that uses this test's data directory.
     fn is_ours(&self, pid: Pid) -> bool {
         let words = cmdline(pid);
         let id = |path: PathBuf| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
         let state = id(self.state());
-        // A relative path means what it means to that process.
+        // Resolve a relative `--state` path against that process's working directory.
         let cwd = PathBuf::from(format!("/proc/{}/cwd", pid.as_raw_nonzero()));
         let ours = |word: &[u8]| state.is_some() && id(cwd.join(OsStr::from_bytes(word))) == state;
         words.first().is_some_and(|program| program.ends_with(b"fabricd"))
             && words.windows(2).any(|pair| pair[0] == b"--state" && ours(&pair[1]))
     }
 
-    /// All daemons with our state.
+    /// Returns all daemons that use this test's data directory.
     pub(crate) fn daemons(&self) -> Vec<Pid> {
         self.processes().into_iter().filter(|pid| !supervises(*pid)).collect()
     }
 
-    /// All their supervisors.
+    /// Returns all supervisors that use this test's data directory.
     pub(crate) fn supervisors(&self) -> Vec<Pid> {
         self.processes().into_iter().filter(|pid| supervises(*pid)).collect()
     }
 
-    /// Both.
+    /// Returns all daemons and supervisors that use this test's data directory.
     pub(crate) fn processes(&self) -> Vec<Pid> {
         let names = fs::read_dir("/proc").expect("/proc").map(|entry| entry.expect("/proc").file_name());
         let pids = names.filter_map(|name| Pid::from_raw(name.to_str()?.parse().ok()?));
         pids.filter(|pid| self.is_ours(*pid)).collect()
     }
 
-    /// To the daemon.
+    /// Sends a signal to the running daemon.
     pub(crate) fn signal(&self, signal: Signal) {
         assert!(self.send(self.pid().expect("running"), signal), "running");
     }
 
-    /// To a process of this place; false when it has ended.
+    /// Sends a signal to one of this test's processes. Returns false if the process has exited.
     pub(crate) fn send(&self, pid: Pid, signal: Signal) -> bool {
-        // The handle is taken before the last look, so that no other process can be hit.
+        // Open the pidfd before checking ownership, so that PID reuse cannot direct the signal to an
+        // unrelated process.
         let Ok(handle) = pidfd_open(pid, PidfdFlags::empty()) else { return false };
         self.is_ours(pid) && pidfd_send_signal(handle, signal).is_ok()
     }
 
-    /// kill -9 everybody who serves the state: the supervisors first, for they would start daemons again.
+    /// Kills this test's supervisors and daemons with SIGKILL. Supervisors die first, because they would
+    /// restart the daemons.
     fn kill_all(&self) {
         for pids in [self.supervisors(), self.daemons()] {
             for pid in pids {
@@ -209,7 +212,7 @@ impl Place {
         })
     }
 
-    /// kill -9 the daemon and its supervisor, and wait for their end.
+    /// Kills the daemon and its supervisor with SIGKILL and waits until they exit. The dead mount remains.
     pub(crate) fn kill(&self) {
         assert!(self.pid().is_some(), "running");
         self.kill_all();
@@ -230,12 +233,13 @@ impl Place {
         .collect()
     }
 
-    /// The mount is there, once, and answers.
+    /// Asserts that kosfs is mounted exactly once at the mount point and responds.
     pub(crate) fn answers(&self) {
         self.answers_from(&self.state().to_string_lossy());
     }
 
-    /// So, with a state that was given like this.
+    /// Like `answers`, for a node started with `--state <given>`. That spelling must appear in the mount's
+    /// source.
     pub(crate) fn answers_from(&self, given: &str) {
         let mounts = Self::mounts(&self.mount());
         assert!(
@@ -246,7 +250,7 @@ impl Place {
         assert!(within("stat", move || fs::metadata(dir)).is_dir());
     }
 
-    /// Nothing of a stopped node is left but its data.
+    /// Asserts that a stopped node has left no process, mount or `run.json` behind.
     pub(crate) fn is_gone(&self) {
         assert!(self.processes().is_empty());
         assert!(!is_mounted(&self.mount()));
@@ -260,20 +264,22 @@ impl Drop for Place {
             let log = fs::read_to_string(self.state().join("log/fabricd.log")).unwrap_or_default();
             eprintln!("the daemon's log:\n{log}");
         }
-        // They end also where they are stopped.
+        // SIGKILL also terminates processes that the test has suspended.
         self.kill_all();
         let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         let points = table.lines().filter_map(|line| line.split(' ').nth(4).map(Path::new));
         for point in points.filter(|point| point.starts_with(self.root.path())) {
             let _ = unmount(point, UnmountFlags::DETACH);
         }
-        // As a node leaves its mount directory that was killed.
+        // A killed node leaves its mount point immutable, which would prevent deleting the temporary
+        // directory.
         let dirs = fs::read_dir(self.root.path()).into_iter().flatten().flatten().map(|entry| entry.path());
         let _ = Command::new("chattr").args(["-f", "-i"]).arg(self.root.path()).args(dirs).status();
     }
 }
 
-/// Do it in a thread, and wait for its end only so long: what hangs in a mount cannot be ended.
+/// Runs a file operation and panics if it fails or exceeds `FILE_DEADLINE`. Uses a separate thread, because a
+/// call that hangs in a mount cannot be cancelled.
 pub(crate) fn within<T: Send + 'static>(
     what: &str,
     act: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -284,7 +290,7 @@ pub(crate) fn within<T: Send + 'static>(
     result.unwrap_or_else(|e| panic!("{what}: {e}"))
 }
 
-/// Run it and expect this exit code; answers all it said.
+/// Runs a command, asserts its exit code, and returns its combined stdout and stderr.
 pub(crate) fn expect(command: Command, code: i32) -> String {
     let shown = format!("{command:?}");
     let (status, said) = run(command);
@@ -292,13 +298,14 @@ pub(crate) fn expect(command: Command, code: i32) -> String {
     said
 }
 
-/// Run it without the user's settings; answers its exit code and all it said.
+/// Runs a command without the user's kosfs settings. Returns its exit code and its combined stdout and
+/// stderr.
 pub(crate) fn run(mut command: Command) -> (Option<i32>, String) {
-    // Files, because a pipe would have to be emptied meanwhile.
+    // Capture the output in a file, because a pipe would have to be drained while waiting.
     let mut said = tempfile::tempfile().expect("temporary file");
     command.env_remove("KOS_STATE").env_remove("KOS_MOUNT").stdin(Stdio::null());
     if !command.get_envs().any(|(name, _)| name == CONFIG) {
-        // Not the machine's.
+        // Ignore the host's /etc/kosfs.toml.
         command.env(CONFIG, "/dev/null");
     }
     command.stdout(said.try_clone().expect("file")).stderr(said.try_clone().expect("file"));
@@ -319,7 +326,7 @@ pub(crate) fn run(mut command: Command) -> (Option<i32>, String) {
     (status.code(), text)
 }
 
-/// Whether a process starts daemons, and is none.
+/// Returns true if `pid` is a supervisor process.
 fn supervises(pid: Pid) -> bool {
     cmdline(pid).iter().any(|word| word == b"--supervise")
 }
@@ -338,7 +345,7 @@ pub(crate) fn entries(dir: &Path) -> Vec<String> {
     entries.map(|entry| entry.expect("entry").file_name().to_string_lossy().into_owned()).collect()
 }
 
-/// Bytes in the segment files below a state.
+/// Returns the disk space used by the segment files in shard directory 0 of a data directory.
 pub(crate) fn shard_bytes(state: &Path) -> u64 {
     let place = state.join("shards/0");
     let segments = entries(&place).into_iter().filter(|name| name.ends_with(".kos"));

@@ -1,4 +1,5 @@
-//! Stripes that lack shards or have too many on one state directory: counted, told and put right.
+//! Tests of redundancy across a node's data directories. Stripes with missing or unevenly spread shards must
+//! be counted, reported and repaired.
 
 use std::fs;
 use std::process::Command;
@@ -13,7 +14,7 @@ fn count(status: &Value, name: &str) -> u64 {
     status[name].as_u64().expect("a number")
 }
 
-/// `kos status --json`, whatever its exit code.
+/// Returns the output of `kos status --json`, whether the node is healthy or degraded.
 fn status(place: &Place) -> Value {
     let code = place.health().expect("status");
     assert!(code == 0 || code == 4, "{code}");
@@ -30,7 +31,7 @@ fn metric(place: &Place, name: &str) -> u64 {
     value.unwrap_or_else(|| panic!("{name}: {text}"))
 }
 
-/// Wait until nothing is lacking as far as `kos status` says.
+/// Waits until `kos status` reports no under-replicated or unevenly spread stripes.
 fn rebuilt(place: &Place) {
     wait_for("rebuild", || {
         let status = status(place);
@@ -38,7 +39,8 @@ fn rebuilt(place: &Place) {
     });
 }
 
-/// Take the shards of a state away, as its admin says by the lock file that stays.
+/// Deletes all shards of a data directory. Recreates the lock file, by which an administrator confirms that
+/// the directory is meant to be empty.
 fn empty(place: &Place, state: usize) {
     let shards = place.states[state].join("shards");
     fs::remove_dir_all(&shards).expect("remove");
@@ -67,7 +69,7 @@ fn a_lost_state_is_rebuilt_without_a_reader_and_spread_again_when_it_is_back() {
     assert!(metric(&place, "kos_shards_repaired_total") >= 6, "two shards of each of three stripes");
     place.expect(&["down"], 0);
 
-    // Nothing is claimed to be there any more, so it starts empty.
+    // The metadata no longer refers to shards in the lost directory, so the node recreates it empty.
     place.expect(&["up"], 0);
     wait_for("an even spread", || place.health() == Some(0));
     assert!(metric(&place, "kos_shards_moved_total") >= 6);
@@ -136,13 +138,14 @@ fn a_full_state_leaves_stripes_unevenly_spread_until_it_has_room() {
     place.expect(&["down"], 0);
 }
 
-/// Whether a start said this of the metadata.
+/// Returns true if the node's event log contains the given text.
 fn events_have(place: &Place, words: &str) -> bool {
     let path = place.mount().join("sys/events");
     crate::place::within("events", move || fs::read_to_string(path)).contains(words)
 }
 
-/// Take a state directory away that nobody serves; the memory tier in it goes, too.
+/// Simulates losing a stopped node's data directory by renaming it to `to`. Also discards any memory tier
+/// mounted in it.
 fn take_away(place: &Place, state: usize, to: &str) {
     let ram = place.states[state].join("ram");
     if kos_tests::is_mounted(&ram) {
@@ -166,7 +169,7 @@ fn two_directories_survive_the_loss_of_either_one() {
         place.expect(&["up"], 0);
         assert!(place.read("large") == large, "{lost} is lost");
         assert!((0..50).all(|number| place.read(&format!("small{number}")) == small), "{lost} is lost");
-        // The other one may go next, once it is whole again.
+        // Once redundancy is restored, the node must survive losing the other directory.
         wait_for("a copy", || events_have(&place, "now has an up-to-date metadata"));
         rebuilt(&place);
         place.write_synced("later", &small);
@@ -199,11 +202,11 @@ fn an_older_copy_never_wins_and_two_that_went_on_alone_are_refused() {
     back(0, "older");
     place.expect(&["up"], 0);
     assert_eq!((place.read("both").len(), place.read("newer").len()), (3000, 3000));
-    // That of the second one is told of since the first start.
+    // Match the path, because the log already has this event for the second directory from the first start.
     wait_for("a copy", || events_have(&place, "one/meta now has an up-to-date metadata"));
     place.expect(&["down"], 0);
 
-    // Each goes on without the other.
+    // Run the node on each directory without the other, so that the two mirrors diverge.
     take_away(&place, 0, "one-apart");
     place.expect(&["up"], 0);
     write("by-two");

@@ -1,4 +1,4 @@
-//! What an administrator reads and writes on a cluster.
+//! Tests of cluster administration: settings, the event log, and warnings from `kos status` and `kos down`.
 
 use kos_tests::wait_for;
 use rustix::process::{Signal, kill_process};

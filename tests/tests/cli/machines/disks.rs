@@ -1,4 +1,4 @@
-//! Machines of a cluster that have several disks.
+//! Tests of adding, draining and losing disks on the machines of a cluster.
 
 use kos_tests::{Rng, wait_for};
 use serde_json::Value;
@@ -8,12 +8,12 @@ use super::{Machine, join};
 use crate::place::LEN;
 
 impl Machine {
-    /// A filesystem of its own, of this size.
+    /// Mounts a tmpfs of the given size at `dir`, to act as a new disk.
     fn plug(&self, dir: &str, size: &str) {
         self.expect(&["sh", "-ec", &format!("mkdir {dir}; mount -t tmpfs -o size={size} disk {dir}")]);
     }
 
-    /// What `kos disk` says of one.
+    /// Returns the entry for `dir` from `kos disk --json`, or null if there is none.
     fn disk(&self, dir: &str) -> Value {
         let said: Value = serde_json::from_str(&self.kos(&["disk", "--json"])).expect("json");
         let found = said["disks"].as_array().and_then(|all| all.iter().find(|disk| disk["dir"] == dir));
@@ -24,7 +24,7 @@ impl Machine {
 #[test]
 fn disks_come_and_go_on_any_machine() {
     let machines: Vec<_> = (0..3).map(|_| Machine::boot()).collect();
-    // The first one has two from the start.
+    // The machine that creates the cluster starts with two disks.
     machines[0].plug("/two", "1G");
     machines[0].kos(&["up", "--state", "/var/lib/kosfs", "--state", "/two/kosfs", "--tier-ram", "64M"]);
     let data = Rng::new(12).bytes(LEN);
@@ -45,13 +45,13 @@ fn disks_come_and_go_on_any_machine() {
     wait_for("the disk's end", || first.disk("/two/kosfs")["state"] == "gone");
     first.expect(&["umount", "/two"]);
 
-    // Its first directory is enough to start.
+    // After a restart, the node must find the added disk without being given its path.
     let is_well = || third.status()["health"] == "ok" && third.status()["nodes_may_fail"] == 1;
     second.kos(&["down"]);
     second.kos(&["up", "--tier-ram", "64M"]);
     wait_for("the disk", || second.disk("/two/kosfs")["state"] == "up");
     wait_for("all to be well", is_well);
-    // What a disk had that is lost is written anew.
+    // The shards of a lost disk must be rebuilt.
     second.kos(&["down"]);
     second.expect(&["umount", "/two"]);
     second.kos(&["up", "--tier-ram", "64M"]);

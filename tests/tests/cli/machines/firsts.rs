@@ -1,4 +1,4 @@
-//! The first machine fails, and others go on.
+//! Failover tests: the leader fails and the remaining machines take over.
 
 use std::fs;
 use std::thread;
@@ -11,7 +11,8 @@ use rustix::time::{ClockId, clock_gettime};
 use super::{Machine, cluster, connect, line, move_to};
 use crate::place::LEN;
 
-/// Have each of these write files one after the other, see no error whatever happens meanwhile, and find them all.
+/// Calls `happens` while every machine writes and syncs a series of files. Asserts that no write fails and
+/// that every machine then sees all the files.
 pub(super) fn write_through(machines: &[Machine], happens: impl FnOnce()) {
     let write =
         "for i in $(seq 60); do echo $i > /kos/mem/n$i && sync /kos/mem/n$i || exit 1; sleep 0.1; done";
@@ -25,7 +26,7 @@ pub(super) fn write_through(machines: &[Machine], happens: impl FnOnce()) {
         happens();
         writers.into_iter().for_each(|writer| drop(writer.join().expect("no error")));
     });
-    // Each number is there once for each of them.
+    // Each of the 60 numbers must occur once per machine.
     let count = "cat /kos/mem/n*-* | sort -n | uniq -c | awk '{print $1}' | uniq -c";
     let expected = format!("60 {}", machines.len());
     for machine in machines {
@@ -33,7 +34,7 @@ pub(super) fn write_through(machines: &[Machine], happens: impl FnOnce()) {
     }
 }
 
-/// End all, the first one last: the others' mounts are flushed to it.
+/// Stops all machines. The leader stops last, because the other machines flush their mounts to it.
 fn end(machines: &[Machine]) {
     let (first, others): (Vec<_>, Vec<_>) = machines.iter().partition(|machine| machine.leads());
     others.into_iter().chain(first).for_each(|machine| drop(machine.kos(&["down"])));
@@ -50,7 +51,7 @@ fn the_first_machine_dies_and_another_one_takes_its_place() {
     let data = Rng::new(8).bytes(LEN);
     machines[2].write("file", &data);
     machines[0].write("other", &data[7..]);
-    // The next daemon goes on with the copies that there are.
+    // The upgraded daemon must continue with the existing metadata replicas.
     machines[0].kos(&["upgrade"]);
     let dead = machines.remove(0);
     write_through(&machines, || drop(dead));
@@ -58,7 +59,7 @@ fn the_first_machine_dies_and_another_one_takes_its_place() {
     for machine in [second, third, &only_mounts] {
         assert!(machine.read("file") == data && machine.read("other") == data[7..]);
     }
-    // The leader's node is killed.
+    // Kill only the node process on the new leader.
     let leading = if second.leads() { second } else { third };
     let is_node = |pid: &Pid| {
         let words = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
@@ -66,7 +67,7 @@ fn the_first_machine_dies_and_another_one_takes_its_place() {
     };
     let node = leading.processes().into_iter().find(is_node).expect("its node");
     kill_process(node, Signal::KILL).expect("kills");
-    // While it ends it is there for `kos up`.
+    // Wait for the process to exit, or `kos up` would consider it still running.
     wait_for("its end", || !leading.processes().contains(&node));
     leading.kos(&["up"]);
     third.write("new", &data[11..]);
@@ -93,7 +94,7 @@ fn the_first_machine_is_drained_and_goes() {
         let about = format!("/kos/nodes/{}", host.trim());
         let has =
             |line: &str| machines[1].run(&["grep", "-qx", line, &format!("{about}/status")]).0 == Some(0);
-        // From any machine; another daemon goes on with it.
+        // Any machine can request the drain, and the drain continues after the leader restarts.
         machines[1].expect(&["sh", "-c", &format!("echo drain > {about}/ctl")]);
         machines[0].kos(&["upgrade"]);
         wait_for("the next leader to see it", || has("state draining"));
@@ -103,7 +104,7 @@ fn the_first_machine_is_drained_and_goes() {
         for machine in &machines[1..] {
             assert!(machine.read("file") == data);
         }
-        // It comes back as any other one.
+        // The former leader rejoins as an ordinary member.
         machines[0].kos(&["up"]);
         assert!(machines[0].read("file") == data);
         assert_eq!(machines.iter().filter(|machine| machine.leads()).count(), 1);
@@ -127,7 +128,7 @@ fn two_of_six_machines_die_at_once_the_first_one_too() {
     }
 }
 
-/// Says when it began to read a file that others change, and what was there.
+/// A script that repeatedly reads a shared file, and prints the start time and result of each read.
 const READ: &str = "
 import os, time
 file = os.open('/kos/mem/value', os.O_RDONLY)
@@ -141,7 +142,7 @@ for _ in range(3000):
     time.sleep(0.01)
 ";
 
-/// As that script says it.
+/// Returns the monotonic time in seconds, comparable with the times that `READ` prints.
 fn monotonic() -> f64 {
     let time = clock_gettime(ClockId::Monotonic);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
@@ -179,7 +180,7 @@ fn all_lose_power_and_come_back_at_other_addresses() {
         assert!(machines[1].read("new") == data[5..]);
     };
     restart(&machines, 78, 0);
-    // The same where the first node is on a machine that joined.
+    // Force a failover, then repeat the restart with a leader that did not create the cluster.
     machines[0].write("value", b"old");
     machines[0].expect(&["bash", "-c", "python3 -c \"$1\" > /var/lib/values &", "bash", READ]);
     let values = machines[0].root().join("var/lib/values");
@@ -194,7 +195,7 @@ fn all_lose_power_and_come_back_at_other_addresses() {
     });
     let first = next.expect("another first one");
     assert!(machines[1 - first].read("file") == data);
-    // Programs on the one that is cut off do not go on with what was there.
+    // Programs on the partitioned former leader must not read stale data.
     machines[first].write("value", b"new");
     let changed = monotonic();
     thread::sleep(Duration::from_secs(1));
@@ -204,7 +205,7 @@ fn all_lose_power_and_come_back_at_other_addresses() {
     end(&machines);
 }
 
-/// Says what it has synced, and what it was refused.
+/// A script that appends and syncs numbers. It prints each synced number, or the error.
 const GO_ON: &str = "
 import os, time
 file = os.open('/kos/mem/written', os.O_CREAT | os.O_WRONLY | os.O_APPEND)
@@ -229,7 +230,7 @@ fn programs_on_a_first_machine_that_was_cut_off_go_on() {
     let said =
         |file: &str| fs::read_to_string(machines[0].root().join("var/lib").join(file)).unwrap_or_default();
     wait_for("their first words", || said("values").contains("old\n") && said("synced").contains("9\n"));
-    // It has the only mount, and nobody asks it for anything.
+    // Leave the leader with the only mount, so that nothing recalls its leases.
     machines[1..].iter().for_each(|other| drop(other.expect(&["umount", "/kos"])));
     thread::sleep(Duration::from_secs(3));
     switch.expect(&["ip", "link", "set", "port1", "down"]);
@@ -258,7 +259,7 @@ fn programs_on_a_first_machine_that_was_cut_off_go_on() {
     wait_for("the supervisor's end", || machines[0].processes().is_empty());
 }
 
-/// Adds to a number, `$1` times, beside others that do.
+/// A script that increments a shared SQLite counter `argv[1]` times, one transaction each.
 const ADD: &str = "
 import sqlite3, sys
 file = sqlite3.connect('/kos/mem/numbers', timeout=60, isolation_level=None)
@@ -269,7 +270,8 @@ for _ in range(int(sys.argv[1])):
     file.execute('commit')
 ";
 const TIMES: u64 = 100;
-/// Says what it has synced, for as long as that goes well: none of it is to be lost, wherever this runs.
+/// A script that appends and syncs numbers for 25 seconds or until an error. Each number that it prints was
+/// acknowledged and must never be lost.
 const SYNC: &str = "
 import os, sys, time
 file = os.open('/kos/mem/' + sys.argv[1], os.O_CREAT | os.O_WRONLY | os.O_APPEND)
@@ -281,7 +283,7 @@ while time.monotonic() < end:
     print(number, flush=True)
 ";
 
-/// Change a file in all ways and compare it, and one by writes that nobody syncs before all of it is read.
+/// Runs two self-verifying workloads: fio with unsynced random writes, and fsx with mixed file operations.
 fn exercise(machine: &Machine, round: usize) {
     let (fsx, how) = (binary("../suites/bin/fsx"), repository().join("tests/suites/fsx.toml"));
     let fsx = format!("{} -f {} -N 1000 -S {round} -P /var/lib fsx-{round}", fsx.display(), how.display());
@@ -315,7 +317,7 @@ fn each_machine_may_be_the_first_one_and_die_and_come_back() {
         thread::scope(|scope| {
             let add = |other: &usize| machines[*other].expect(&["python3", "-c", ADD, &TIMES.to_string()]);
             let adding: Vec<_> = others.iter().map(|other| scope.spawn(move || add(other))).collect();
-            // Open, and without a name.
+            // An open but unlinked file must survive the failover.
             let open = "exec 3<>/kos/mem/open; rm /kos/mem/open; echo words >&3; sleep 10; cat /dev/fd/3";
             let opened = scope.spawn(|| machines[others[0]].expect(&["bash", "-c", open]));
             let exercised = scope.spawn(|| exercise(&machines[others[1]], round));
@@ -332,13 +334,14 @@ fn each_machine_may_be_the_first_one_and_die_and_come_back() {
             assert!(opened.join().expect("no error").ends_with("words\n"));
             exercised.join().expect("no error");
         });
-        // One that was only cut off does not know of it, and frees nothing for that.
+        // The old leader does not know this file, and must not free its shards when it returns.
         let later = format!("later-{round}");
         machines[others[1]].write(&later, &data[round + 9..]);
         let next = *others.iter().find(|other| machines[**other].leads()).expect("another first one");
         switch.expect(&["ip", "link", "set", &cable, "up"]);
         machines[first].signal(Signal::CONT);
-        // One that was only cut off, or stood still, hears then that it leads no more, and belongs to the others.
+        // A leader that was only partitioned or paused learns that it was replaced, and rejoins as a
+        // follower.
         let state = machines[first].root().join("var/lib/kosfs");
         let is_over = || {
             if round % 3 == 1 {
@@ -348,7 +351,7 @@ fn each_machine_may_be_the_first_one_and_die_and_come_back() {
         };
         wait_for("its end", is_over);
         machines[first].kos(&["up", "--tier-ram", "64M"]);
-        // It may have ended.
+        // Ignore the result, because the writer may have exited already.
         machines[first].run(&["pkill", "-KILL", "-f", &acked]);
         let (synced, there) = (synced(), machines[next].read(&acked));
         assert!(!synced.is_empty());

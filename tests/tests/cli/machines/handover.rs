@@ -1,4 +1,4 @@
-//! Machines get other programs while others are in the middle of something.
+//! Tests of rolling upgrades and mount restarts while programs and jobs use the cluster.
 
 use std::fs;
 use std::path::Path;
@@ -11,16 +11,16 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::firsts::write_through;
 use super::{Machine, cluster};
 
-/// Where a machine has the other build.
+/// The directory in which a machine's second set of binaries is installed.
 pub(super) const OTHER: &str = "/opt/other";
 
 impl Machine {
-    /// Install the programs once more, as another build of the same version.
+    /// Installs a second copy of the current binaries in `OTHER`, to serve as an upgrade target.
     fn install_other(&self) {
         self.install_with(&binary("fabricd"));
     }
 
-    /// The same with this daemon.
+    /// Installs the binaries in `OTHER`, using `daemon` as `fabricd`.
     pub(super) fn install_with(&self, daemon: &Path) {
         let dir = self.root().join(&OTHER[1..]);
         fs::create_dir_all(&dir).expect("mkdir");
@@ -28,7 +28,8 @@ impl Machine {
             [("kos", &*binary("kos")), ("fabricd", daemon), ("mount-kosfs", &binary("mount-kosfs"))]
         {
             fs::copy(program, dir.join("new")).expect("a copy");
-            // By a process of its own, as other tests start programs meanwhile.
+            // Let install(1) write the final file. If a concurrent test's child inherited a writable
+            // descriptor for it, executing it would fail with `ETXTBSY`.
             self.expect(&["install", "-m", "755", &format!("{OTHER}/new"), &format!("{OTHER}/{name}")]);
         }
     }
@@ -39,7 +40,7 @@ impl Machine {
         said
     }
 
-    /// Processes of it whose command line has all of these words.
+    /// Returns the machine's processes whose command line contains all the given arguments.
     fn find(&self, words: &[&str]) -> Vec<Pid> {
         let has = |pid: &Pid| {
             let line = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
@@ -48,7 +49,7 @@ impl Machine {
         self.processes().into_iter().filter(has).collect()
     }
 
-    /// A program that goes on until it is killed.
+    /// Starts a bash script on the machine without waiting for it.
     fn begin(&self, script: &str) -> Child {
         let mut command = Command::new("nsenter");
         command.args(["--target", &self.keeper.id().to_string(), "--net", "--mount", "--root", "--wdns=/"]);
@@ -94,7 +95,8 @@ fn machines_are_upgraded_and_go_back_one_after_the_other_while_programs_write() 
     }
 }
 
-/// It holds all kinds of things, and does what must be done once, until there is a file /tmp/stop.
+/// A script that holds locks, an unlinked file, a mapping and many open files. Until /tmp/stop exists, it
+/// repeats operations that fail unless each is applied exactly once.
 const HOLDS: &str = r#"exec python3 - <<'END'
 import fcntl, itertools, mmap, os
 os.chdir("/kos/mem")
@@ -167,7 +169,7 @@ fn mounts_take_another_program_while_theirs_hold_files_locks_and_mappings() {
     assert!([&mut holds, &mut waits].map(|child| child.wait().expect("its end").success()) == [true; 2]);
     assert_eq!(first.expect(&["cat", "/kos/mem/page", "/kos/mem/waited"]), "firstlastgot\n");
     first.expect(&["bash", "-c", "cmp /kos/mem/log <(seq $(wc -l </kos/mem/log))"]);
-    // Nothing stays open or locked for the program before.
+    // No open file or lock may be left over from the mount's previous binary.
     assert!(is_free(5) && first.run(&["flock", "-n", "/kos/mem/whole", "true"]).0 == Some(0));
     wait_for("a seal", || first.try_kos(&["seal", "/kos/mem/log", "/kos/mem/data/7"]).0 == Some(0));
     wait_for("the end of what has no name", || inodes() == before);
@@ -183,7 +185,8 @@ fn a_job_whose_file_is_still_open_runs_after_another_machine_has_come_to_lead() 
     let (machines, _switch) = cluster(3);
     let (leader, other) =
         if machines[0].leads() { (&machines[0], &machines[1]) } else { (&machines[1], &machines[0]) };
-    // The close of a copy of the descriptor has it accepted.
+    // The job is accepted when the shell closes a duplicate of descriptor 3, while the file itself stays
+    // open.
     let mut drops = other.begin(
         "exec 3>/kos/jobs/open; printf '#!/bin/sh\\necho ran\\n' >&3; until [ -e /tmp/stop ]; do sleep 0.1; done",
     );
@@ -224,7 +227,7 @@ fn a_machine_whose_mount_was_killed_runs_no_jobs_until_it_has_another() {
     for number in 0..5 {
         first.drop_job(&format!("job-{number}"), "--on=node=node-2", "echo runs");
     }
-    // Those that it was given already may begin elsewhere at once.
+    // The agent leaves the cluster, so tasks already assigned to it can be rescheduled immediately.
     wait_for("the news of its agent", || {
         first.expect(&["cat", "/kos/sys/events"]).contains("node-2 is gone; running attempts lost: ")
     });
@@ -239,7 +242,7 @@ fn a_machine_whose_mount_was_killed_runs_no_jobs_until_it_has_another() {
         assert_eq!(first.expect(&["cat", &format!("/kos/jobs/by-name/job-{number}/wait")]), "0\n");
     }
     holds.kill().and_then(|()| holds.wait()).expect("a shell");
-    // One that is in use goes all the same, with what was written.
+    // `kos down` also removes a mount that is in use, and flushes its writes first.
     let mut holds = second.begin("exec 3> /kos/mem/more; echo words >&3; cd /kos/mem; exec sleep 1000");
     wait_for("the file", || first.run(&["test", "-e", "/kos/mem/more"]).0 == Some(0));
     let said = second.kos(&["down"]);
@@ -275,7 +278,7 @@ fn job_that_lost_nothing_in_a_fence_of_its_mount_runs_once() {
 fn a_job_whose_mount_was_killed_and_made_anew_begins_again() {
     let (machines, _switch) = cluster(2);
     let [first, second] = &machines[..] else { panic!("two") };
-    // Its writes fail, and it takes no notice.
+    // The first attempt ignores its failed writes and exits with status 0. It must be retried anyway.
     let script = "touch /kos/mem/began; while [ $KOS_ATTEMPT = 1 ] && ls /kos/mem >/dev/null 2>&1; do sleep 0.1; done; \
                   echo $KOS_ATTEMPT >/kos/mem/result; true";
     first.drop_job("writes", "--on=node=node-2", script);

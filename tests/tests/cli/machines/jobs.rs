@@ -1,4 +1,4 @@
-//! Jobs of machines that die, and of the others.
+//! Tests of how machine failures affect jobs, both on the failed machine and on the others.
 
 use std::fs;
 use std::thread::{self, available_parallelism};
@@ -10,9 +10,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::silence::silence;
 use super::{Machine, cluster};
 
-/// What the manual says, and a busy machine's share.
+/// Time within which a failed machine's job must restart elsewhere: the documented 10 seconds, plus slack for
+/// a busy host.
 const ELSEWHERE: Duration = Duration::from_secs(10 + 3);
-/// So long those of other machines go on without a leader, whom their agents have to find.
+/// If a failover completes within this time, agents find the new leader soon enough that their jobs must not
+/// restart.
 const GOES_ON: Duration = Duration::from_secs(5);
 
 fn now() -> Duration {
@@ -20,7 +22,8 @@ fn now() -> Duration {
 }
 
 impl Machine {
-    /// Have jobs write down when each attempt begins, and a line each tenth of a second until they are to end.
+    /// Submits a job that records each attempt's start time, then appends a counter every 100 ms until the
+    /// file `<name>-ends` exists.
     fn drop_clock(&self, name: &str, options: &str) {
         let script = format!(
             "date +%s%N > /kos/mem/{name}-$KOS_ATTEMPT; n=0
@@ -29,7 +32,8 @@ impl Machine {
         self.drop_job(name, options, &script);
     }
 
-    /// When its first attempt began, or the next one that did.
+    /// Returns the recorded start time of the job's first attempt if `is_first`, otherwise of its earliest
+    /// retry.
     fn began(&self, name: &str, is_first: bool) -> Option<Duration> {
         let attempts = if is_first { "1" } else { "[2-9]" };
         let (_, said) = self.run(&["sh", "-c", &format!("cat /kos/mem/{name}-{attempts}")]);
@@ -40,7 +44,8 @@ impl Machine {
         self.run(&["cat", &format!("/kos/jobs/by-name/{name}/{file}")]).1
     }
 
-    /// Have a job begin on one machine, which others then may have as well: meanwhile all these are busy.
+    /// Starts a `drop_clock` job on a chosen machine without pinning it there, by temporarily occupying the
+    /// nodes and cores listed in `busy`.
     fn drop_clock_beside(&self, name: &str, busy: &[(&str, usize)]) {
         for (number, (node, cores)) in busy.iter().enumerate() {
             self.drop_job(
@@ -72,7 +77,8 @@ fn jobs_of_a_dead_machine_begin_elsewhere_within_seconds_and_others_go_on() {
     assert_eq!(machines[0].of_job("one", "why"), "it runs on node-4\n");
     let lose = |machines: &mut Vec<Machine>, number: usize| {
         let died = now();
-        // The kernel goes on answering for a while where only processes are gone.
+        // Take the link down first, because the kernel would keep answering packets if only the processes
+        // were killed.
         switch.expect(&["ip", "link", "set", &format!("port{}", number + 1), "down"]);
         drop(machines.remove(number));
         died
@@ -88,7 +94,7 @@ fn jobs_of_a_dead_machine_begin_elsewhere_within_seconds_and_others_go_on() {
     assert_eq!(machines[0].of_job("two", "why"), "it runs on node-1\n");
     let died = lose(&mut machines, 0);
     let second = &machines[0];
-    // Programs wait for the next leader.
+    // This call blocks until there is a new leader.
     second.expect(&["touch", "/kos/mem/two-waits"]);
     let leads = now() - died;
     wait_for("it elsewhere", || second.began("two", false).is_some());
@@ -101,7 +107,7 @@ fn jobs_of_a_dead_machine_begin_elsewhere_within_seconds_and_others_go_on() {
     assert_eq!(second.of_job("stays", "wait"), "0\n");
     if leads < GOES_ON {
         assert_eq!(second.began("stays", false), None, "{}", second.of_job("stays", "status"));
-        // It has lost none of its lines, and said none twice.
+        // The job's output must have no missing or duplicate lines.
         let said = second.expect(&["cat", "/kos/mem/stays"]);
         assert!(said.lines().map(str::parse).eq((1..=said.lines().count()).map(Ok)), "{said}");
     }
@@ -109,12 +115,13 @@ fn jobs_of_a_dead_machine_begin_elsewhere_within_seconds_and_others_go_on() {
     machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
 }
 
-/// Longer than an agent's lease, and than it is waited for.
+/// Length of the leader's outage in seconds. It exceeds both an agent's lease and the time that the leader
+/// waits for an agent.
 const LAPSES: u64 = 12;
 
 #[test]
 fn jobs_outlive_a_leader_that_is_away_for_longer_than_their_lease() {
-    // Nobody can take the place of the first of two.
+    // A two-machine cluster has no automatic failover, so it has no leader during the outage.
     let (machines, _switch) = cluster(2);
     let (first, second) = (&machines[0], &machines[1]);
     let names = ["node-1", "node-2"];
@@ -145,11 +152,11 @@ fn jobs_outlive_a_leader_that_is_away_for_longer_than_their_lease() {
     machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
 }
 
-/// A job that only computes.
+/// A job command that only consumes CPU time.
 const SPIN: &str = "exec nice sha1sum /dev/zero";
 
 impl Machine {
-    /// The process of [`SPIN`], and the ticks that it has had of a processor.
+    /// Returns the PID of the [`SPIN`] process and its CPU time in clock ticks, if it runs on this machine.
     fn spinner(&self) -> Option<(Pid, u64)> {
         self.processes().into_iter().find_map(|pid| {
             let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
@@ -158,7 +165,7 @@ impl Machine {
         })
     }
 
-    /// Whether that one gets no processor for a while.
+    /// Returns true if the `SPIN` process uses no CPU time for one second.
     fn spinner_rests(&self) -> bool {
         let before = self.spinner().expect("its process");
         thread::sleep(Duration::from_secs(1));
@@ -180,7 +187,7 @@ fn a_job_that_is_cut_off_stands_still_before_it_begins_elsewhere_and_a_suspended
 
     first.kos(&["suspend", "spins"]);
     wait_for("its pause", || second.spinner_rests());
-    // Its agent hangs up, and comes anew.
+    // Pause the leader long enough that the agent disconnects and reconnects.
     silence(first, 4);
     first.drop_job("after", "--on=node=node-2 --cpus=1", "true");
     assert_eq!(first.of_job("after", "wait"), "0\n", "its agent is back");
@@ -193,11 +200,11 @@ fn a_job_that_is_cut_off_stands_still_before_it_begins_elsewhere_and_a_suspended
     assert!(second.spinner_rests());
     let (_, stood) = second.spinner().expect("its process");
     cable("up");
-    // To die takes a tick or two.
+    // The old attempt must be killed without running again. Exiting may itself use a tick or two of CPU time.
     wait_for("its end", || second.spinner().inspect(|(_, ticks)| assert!(*ticks <= stood + 2)).is_none());
     wait_for("that the other one goes on", || !first.spinner_rests());
 
-    // Where no leader comes it ends.
+    // A task is killed if its agent cannot reach a leader for too long.
     first.kos(&["cancel", "spins"]);
     first.drop_job("waits", "--on=node=node-2 --network=yes", SPIN);
     wait_for("its begin", || second.spinner().is_some());
@@ -205,7 +212,7 @@ fn a_job_that_is_cut_off_stands_still_before_it_begins_elsewhere_and_a_suspended
     wait_for("its end", || second.spinner().is_none());
     cable("up");
 
-    // And where its agent hangs.
+    // A task is also killed if its agent hangs.
     wait_for("its next attempt", || second.spinner().is_some());
     let agent = second.with_option(&["--agent"])[0];
     kill_process(agent, Signal::STOP).expect("a signal");

@@ -1,4 +1,4 @@
-//! Machines that join.
+//! An end-to-end test of forming a cluster with `kos init` and `kos join`.
 
 use std::fs;
 
@@ -18,7 +18,7 @@ fn machines_join_and_one_may_be_cut_off() {
     let notes = || first.status()["remarks"].to_string();
     for (number, other) in [(1, second), (2, third)] {
         assert!(notes().contains(&format!("{} of 2 machines may still join", 3 - number)), "{}", notes());
-        // Each knows the first one by another address.
+        // Each machine has its own link to the leader, and so reaches it at a different address.
         let address = format!("10.77.{number}.1");
         let said = said.replace("10.77.1.1", &address);
         let words = line(&said);
@@ -45,7 +45,7 @@ fn machines_join_and_one_may_be_cut_off() {
     for machine in &machines {
         assert!(machine.read("file") == data);
     }
-    // Jobs run on each of them, by its node's name or its own, and find what others wrote.
+    // A job can select a machine by node name or host name, and sees files written on other machines.
     for (number, other, name) in [(2, second, "node-2".to_owned()), (3, third, third.name())] {
         let command = format!("cp $KOS_MOUNT/mem/file $KOS_MOUNT/mem/copy-{number}; ip -brief address");
         let options = format!("--on=node={name} --network=yes");
@@ -55,21 +55,23 @@ fn machines_join_and_one_may_be_cut_off() {
         assert!(said.contains(&format!("10.77.{}.2", number - 1)), "{said}");
         assert!(first.read(&format!("copy-{number}")) == data && other.read("copy-2") == data);
     }
-    // The first node is replaced meanwhile.
+    // A running job survives an upgrade of the leader.
     first.drop_job("stays", "--on=node=node-2", "until [ -e go ]; do sleep 0.1; done; echo $KOS_ATTEMPT");
     let stays = |file: &str| format!("/kos/jobs/by-name/stays/{file}");
     wait_for("the job", || first.run(&["cat", &stays("why")]).1 == "it runs on node-2\n");
     first.kos(&["upgrade"]);
     first.expect(&["touch", &stays("work/go")]);
     assert_eq!(first.expect(&["cat", &stays("wait"), &stays("stdout")]), "0\n1\n");
-    // Another one may have led meanwhile, and had the only copy in sync: it does not reach the third.
+    // During the upgrade another machine may have led. The other two machines cannot reach each other, so
+    // wait until the original leader is back and the replicas are in sync.
     wait_for("the first one to lead", || first.leads() && first.status()["leader_may_fail"] == true);
     let moves = |file: &str| format!("/kos/jobs/by-name/moves/{file}");
     let options = format!("--on=!node={}", first.expect(&["uname", "-n"]).trim());
     first.drop_job("moves", &options, "until [ -e go ]; do sleep 0.1; done; echo $KOS_ATTEMPT");
     let runs_on = |node| first.run(&["cat", &moves("why")]).1 == format!("it runs on node-{node}\n");
     wait_for("the job", || runs_on(2) || runs_on(3));
-    // A cable is pulled: two go on, with the job too, and the third one comes back to what it missed.
+    // Disconnect the job's machine. The other two continue and restart the job, and the machine catches up
+    // when it returns.
     let (cut_off, other, cable, goes_to) =
         if runs_on(2) { (second, third, "to1", 3) } else { (third, second, "to2", 2) };
     first.expect(&["ip", "link", "set", cable, "down"]);
@@ -81,7 +83,8 @@ fn machines_join_and_one_may_be_cut_off() {
     first.expect(&["ip", "link", "set", cable, "up"]);
     wait_for("all three", is_whole);
     assert!(cut_off.read("more") == data[5..]);
-    // As people have it at each start. One host has no address, and nobody answers at another.
+    // Mount from /etc/fstab, as at boot. The first host in the list does not resolve, and the second does not
+    // respond.
     let line = "nobody,10.77.2.9,10.77.2.1:/mem /mnt kosfs _netdev,nofail 0 0\n";
     fs::write(third.root().join("etc/fstab"), line).expect("fstab");
     third.expect(&["mount", "/mnt"]);

@@ -1,11 +1,12 @@
-//! Who belongs to a cluster: what each machine says of it, how it is found again, and who is let in no more.
+//! Tests of cluster membership: the status that each machine reports, finding the leader again, and removing
+//! machines.
 
 use kos_tests::{Rng, wait_for};
 
 use super::{Machine, cluster, connect, line, move_to};
 use crate::place::LEN;
 
-/// Which machine leads, and where it is.
+/// Returns the index and address of the current leader, if there is one.
 fn leader(machines: &[Machine]) -> Option<(usize, String)> {
     let nth = machines.iter().position(Machine::leads)?;
     Some((nth, machines[nth].addr()))
@@ -38,12 +39,12 @@ fn a_machine_that_joined_says_how_the_cluster_is() {
     assert!(third.expect(&["cat", "/kos/nodes/node-1/status"]).contains("\nleads yes\ncopy in sync\n"));
     assert_eq!(third.kos(&["status", "--mount", "/kos"]).lines().next(), Some("health   ok"));
 
-    // A machine that does not lead knows which one does.
+    // A follower redirects a new mount to the leader.
     third.expect(&["mount", "-t", "kosfs", "10.77.0.9, 10.77.0.2:/", "/mnt"]);
     third.expect(&["ls", "/mnt/mem"]);
     third.expect(&["umount", "/mnt"]);
 
-    // Its node runs, and nothing is mounted.
+    // A machine whose node runs without a mount reports itself as degraded.
     third.expect(&["umount", "/kos"]);
     let status = third.status();
     assert_eq!((&status["health"], status["mounts"].as_array().map(Vec::len)), (&"degraded".into(), Some(0)));
@@ -52,7 +53,7 @@ fn a_machine_that_joined_says_how_the_cluster_is() {
     let (code, said) = third.try_kos(&two);
     assert!(code == Some(1) && said.contains("omit --state /var/lib/b"), "{said}");
 
-    // Without the others it says whom it waits for.
+    // Without a quorum, the status names the unreachable machines.
     [first, second].into_iter().for_each(Machine::reboot);
     let (code, said) = third.try_kos(&["status"]);
     let awaited = format!(
@@ -83,7 +84,7 @@ fn who_was_off_while_another_machine_took_over_finds_it() {
     only_mounts.kos(&["up"]);
     assert!(only_mounts.read("file") == data);
 
-    // The others move meanwhile: nobody whom the former first one knows is there.
+    // Move the other machines to new addresses, so that every address that the former leader knows is stale.
     let (first, at) = leader(&machines).expect("a first one");
     assert!(at.ends_with(":7660"), "{at}");
     for (number, machine) in (2..).zip(&machines) {
@@ -114,7 +115,7 @@ fn a_machine_is_forgotten_and_stays_outside_whoever_leads() {
         machine.kos(&[&line(&said)[..], option].concat());
         machine
     };
-    // By the token and at the address of one that does not lead.
+    // Join with a follower's token and address.
     let fourth = join(&machines[2], 4, &["--tier-ram", "64M"]);
     machines.push(fourth);
     let only_mounts = [5, 6].map(|number| join(&machines[0], number, &["--only-mount"]));
@@ -129,10 +130,10 @@ fn a_machine_is_forgotten_and_stays_outside_whoever_leads() {
         assert!(code == Some(1) && said.contains(why), "{said}");
     }
 
-    // One that only mounts goes, and nobody else notices.
+    // Forgetting a mount-only machine does not affect the other machines.
     machines[0].kos(&["forget", "10.77.0.5"]);
     machines[0].write("new", &data[7..]);
-    // Programs there wait.
+    // Reads on the forgotten machine block, so they need a timeout.
     let read = ["timeout", "--signal=KILL", "5", "cat", "/kos/mem/new"];
     assert_ne!(only_mounts[0].run(&read).0, Some(0));
     assert!(only_mounts[1].read("new") == data[7..]);
@@ -146,7 +147,7 @@ fn a_machine_is_forgotten_and_stays_outside_whoever_leads() {
         assert!(code == Some(1) && said.contains("not in the same cluster"), "{said}");
     };
     is_outside();
-    // All others stay, and a new one comes.
+    // After the key change, the remaining machines keep their access and a new machine can join.
     let new = join(&machines[0], 7, &["--tier-ram", "64M"]);
     machines.push(new);
     for machine in machines.iter().chain([&only_mounts[1]]) {
@@ -157,7 +158,7 @@ fn a_machine_is_forgotten_and_stays_outside_whoever_leads() {
         status["health"] == "ok" && status["nodes_up"] == 4
     });
 
-    // Whoever takes the place of the first one knows the new machine.
+    // Every possible next leader must know about the new machine before the current leader is killed.
     wait_for("the news with each copy of the metadata", || {
         let sites = machines[1..].iter().map(|machine| machine.root().join("var/lib/kosfs/first/site"));
         let sites: Vec<_> = sites.filter_map(|site| std::fs::read(site).ok()).collect();
@@ -182,11 +183,11 @@ fn what_changes_while_machines_run_is_known_to_all() {
     let [first, second, third] = &machines[..] else { panic!("three") };
     let data = Rng::new(4).bytes(LEN);
     first.write("file", &data);
-    // It mounted before there was a third one.
+    // The second machine mounted before node 3 joined, but must still see node 3's control files.
     let has_files = || second.run(&["cat", "/kos/nodes/node-3/status"]).0 == Some(0);
     wait_for("the files of the third one", has_files);
 
-    // It gets another address: its node listens where nobody finds it.
+    // Change the third machine's address. Its node is unreachable until `kos up` announces the new address.
     let is_whole = || {
         let status = first.status();
         status["health"] == "ok" && status["nodes_up"] == 3
@@ -201,7 +202,7 @@ fn what_changes_while_machines_run_is_known_to_all() {
     third.kos(&["up", "--tier-ram", "64M"]);
     wait_for("the third one", is_whole);
 
-    // One that was drained and has left is missed by nobody, also after the next start.
+    // A drained and stopped node does not degrade the cluster's health, even after the leader restarts.
     first.expect(&["sh", "-c", "echo drain > /kos/nodes/node-3/ctl"]);
     let may_go = || first.run(&["grep", "-qx", "may_go yes", "/kos/nodes/node-3/status"]).0 == Some(0);
     wait_for("all that it has to move", may_go);

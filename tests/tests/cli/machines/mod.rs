@@ -1,4 +1,9 @@
-//! Several machines, each with a network and a root of its own, that store and mount one filesystem.
+//! Tests of clusters that span several simulated machines.
+//!
+//! A `Machine` has its own network, hostname and mount namespaces and an overlay root, so it runs `kos` with
+//! the default paths and ports. All machines share the host's kernel, clock and process IDs. `cluster`
+//! connects machines to a virtual switch and joins them into a cluster. Tests inject faults by taking links
+//! down and by killing or pausing processes. Dropping a machine kills its processes and discards its files.
 
 mod administration;
 mod data;
@@ -39,15 +44,16 @@ use tempfile::TempDir;
 
 use crate::place::run;
 
-/// What it stands for, until its end.
+/// A simulated machine: a set of namespaces that a placeholder process keeps alive until drop.
 struct Machine {
     _dir: TempDir,
     keeper: Child,
 }
 
-/// Where files of the test are on a machine.
+/// Path of the staging file through which the test passes data into and out of a machine.
 const COPY: &str = "/var/lib/copy";
-/// A root over the real one, whose changes go with the machine.
+/// A script that boots a machine. Its root is an overlay on the host's root, so changes disappear with the
+/// machine.
 const BOOT: &str = r#"
 mount -t tmpfs none "$1" && mkdir "$1/new" "$1/work" "$1/root"
 mount -t overlay overlay -o "lowerdir=/,upperdir=$1/new,workdir=$1/work" "$1/root"
@@ -73,12 +79,12 @@ impl Machine {
         machine
     }
 
-    /// Its files, as this machine reaches them.
+    /// Returns the path at which the host can access the machine's root directory.
     fn root(&self) -> PathBuf {
         format!("/proc/{}/root", self.keeper.id()).into()
     }
 
-    /// What it is called.
+    /// Returns the machine's host name.
     fn name(&self) -> String {
         format!("box{}", self.keeper.id())
     }
@@ -112,13 +118,13 @@ impl Machine {
         serde_json::from_str(&said).expect("json")
     }
 
-    /// Where others find it.
+    /// Returns the address and port at which other machines reach this machine's node.
     fn addr(&self) -> String {
         let said = self.expect(&["sh", "-c", "ip -4 -o addr show eth0 | awk '{ print $4 }'"]);
         format!("{}:7660", said.trim().split_once('/').expect("an address").0)
     }
 
-    /// How many copies of the metadata are in sync, as it knows.
+    /// Returns the number of in-sync metadata replicas, according to this machine's Raft state.
     fn copies(&self) -> usize {
         let record =
             fs::read_to_string(self.root().join("var/lib/kosfs/first/raft.json")).unwrap_or_default();
@@ -126,7 +132,7 @@ impl Machine {
         last.split_once(']').map_or(0, |(nodes, _)| nodes.split(',').count())
     }
 
-    /// Whether it leads the others.
+    /// Returns true if this machine is the leader.
     fn leads(&self) -> bool {
         self.root().join("var/lib/kosfs/first/leads").exists()
     }
@@ -143,14 +149,15 @@ impl Machine {
         self.expect(&["sync", &path]);
     }
 
-    /// Have jobs run this by a shell.
+    /// Submits a shell command as a job, with the given `#KOS` options.
     fn drop_job(&self, name: &str, options: &str, command: &str) {
         let script = format!("#!/bin/sh\n#KOS {options}\n{command}\n");
         fs::write(self.root().join(&COPY[1..]), script).expect("a copy");
         self.expect(&["cp", COPY, &format!("/kos/jobs/{name}")]);
     }
 
-    /// A cable to another machine: the two ends are 10.77.N.1 and 10.77.N.2.
+    /// Creates a direct link to `other`. This machine gets 10.77.N.1 and `other` gets 10.77.N.2, where N is
+    /// `number`.
     fn connect(&self, other: &Self, number: u8) {
         let (own, theirs) = (format!("to{number}"), other.keeper.id().to_string());
         self.expect(&["ip", "link", "add", &own, "type", "veth", "peer", "name", "eth0", "netns", &theirs]);
@@ -162,7 +169,7 @@ impl Machine {
 }
 
 impl Machine {
-    /// Its processes, but for the one that keeps it.
+    /// Returns the machine's processes, except the placeholder that keeps its namespaces alive.
     fn processes(&self) -> Vec<Pid> {
         let space = |pid: &str| fs::metadata(format!("/proc/{pid}/ns/net")).map(|space| space.ino()).ok();
         let own = space(&self.keeper.id().to_string());
@@ -172,7 +179,7 @@ impl Machine {
         pids.filter(|pid| *pid != self.keeper.id().cast_signed()).filter_map(Pid::from_raw).collect()
     }
 
-    /// Those that have one of these among their arguments.
+    /// Returns the machine's processes that have any of `options` on their command line.
     fn with_option(&self, options: &[&str]) -> Vec<Pid> {
         let is_one = |pid: &Pid| {
             let words = fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
@@ -181,13 +188,13 @@ impl Machine {
         self.processes().into_iter().filter(is_one).collect()
     }
 
-    /// Have all that runs there get a signal.
+    /// Sends a signal to all of the machine's processes.
     fn signal(&self, signal: Signal) {
-        // Some end meanwhile.
+        // Ignore errors, because a process may have exited since it was listed.
         self.processes().into_iter().for_each(|pid| _ = kill_process(pid, signal));
     }
 
-    /// End them all at once.
+    /// Kills all of the machine's processes with SIGKILL.
     fn kill(&self) {
         for _ in 0..1000 {
             if self.processes().is_empty() {
@@ -198,7 +205,8 @@ impl Machine {
         }
     }
 
-    /// Have it lose power, and start again.
+    /// Simulates a crash and reboot by killing all processes and removing kosfs's mounts. Does not start
+    /// kosfs again.
     fn reboot(&self) {
         self.kill();
         let mounted = "awk '$5 ~ \"^/kos|^/var/lib/kosfs/\" { print $5 }' /proc/self/mountinfo";
@@ -220,19 +228,19 @@ impl Drop for Machine {
     }
 }
 
-/// What a `kos init` says is to be typed on another machine.
+/// Extracts the arguments of the join command from the output of `kos init`.
 fn line(said: &str) -> Vec<&str> {
     let line = said.lines().find_map(|line| line.trim().strip_prefix("sudo kos ")).expect("a line to type");
     line.split(' ').collect()
 }
 
-/// Have it be at 10.NETWORK.0.NUMBER alone.
+/// Replaces the machine's IP addresses with `10.<network>.0.<number>`.
 fn move_to(machine: &Machine, network: u8, number: usize) {
     machine.expect(&["ip", "addr", "flush", "dev", "eth0"]);
     machine.expect(&["ip", "addr", "add", &format!("10.{network}.0.{number}/24"), "dev", "eth0"]);
 }
 
-/// A cable from the switch to this machine, which is at 10.77.0.NUMBER then.
+/// Connects a machine to the switch and gives it the address `10.77.0.<number>`.
 fn connect(switch: &Machine, machine: &Machine, number: usize) {
     let (port, space) = (format!("port{number}"), machine.keeper.id().to_string());
     switch.expect(&["ip", "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &space]);
@@ -241,12 +249,13 @@ fn connect(switch: &Machine, machine: &Machine, number: usize) {
     machine.expect(&["ip", "link", "set", "eth0", "up"]);
 }
 
-/// So many machines at a switch: the first one, and others that keep data for it and have copies of its metadata.
+/// Boots `count` machines and forms a cluster that the machine at index 0 leads. Returns the machines and
+/// their switch.
 fn cluster(count: usize) -> (Vec<Machine>, Machine) {
     join((0..count).map(|_| Machine::boot()).collect())
 }
 
-/// A switch with these machines.
+/// Creates a virtual switch and connects the machines to it.
 fn lan(machines: &[Machine]) -> Machine {
     let switch = Machine::boot();
     switch.expect(&["ip", "link", "add", "lan", "type", "bridge"]);
@@ -257,7 +266,8 @@ fn lan(machines: &[Machine]) -> Machine {
     switch
 }
 
-/// The same of these.
+/// Forms a cluster from booted machines and waits for its metadata replicas. Returns the machines and their
+/// switch.
 fn join(machines: Vec<Machine>) -> (Vec<Machine>, Machine) {
     let switch = lan(&machines);
     let (first, others) = machines.split_first().expect("a first one");

@@ -1,4 +1,5 @@
-//! Sealed files that several machines read at once, over a slow network: each draws a copy, from another one where it can.
+//! Tests of several machines reading a sealed file at once over a slow network. Each machine caches the file,
+//! fetching it from another machine's cache where possible.
 
 use std::thread;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use kos_tests::{Rng, wait_for};
 
 use super::{Machine, cluster};
 
-/// Takes a second over such a network.
+/// Size of the test file, which takes about one second to transfer at `RATE`.
 const LEN: usize = 24 << 20;
 const RATE: &str = "200mbit";
 
@@ -15,7 +16,7 @@ fn copies(first: &Machine) -> String {
     first.expect(&["getfattr", "--only-values", "-n", "user.kos.copies", "/kos/mem/model"])
 }
 
-/// Whether these nodes have whole copies.
+/// Returns true if all the given nodes have cached the whole file.
 fn have(first: &Machine, nodes: &[usize]) -> bool {
     let said = copies(first);
     nodes.iter().all(|node| said.contains(&format!("node-{node}={LEN}/{LEN}")))
@@ -32,7 +33,8 @@ fn readers_draw_copies_while_one_that_feeds_them_dies_and_an_upgrade_keeps_them(
         let limit = ["tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", RATE, "burst", "256kb"];
         machine.expect(&[&limit[..], &["latency", "50ms"]].concat());
     }
-    // The second machine begins, and the others draw from it and from each other.
+    // The second machine reads first, so the others fetch from it and from each other. It is killed
+    // mid-transfer.
     thread::scope(|scope| {
         let read = |machine| scope.spawn(move || Machine::expect(machine, &["cksum", "/kos/mem/model"]));
         let begun = scope.spawn(|| machines[1].run(&["cksum", "/kos/mem/model"]));

@@ -1,4 +1,5 @@
-//! A machine is cut off for longer than its mount's session lasts. The mount loses only what another client took, and reports that.
+//! Tests of network outages that outlast a mount's session. The fenced mount must lose only the writes and
+//! locks that conflict with another client's, and must report those losses.
 
 use std::fs;
 use std::thread;
@@ -66,12 +67,12 @@ fn fenced_mount_loses_only_what_another_client_took_and_reports_it() {
     let (other, writer) = (&machines[0], &machines[1]);
     let all = [other, writer, &switch];
 
-    // A reader, a change of mode and a rename are no conflict.
+    // A read, a chmod and a rename by another client do not conflict with the buffered write.
     assert_eq!(across_outage(all, "kept", "cat kept; chmod 600 kept; mv kept moved"), "ok ok ok\n");
     assert_eq!(other.read("moved"), b"before,after");
     writer.kos(&["sync"]);
 
-    // Another writer wins the file, and the lock stays.
+    // Another client writes the file, so the buffered write is lost. The lock is still held.
     assert_eq!(across_outage(all, "taken", "printf theirs, >taken"), "ok EIO ok\n");
     assert_eq!(other.read("taken"), b"theirs,after");
     let (code, said) = writer.try_kos(&["sync"]);
@@ -80,7 +81,8 @@ fn fenced_mount_loses_only_what_another_client_took_and_reports_it() {
     let events = other.expect(&["cat", "/kos/sys/events"]);
     assert!(events.contains("lost /mem/taken: /kos on node-2"), "{events}");
 
-    // The lock may protect any file, so its former holder changes none.
+    // Another client takes the lock. A lock can protect any file, so all further changes by its former holder
+    // must fail.
     assert_eq!(across_outage(all, "locked", "flock -w 20 locked.lock true"), "EIO EIO EIO\n");
     assert_eq!(other.read("locked"), b"");
 }
@@ -166,7 +168,8 @@ fn closed_files_survive_the_loss_of_the_writers_machine() {
     }
 }
 
-/// Always has buffered writes until `end` exists. An attempt that starts after that only appends `again`.
+/// A job that always has buffered writes until the file `end` exists. An attempt that starts after that only
+/// appends `again`.
 const JOB: &str = "exec python3 -c \"
 import os, time
 file = os.open('/kos/mem/output', os.O_WRONLY | os.O_APPEND)

@@ -1,4 +1,5 @@
-//! A power cut takes what the first machine's disk had not written yet, and others have seen that.
+//! Tests a power cut in which the leader loses unsynced metadata changes that other machines have already
+//! seen.
 
 use std::fs;
 
@@ -6,7 +7,7 @@ use kos_tests::wait_for;
 
 use super::cluster;
 
-/// Keeps files open until it is told to go on, and then finds and changes them.
+/// A script that keeps 30 new files open until `/var/lib/go-on` exists, then verifies and modifies them.
 const KEEP: &str = "
 import os, time
 names = ['/kos/mem/kept-%d' % number for number in range(30)]
@@ -29,14 +30,14 @@ fn what_a_power_cut_takes_on_the_first_machine_comes_back_from_the_others() {
     let (machines, _switch) = cluster(3);
     let [first, second, third] = &machines[..] else { panic!("three are there") };
     first.kos(&["sync"]);
-    // As a power cut leaves them that takes all that nobody has synced.
+    // Save the synced metadata. Restoring it later simulates a power cut that loses all unsynced changes.
     first.expect(&["cp", "-a", "/var/lib/kosfs/first/meta", "/var/lib/stable"]);
     second.expect(&["bash", "-c", "python3 -c \"$1\" > /var/lib/kept 2>&1 &", "bash", KEEP]);
     let kept = || fs::read_to_string(second.root().join("var/lib/kept")).unwrap_or_default();
     wait_for("its files", || kept() == "open\n");
     first.reboot();
     first.expect(&["sh", "-c", "cd /var/lib && rm -r kosfs/first/meta && mv stable kosfs/first/meta"]);
-    // Any of them may be elected now, also this one.
+    // Any machine may win the election, including the one that lost metadata.
     first.kos(&["up", "--tier-ram", "64M"]);
     let make =
         "for i in $(seq 30); do echo other-$i > /kos/mem/other-$i && sync /kos/mem/other-$i || exit 1; done";

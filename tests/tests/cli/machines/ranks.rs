@@ -1,4 +1,4 @@
-//! Parts of one program on several machines.
+//! Tests of distributed jobs whose ranks run on different machines.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +8,8 @@ use kos_tests::wait_for;
 
 use super::{COPY, cluster};
 
-/// The second part hears from the first one by the name of its machine, and both stay.
+/// A job in which rank 1 connects to rank 0 by host name and records the greeting that it receives. Both
+/// ranks then sleep.
 const PROGRAM: &str = r#"exec python3 -c '
 import os, socket, time
 port = int(os.environ["MASTER_PORT"])
@@ -39,7 +40,7 @@ fn parts_of_a_program_reach_each_other_and_begin_anew_without_a_dead_machine() {
         said.lines().filter_map(|line| line.split_once(": ")).map(|(_, name)| name).collect();
     assert_eq!(said, names.iter().map(|name| name.trim()).collect());
 
-    // More than one machine has room for.
+    // Each rank requests all cores of a machine, so the ranks must run on different machines.
     let cores = available_parallelism().map_or(2, |cores| cores.get().max(2));
     machines[0].drop_job("ranks", &format!("--ranks=2 --cpus={cores}"), PROGRAM);
     wait_for("the first part's word", || read(&machines[0], "/kos/mem/heard-1") == "hello");

@@ -1,4 +1,4 @@
-//! A cluster that keeps a record: whichever machine leads may go, and comes back as it was.
+//! Tests of Raft-based leadership: any leader can crash or stop, and later rejoin the cluster.
 
 use std::fs;
 use std::thread;
@@ -11,7 +11,7 @@ use super::firsts::write_through;
 use super::{Machine, cluster};
 use crate::place::LEN;
 
-/// Says, each time that it took longer than ever, how long a file took to be made and synced.
+/// A script that repeatedly creates and syncs files, and prints each new maximum latency in seconds.
 const MAKE: &str = "
 import os, sys, time
 longest = 0
@@ -27,7 +27,7 @@ for number in range(100000):
     time.sleep(0.01)
 ";
 
-/// The place of the machine that leads.
+/// Waits until there is a leader and returns its index.
 fn leader(machines: &[Machine]) -> usize {
     let mut found = None;
     wait_for("a leader", || {
@@ -37,7 +37,8 @@ fn leader(machines: &[Machine]) -> usize {
     found.expect("a leader")
 }
 
-/// How long a file took at most while something happened to the machine that leads.
+/// Applies `happens` to the leader, and returns the longest time in seconds that a follower took to create
+/// and sync a file during the failover.
 fn longest(machines: &[Machine], happens: impl FnOnce(&Machine)) -> f64 {
     let first = leader(machines);
     let other = &machines[(first + 1) % machines.len()];
@@ -48,7 +49,7 @@ fn longest(machines: &[Machine], happens: impl FnOnce(&Machine)) -> f64 {
     wait_for("another one to lead", || {
         machines.iter().enumerate().any(|(nth, one)| nth != first && one.leads())
     });
-    // What waited is done, and said, once others are made.
+    // Wait for a new file, which shows that the blocked operation has finished and its latency was printed.
     let more = "touch /var/lib/now; until [ /kos/mem/made-8 -nt /var/lib/now ]; do sleep 0.1; done";
     other.expect(&["timeout", "60", "sh", "-c", more]);
     let last = said().lines().last().map(|line| line.parse().unwrap_or_else(|_| panic!("{line}")));
@@ -64,9 +65,10 @@ fn the_machine_that_leads_may_go_and_come_back() {
     machines[0].write("other", &data[7..]);
     assert!(machines[0].leads() && machines.iter().all(|machine| machine.status()["nodes_up"] == 3));
 
-    // It has led for some time: then the next leader need not wait for its mount.
+    // Let the leader run for a while first, so that its successor does not have to wait for the old leader's
+    // mount.
     thread::sleep(Duration::from_secs(6));
-    // Without power its kernel says nothing, either.
+    // Take the link down too, because a machine without power does not even reset its connections.
     let cable = format!("port{}", leader(&machines) + 1);
     let killed = longest(&machines, |first| {
         switch.expect(&["ip", "link", "set", &cable, "down"]);
@@ -89,7 +91,7 @@ fn the_machine_that_leads_may_go_and_come_back() {
         assert!(machine.read("file") == data && machine.read("other") == data[7..]);
     }
     wait_for("three copies", || machines[leader(&machines)].copies() == 3);
-    // Only its node ends, and another machine leads.
+    // Kill only the leader's node process, leaving its mount running through the failover.
     let first = leader(&machines);
     let is_node = |pid: &rustix::process::Pid| {
         let words = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();

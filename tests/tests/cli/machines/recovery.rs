@@ -1,4 +1,4 @@
-//! docs/RECOVERY.md: each of its lines is typed where it is to help.
+//! Runs the commands in docs/RECOVERY.md, each in the failure scenario for which it is documented.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +9,7 @@ use kos_tests::{Rng, binary, repository, wait_for};
 use super::{Machine, cluster, join};
 use crate::place::{LEN, expect};
 
-/// Lines to type of each section.
+/// Returns the commands in docs/RECOVERY.md, keyed by section heading.
 pub(super) fn page() -> BTreeMap<String, Vec<String>> {
     let text = fs::read_to_string(repository().join("docs/RECOVERY.md")).expect("the page");
     let mut sections = BTreeMap::new();
@@ -22,7 +22,8 @@ pub(super) fn page() -> BTreeMap<String, Vec<String>> {
 }
 
 impl Machine {
-    /// Have `kos` be found, and disks that RocksDB is content with.
+    /// Puts `kos` on the PATH and mounts tmpfs disks at /disk1 to /disk4, because RocksDB must not run on the
+    /// overlay root.
     pub(super) fn equip(&self) {
         let program = binary("kos");
         self.expect(&["ln", "-sf", program.to_str().expect("a path"), "/usr/local/bin/kos"]);
@@ -30,7 +31,7 @@ impl Machine {
         self.expect(&["sh", "-ec", disks]);
     }
 
-    /// Have a backup of the metadata made.
+    /// Triggers a metadata backup and waits for it to finish.
     pub(super) fn back_up(&self) {
         self.expect(&["sh", "-ec", "echo backup > /kos/nodes/$(hostname)/ctl"]);
         wait_for("a backup", || {
@@ -38,12 +39,12 @@ impl Machine {
         });
     }
 
-    /// Type these lines, as root.
+    /// Runs documented commands as root, with `state` as the default data directory.
     pub(super) fn types(&self, lines: &[String], state: &str) {
         assert!(!lines.is_empty());
         for line in lines {
             let line = line.strip_prefix("sudo ").unwrap_or(line);
-            // What /etc/kosfs.toml is for.
+            // `KOS_STATE` stands in for the setting that a real installation has in /etc/kosfs.toml.
             let known = if line.contains("--state") { String::new() } else { format!("KOS_STATE={state} ") };
             self.expect(&["sh", "-ec", &format!("{known}{line}")]);
         }
@@ -66,7 +67,7 @@ fn each_line_for_one_machine_does_what_it_says() {
     machine.types(&page["Files were deleted or corrupted"], first);
     is_there();
 
-    // Each may be lost.
+    // Lose each of the two original disks in turn.
     let is_well = || machine.run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0);
     wait_for("all to be well", is_well);
     let lines = &page["A disk died"];
@@ -90,7 +91,8 @@ fn each_line_for_one_machine_does_what_it_says() {
     assert!(code == Some(1) && said.contains("--accept-loss"), "{said}");
     machine.types(&page["The metadata is damaged"], first);
     is_there();
-    // Since this start; the first directory is all that is left below.
+    // Wait for a mirror sync since the latest start, because the next step keeps only the first data
+    // directory.
     let last = "grep -e start: -e 'up-to-date metadata' /kos/sys/events | tail -n 1 | grep -q up-to-date";
     wait_for("a copy of the metadata on each disk", || machine.run(&["sh", "-c", last]).0 == Some(0));
 
@@ -146,7 +148,8 @@ fn machines_go_on_from_a_backup_when_none_has_the_metadata() {
         machine.equip();
     }
 
-    // Without the machine that led, by the copies and without them.
+    // Rescue from the followers' data directories only: first with their metadata replicas, then with just
+    // their backups.
     let root = tempfile::tempdir().expect("a directory");
     let rescue = |to: &str| {
         let mut command = Command::new(binary("kos"));
@@ -167,7 +170,7 @@ fn machines_go_on_from_a_backup_when_none_has_the_metadata() {
     ["1/first", "2/first"].iter().for_each(|dir| fs::remove_dir_all(root.path().join(dir)).expect("lose it"));
     assert_eq!(rescue("by-backups"), [true, false]);
 
-    // The one that goes on is as one that never had a copy.
+    // Destroy every replica. The machine that will restore the backup is left as if it never had a replica.
     let losses = ["echo damaged > first/meta/CURRENT", "rm -r first", "rm -r first/meta"];
     for (machine, loss) in machines.iter().zip(losses) {
         machine.expect(&["sh", "-ec", &format!("cd /var/lib/kosfs; {loss}")]);

@@ -67,7 +67,8 @@ fn a_cut_off_leader_frees_nothing_on_a_recovered_machine() {
     let data = Rng::new(22).bytes(LEN);
     recovered.write("new", &data);
 
-    // The old leader reaches the recovered machine before that one can tell it of the recovery.
+    // Block one direction, so that the old leader connects to the recovered machine before it can learn of
+    // the recovery.
     let rule = |verb| recovered.expect(&["ip", "rule", verb, "to", "10.77.0.1", "dport", "7660", "prohibit"]);
     rule("add");
     switch.expect(&["ip", "link", "set", "port1", "up"]);

@@ -1,4 +1,5 @@
-//! Old, diverged, damaged and cloned replicas never cost the last good copy of a file.
+//! Tests that stale, diverged, corrupted or cloned metadata replicas never cause the last good copy of a file
+//! to be lost.
 
 use std::fs;
 use std::thread;
@@ -15,7 +16,8 @@ impl Machine {
         self.expect(&["sh", "-ec", script])
     }
 
-    /// The set-aside directories of this kind that `kos status` lists.
+    /// Returns the `<kind>.before-*` directories that `kos status` lists. They hold data that was set aside
+    /// instead of deleted.
     fn listed_aside(&self, kind: &str) -> Vec<String> {
         let (_, status) = self.try_kos(&["status"]);
         let prefix = format!("/var/lib/kosfs/first/{kind}.before-");
@@ -128,7 +130,7 @@ fn recover_from_a_stale_replica_asks_and_sets_the_newer_data_aside() {
     let said = stale.kos(&["recover"]);
     assert!(said.contains("no answer") && said.contains("ago; was out of sync"), "{said}");
     stale.kos(&UP);
-    // These stripes must not reuse the ids of the abandoned ones.
+    // The new stripes must not reuse the IDs of the stripes that the recovery abandoned.
     stale.write("other", &Rng::new(53).bytes(LEN));
     newer.kos(&UP);
     wait_for("set-aside data", || ["meta", "shards"].iter().all(|kind| !newer.listed_aside(kind).is_empty()));
@@ -138,7 +140,8 @@ fn recover_from_a_stale_replica_asks_and_sets_the_newer_data_aside() {
     newer.types(&super::recovery::page()["Data was set aside"], "/var/lib/kosfs");
     assert!(fs::read(newer.root().join("mnt/files/mem/new")).expect("the file") == data);
 
-    // Make the replica older than a week: the cluster's events warn, and it stays for another day.
+    // Backdate the set-aside replica by more than a week. The event log must warn a day before the replica is
+    // deleted.
     newer.shell("cd /var/lib/kosfs/first; mv meta.before-* meta.before-1000");
     let warns = |line: &str| line.contains("meta.before-1000") && line.contains("about to be deleted");
     wait_for("the warning", || stale.shell("cat /kos/sys/events").lines().any(warns));
@@ -277,7 +280,8 @@ fn elected_machine_without_the_clusters_keys_lets_another_one_lead() {
     machines[0].write("file", b"before");
     let first = machines.iter().position(Machine::leads).expect("a leader");
     let (keyless, other) = (&machines[(first + 1) % 3], &machines[(first + 2) % 3]);
-    // A leader that fails soon after a join has not sent the keys. A directory in their place keeps them from arriving.
+    // Simulate a leader that fails after a join but before sending the cluster's keys. A directory at the key
+    // file's path prevents the keys from being stored.
     let site = format!("/var/lib/kosfs/first/{}", kos_rpc::site::SITE);
     keyless.shell(&format!("until mkdir {site}; do rm {site}; done; rm -rf /var/lib/kosfs/first/tls"));
     let own = || fs::read(keyless.root().join("var/lib/kosfs/tls/ca.pem")).expect("the authority");

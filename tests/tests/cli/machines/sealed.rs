@@ -1,4 +1,4 @@
-//! Sealed files near who reads them.
+//! Tests of passthrough reads from a sealed file that is cached on the reader's machine.
 
 use std::fs;
 use std::thread;
@@ -11,7 +11,8 @@ use super::{COPY, cluster};
 
 const FILE: &str = "/kos/mem/file";
 
-/// Opens the file, says so, and reads it when it is told to. cat(1) asks for its size first.
+/// A script that opens a file, creates /tmp/open, and reads the file once /tmp/go exists. cat(1) calls fstat
+/// first, so that call is tested too.
 const READER: &str = "exec 9<$1; touch /tmp/open; until [ -e /tmp/go ]; do sleep 0.1; done
     exec cat <&9 >$2";
 
@@ -26,7 +27,7 @@ fn what_another_machine_reads_in_place_needs_no_network() {
     let seal = |value: &str| first.run(&["setfattr", "-n", "user.kos.seal", "-v", value, FILE]).0;
     first.write("file", &data);
     assert_eq!(seal("1"), Some(0));
-    // Who reads it once may never come again.
+    // Read twice, because a file that is opened only once is not cached.
     assert!(second.read("file") == data && second.read("file") == data);
     let whole = format!("node-2={0}/{0}", data.len());
     let copies = || first.expect(&["getfattr", "--only-values", "-n", "user.kos.copies", FILE]);
@@ -37,7 +38,8 @@ fn what_another_machine_reads_in_place_needs_no_network() {
         assert_eq!(seal("0"), Some(1), "it reads on");
         fs::remove_file(second.root().join(&COPY[1..])).expect("an earlier copy");
         switch.expect(&["ip", "link", "set", "port2", "down"]);
-        // What the page cache has of open files is thrown out when a session may be over.
+        // Wait until the session may have expired, at which point the mount drops the cached pages of open
+        // files.
         thread::sleep(Duration::from_secs(6));
         fs::write(second.root().join("tmp/go"), "").expect("go");
         wait_for("all bytes", || fs::read(second.root().join(&COPY[1..])).is_ok_and(|found| found == data));

@@ -1,4 +1,4 @@
-//! `kos up` as the service of a machine that joined.
+//! Tests of running `kos up` as a systemd service on a cluster member.
 
 use std::fs;
 use std::os::unix::net::UnixDatagram;
@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Machine, line};
 
-/// Where its service manager listens.
+/// Path of the `NOTIFY_SOCKET` on which the test listens in place of systemd.
 const SOCKET: &str = "/var/lib/notify";
 
 fn process(machine: &Machine, word: &str) -> Option<Pid> {
@@ -40,7 +40,7 @@ fn a_joined_machine_is_kept_whole_until_somebody_ends_it() {
     service();
     let reads = || second.run(&["cat", "/kos/mem/file"]).1 == "words";
     assert!(reads());
-    // The node, the agent, and what serves the mount.
+    // The service must restart the node, the agent and the mount process when each is killed.
     for word in ["--store", "--agent", "--serve"] {
         let pid = process(&second, word).unwrap_or_else(|| panic!("{word} runs"));
         kill_process(pid, Signal::KILL).expect("kill");
@@ -52,7 +52,7 @@ fn a_joined_machine_is_kept_whole_until_somebody_ends_it() {
     wait_for("its end", || process(&second, "up").is_none());
     assert!(process(&second, "--store").is_none(), "it is not begun anew");
 
-    // At boot the others may be later.
+    // At boot, the service may start before the leader does, and must wait for it.
     first.kos(&["down"]);
     second.expect(&["sh", "-c", &up]);
     wait_for("the node", || process(&second, "--store").is_some());

@@ -1,4 +1,4 @@
-//! Machines on which kosfs stands still for some seconds, and the programs of others.
+//! Tests of how a node or disk that is unresponsive for several seconds affects programs on other machines.
 
 use std::fs;
 use std::thread;
@@ -9,7 +9,7 @@ use rustix::process::{Signal, kill_process};
 
 use super::{Machine, cluster, join};
 
-/// Have its first node's daemon, or the node that keeps shards, stand still.
+/// Pauses the machine's daemon with SIGSTOP for the given number of seconds.
 pub(super) fn silence(machine: &Machine, seconds: u64) {
     let daemons = machine.with_option(&["--supervised", "--store"]);
     assert!(!daemons.is_empty());
@@ -19,7 +19,8 @@ pub(super) fn silence(machine: &Machine, seconds: u64) {
     tell(Signal::CONT);
 }
 
-/// Run a program on each of these machines, with a number of its own, until `happens` is over. Answers what they say.
+/// Runs a Python script on every machine while `happens` executes, passing each the machine's index. Returns
+/// the scripts' outputs.
 fn beside(machines: &[Machine], program: &str, happens: impl FnOnce()) -> Vec<String> {
     thread::scope(|scope| {
         let run = |(number, machine): (usize, _)| {
@@ -37,7 +38,8 @@ fn beside(machines: &[Machine], program: &str, happens: impl FnOnce()) -> Vec<St
     })
 }
 
-/// Counts in its own place of a mapped page, and looks at the others'.
+/// A script that increments its own counter in a shared mapped page, and checks that no counter ever
+/// decreases.
 const COUNT: &str = "
 import mmap, os, struct, sys, time
 own, seen = int(sys.argv[1]), [0] * 3
@@ -73,7 +75,7 @@ fn programs_with_a_mapped_file_live_on_while_the_first_machine_is_silent() {
     }
 }
 
-/// Says how long the slowest of its writes took.
+/// A script that writes and syncs files until stopped, then prints the longest latency in seconds.
 const WRITE: &str = "
 import os, sys, time
 data, longest = [os.urandom(size) for size in (5000, 3 << 20)], 0
@@ -95,12 +97,12 @@ fn one_node_that_hangs_holds_no_write_up_for_longer_than_is_said() {
     let longest = beside(&machines[..2], WRITE, || silence(&machines[2], 15));
     for longest in longest {
         let seconds: f64 = longest.trim().parse().expect("seconds");
-        // 5 s, and what a busy machine takes for the write itself.
+        // The documented limit is 5 s. The rest is slack for the write itself on a busy host.
         assert!(seconds < 6.5, "{seconds} s");
     }
 }
 
-/// A machine whose disk takes nothing while this lives.
+/// A guard that freezes the filesystem of a machine's data directory until dropped.
 struct Frozen<'a>(&'a Machine);
 
 impl<'a> Frozen<'a> {
@@ -116,7 +118,8 @@ impl Drop for Frozen<'_> {
     }
 }
 
-/// The disk of the last of so many machines hangs while the second one writes.
+/// In a cluster of `count` machines, freezes the last machine's disk and checks that writes on the second
+/// machine are delayed only briefly.
 fn write_past_a_hung_disk(count: usize) {
     let machines: Vec<_> = (0..count).map(|_| Machine::boot()).collect();
     let disk =
@@ -124,20 +127,22 @@ fn write_past_a_hung_disk(count: usize) {
     machines[count - 1].expect(&["sh", "-ec", disk]);
     let (machines, _switch) = join(machines);
     let (writer, hung) = (&machines[1], &machines[count - 1]);
-    // A node begins anew once it has heard of the record, and could not without its disk.
+    // A node restarts when it first receives the cluster state. The restart needs the disk, so wait for it
+    // before freezing.
     wait_for("its part in the record", || hung.root().join("var/lib/kosfs/status.json").exists());
     wait_for("all to be there", || writer.status()["nodes_up"] == count);
     let data = Rng::new(11).bytes(3 << 20);
-    // Those that the mount would send itself, and those that go through the leader.
+    // Alternate large files, whose shards the mount sends directly, with small files, which go through the
+    // leader.
     let files = || (0..10).map(|nth| (format!("file-{nth}"), &data[..[data.len(), 70_000][nth % 2]]));
     let (frozen, began) = (Frozen::new(hung), Instant::now());
     for (name, bytes) in files() {
         let began = Instant::now();
         writer.write(&name, bytes);
-        // Each wait is 4 s, and a stripe has two shards there.
+        // Each timeout takes 4 s, and a stripe has two shards on the frozen disk.
         assert!(began.elapsed() < Duration::from_secs(14), "{name}: {:?}", began.elapsed());
     }
-    // A wait is 4 s: one for each file would be 40.
+    // If each of the ten files hit the 4 s timeout, the total would be 40 s.
     assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
     let events = || writer.expect(&["cat", "/kos/sys/events"]);
     wait_for("that it is told", || events().contains("receives no new shards: its disk does not answer"));

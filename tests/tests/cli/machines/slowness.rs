@@ -8,7 +8,7 @@ use kos_tests::{binary, wait_for};
 
 use super::{Machine, cluster, join, lan, line};
 
-/// Delays every sync of a machine by 350 ms while `/var/lib/slow` exists.
+/// Source of a preload library that delays every sync on a machine by 350 ms while `/var/lib/slow` exists.
 const SLOW_SYNC: &str = include_str!("../../../chaos/slow_sync.c");
 
 fn leader(machines: &[Machine]) -> usize {
@@ -68,7 +68,8 @@ fn a_longer_failure_timeout_rides_out_a_silent_leader() {
     };
     let (before, port) = (failovers(), format!("port{}", first + 1));
     assert!(before > 0, "the first leader's event is counted");
-    // With the default, another machine leads after two seconds and fences this one's mount.
+    // With the default timeout, another machine would take over after two seconds and fence the old leader's
+    // mount.
     switch.expect(&["ip", "link", "set", &port, "down"]);
     thread::sleep(Duration::from_secs(5));
     switch.expect(&["ip", "link", "set", &port, "up"]);
@@ -77,7 +78,8 @@ fn a_longer_failure_timeout_rides_out_a_silent_leader() {
     assert_eq!((leader(&machines), failovers()), (first, before));
 }
 
-/// Opens a file, and does one step with it once `/var/lib/go` exists.
+/// A script that opens a file, waits until `/var/lib/go` exists, and then executes the Python statement given
+/// as its second argument.
 const PROGRAM: &str = "
 import os, sys, time
 name, step = sys.argv[1:]
@@ -122,7 +124,7 @@ fn programs_wait_for_a_leader_until_they_are_killed() {
             || fs::read_to_string(format!("/proc/{pid}/stat")).map_or(true, |stat| stat.contains(") Z "));
         wait_for(&format!("the end of the killed {name}"), has_ended);
     }
-    // Release 0.1.0 gave up after 30 s.
+    // Keep the outage well above 30 s, after which release 0.1.0 fails blocked calls.
     thread::sleep(Duration::from_secs(42).saturating_sub(cut.elapsed()));
     assert_eq!(printed("patient").lines().count(), 1, "it still waits: {}", printed("patient"));
     switch.expect(&["ip", "link", "set", "port2", "up"]);

@@ -1,4 +1,5 @@
-//! What three machines of an earlier program have stored together. They go on as that did until the upgrade is finished.
+//! Tests of upgrading a three-machine cluster created by a pre-release build. The cluster keeps its old
+//! protocol until the upgrade is finalized.
 
 use std::fs;
 use std::thread;
@@ -9,7 +10,8 @@ use super::firsts::write_through;
 use super::handover::OTHER;
 use super::{Machine, lan};
 
-/// Those machines, started by this program, and their switch.
+/// Unpacks the archived data directories onto three machines and starts them with the current binaries.
+/// Returns the machines and their switch.
 fn earlier() -> ([Machine; 3], Machine) {
     let machines = [(); 3].map(|()| Machine::boot());
     let switch = lan(&machines);
@@ -27,7 +29,7 @@ fn earlier() -> ([Machine; 3], Machine) {
 }
 
 impl Machine {
-    /// It shows all that was there, beside what tests write.
+    /// Asserts that the machine sees all the archived files, ignoring files that the tests added.
     fn assert_whole(&self) {
         let states = repository().join("tests/states");
         let seen =
@@ -41,7 +43,8 @@ impl Machine {
         self.root().join("var/lib/kosfs/first/raft.json").exists()
     }
 
-    /// Wait until it says that all could go on by a record.
+    /// Waits until the status shows the one-week countdown to finalizing the upgrade, which starts when all
+    /// machines run the new version.
     fn await_week(&self) {
         wait_for("the week's begin", || {
             self.status()["upgrade"]["seconds_left"].as_u64() > Some(6 * 24 * 3600)
@@ -49,7 +52,8 @@ impl Machine {
     }
 }
 
-/// Holds a lock, and appends numbers without a pause and without fsync, until it is told to end. Says how many.
+/// A script that holds a lock and appends numbers without fsync until `/var/lib/stop` exists, then prints the
+/// count.
 const HOLD: &str = "
 import fcntl, os, time
 file = os.open('/kos/mem/numbers', os.O_CREAT | os.O_WRONLY | os.O_APPEND)
@@ -109,7 +113,7 @@ fn machines_of_an_earlier_program_are_alike_once_the_upgrade_is_finished_and_pro
     assert!(
         numbers.lines().map(str::parse).eq((1..=count.trim().parse().expect("a number")).map(Ok::<u32, _>))
     );
-    // Its agent has the machine's name still.
+    // The agent is still registered under the host name, but must obey the `ctl` file of node-1.
     for (word, state) in [("drain", "draining"), ("undrain", "up")] {
         first.expect(&["sh", "-c", &format!("echo {word} > /kos/nodes/node-1/ctl")]);
         let is_so = |one: &serde_json::Value| one["name"] == first.name() && one["state"] == state;
@@ -121,7 +125,7 @@ fn machines_of_an_earlier_program_are_alike_once_the_upgrade_is_finished_and_pro
         first.status()["workers"].as_array().is_some_and(|all| all.iter().any(|one| one["name"] == name))
     };
     wait_for("its agent to be as the others", || has_agent("node-1") && !has_agent(&first.name()));
-    // By the socket that it had: a mount that was there, and a new one.
+    // The old socket path must still work, both for the existing mount and for a new one.
     for _ in 0..2 {
         first.expect(&["cmp", "/mnt/mem/numbers", "/kos/mem/numbers"]);
         first.expect(&["sh", "-c", "umount /mnt && mount -t kosfs /var/lib/kosfs/kos.sock /mnt"]);
