@@ -1,11 +1,11 @@
-//! Amounts as people read them.
+//! Formats sizes, durations, counts and usage bars for display.
 
 use askama::filters::HtmlSafe;
 use std::fmt;
 
 const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
 
-/// Bytes with three digits or so.
+/// Formats a byte count in binary units, with about three significant digits.
 pub(crate) fn size(bytes: u64) -> String {
     let (mut value, mut unit) = (bytes as f64, 0);
     while value >= 1023.5 && unit + 1 < UNITS.len() {
@@ -16,7 +16,7 @@ pub(crate) fn size(bytes: u64) -> String {
     format!("{value:.digits$} {}", UNITS[unit])
 }
 
-/// A short time with two digits or so.
+/// Formats a duration in µs, ms or s, with about two significant digits.
 pub(crate) fn duration(seconds: f64) -> String {
     let (value, unit) = match seconds {
         ..0.000_999_5 => (seconds * 1e6, "µs"),
@@ -26,7 +26,7 @@ pub(crate) fn duration(seconds: f64) -> String {
     format!("{value:.*} {unit}", usize::from(value < 9.95))
 }
 
-/// A number with a comma between thousands.
+/// Formats a number with commas as thousands separators.
 pub(crate) fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -39,12 +39,12 @@ pub(crate) fn count(number: u64) -> String {
     text
 }
 
-/// `1 task`, `2 tasks`.
+/// Formats a count followed by a singular or plural noun, such as `1 task` or `2 tasks`.
 pub(crate) fn counted(number: u64, what: &str) -> String {
     format!("{} {what}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
-/// Parts of a whole, side by side, each with the class that colours it.
+/// A stacked horizontal bar. Each segment has a CSS class, which sets its colour, and a width in percent.
 #[derive(Debug, Clone)]
 pub(crate) struct Bar(Vec<(&'static str, f64)>);
 
@@ -54,7 +54,8 @@ impl Bar {
         Self(parts.iter().map(|&(class, part)| (class, percent(part))).collect())
     }
 
-    /// In so many cells of a terminal: the class of each, and none where it is free.
+    /// Renders the bar in `cells` terminal cells. Returns the class of each cell, or `None` for an unfilled
+    /// cell.
     pub(crate) fn cells(&self, cells: usize) -> Vec<Option<&'static str>> {
         let (mut all, mut until) = (Vec::new(), 0.0);
         for (class, percent) in &self.0 {
@@ -65,14 +66,14 @@ impl Bar {
         all
     }
 
-    /// How much is used, in another colour where little is left.
+    /// Creates a usage bar, which gets a warning colour at 90% and above.
     pub(crate) fn used(used: u64, whole: u64) -> Self {
         let is_full = whole > 0 && used as f64 >= 0.9 * whole as f64;
         Self::new(&[(if is_full { "look" } else { "" }, used)], whole)
     }
 }
 
-/// It is made of numbers and of our own words.
+/// A bar needs no HTML escaping, because it contains only numbers and constant class names.
 impl HtmlSafe for Bar {}
 
 impl fmt::Display for Bar {

@@ -1,4 +1,5 @@
-//! What is answered, in a form that one process can hand to another.
+//! HTTP responses and errors. Responses are serializable, so that the privileged helper can return them to
+//! the HTTP server.
 
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -8,11 +9,11 @@ use utoipa::ToSchema;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
-    /// Its `Content-Type`.
+    /// The value of the `Content-Type` header.
     pub(crate) kind: String,
     pub(crate) body: Vec<u8>,
     pub(crate) location: Option<String>,
-    /// The key that the browser keeps from now on; empty for none.
+    /// A new key for the browser's login cookie. An empty string deletes the cookie.
     pub(crate) key: Option<String>,
 }
 
@@ -25,7 +26,7 @@ impl Answer {
         Ok(Self::new("application/json", serde_json::to_string(body)? + "\n"))
     }
 
-    /// Sends a browser on.
+    /// Creates a `303 See Other` redirect to `path`.
     pub(crate) fn see(path: impl Into<String>) -> Self {
         Self { location: Some(path.into()), ..Self::new("text/plain", "").with(StatusCode::SEE_OTHER) }
     }
@@ -42,13 +43,13 @@ pub(crate) struct Error {
     error: String,
 }
 
-/// Why somebody does not get what he asked for.
+/// The HTTP status and user-facing explanation of a failed request.
 #[derive(Debug)]
 pub(crate) struct Refusal {
     pub(crate) status: StatusCode,
     pub(crate) text: String,
     pub(crate) more: String,
-    /// What helps, for the shell.
+    /// A shell command that may resolve the error, or an empty string.
     pub(crate) command: &'static str,
 }
 
@@ -65,12 +66,13 @@ impl Refusal {
         Self::new(StatusCode::NOT_FOUND, text)
     }
 
-    /// He has to say who he is.
+    /// Creates a `401 Unauthorized` error that tells the user to log in.
     pub(crate) fn unknown(text: impl Into<String>) -> Self {
         Self { command: "kos login", ..Self::new(StatusCode::UNAUTHORIZED, text) }
     }
 
-    /// Of an error at something that was named, and that he may not be allowed to have.
+    /// Converts an I/O error on a requested object, such as a job. If the object is missing or access is
+    /// denied, the message names it as `what`.
     pub(crate) fn at(what: &str, why: io::Error) -> Self {
         match why.kind() {
             ErrorKind::NotFound => Self::missing(format!("Cannot find {what}.")),
@@ -83,7 +85,7 @@ impl Refusal {
         }
     }
 
-    /// For programs.
+    /// Renders the error as JSON for API clients.
     pub(crate) fn json(&self) -> Answer {
         let try_it = if self.command.is_empty() { String::new() } else { format!("Run `{}`.", self.command) };
         let parts = [&self.text, &self.more, &try_it].into_iter().filter(|part| !part.is_empty());
@@ -92,7 +94,8 @@ impl Refusal {
     }
 }
 
-/// The mount does not answer, or nothing can be made of what it says.
+/// Reports an I/O error as a problem with the mount as a whole, such as a mount that is absent, unresponsive
+/// or full.
 impl From<io::Error> for Refusal {
     fn from(why: io::Error) -> Self {
         let (status, text, command) = match why.kind() {
@@ -116,5 +119,5 @@ impl From<io::Error> for Refusal {
     }
 }
 
-/// An answer, or why not.
+/// The result of handling a request.
 pub(crate) type Made<T = Answer> = Result<T, Refusal>;

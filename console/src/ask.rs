@@ -1,4 +1,5 @@
-//! All that can be asked, and who answers it: the same for everybody, in a thread that has the rights of who asks.
+//! The requests that the console supports. The same code handles anonymous and authenticated reads, always in
+//! a thread that has the requester's credentials.
 
 use crate::answer::{Answer, Made, Refusal};
 use crate::api::{Data, Done};
@@ -12,19 +13,20 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum Ask {
     Page(Page),
     Data(Data),
-    /// By a program.
+    /// A job action requested through the API.
     Change(Change),
-    /// By a button.
+    /// A job action requested with a button on a page.
     Press(Change),
-    /// Takes the key of `kos login` for one that the browser keeps.
+    /// Exchanges the one-time key from `kos login` for a key that the browser stores in a cookie.
     Enter,
-    /// Ends that.
+    /// Revokes the browser's login key.
     Leave,
     Audit,
 }
 
 impl Ask {
-    /// What needs no more than the reader's own rights.
+    /// Handles a page request or API query. Other requests need the privileged helper, and fail here as
+    /// unauthorized.
     pub(crate) fn answer(&self, source: &Source) -> Made {
         match self {
             Self::Page(page) => page.answer(source),
@@ -35,7 +37,7 @@ impl Ask {
         }
     }
 
-    /// What is said once a change is made, to this job.
+    /// Builds the response to an action that successfully created or changed job `id`.
     pub(crate) fn done(&self, id: u64) -> Made {
         Ok(match self {
             Self::Press(Change::Remove(_)) => Answer::see("/jobs"),
@@ -48,7 +50,7 @@ impl Ask {
         })
     }
 
-    /// A refusal, as who asked reads it.
+    /// Renders an error as JSON for API requests, and as an HTML page for browser requests.
     pub(crate) fn refused(&self, why: &Refusal) -> Answer {
         match self {
             Self::Data(_) | Self::Change(_) | Self::Audit => why.json(),

@@ -1,4 +1,4 @@
-//! What can be changed: jobs are dropped, told a word and removed, as by a shell.
+//! Submits, controls and removes jobs, with the same file operations that a user would run in a shell.
 
 use crate::answer::{Made, Refusal};
 use crate::source::{Source, bytes};
@@ -14,9 +14,10 @@ use std::os::unix::fs::MetadataExt;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// How long somebody else may take to drop a file of the same name.
+/// How long to wait for a concurrent submission with the same file name to finish.
 const TAKEN_MAX: Duration = Duration::from_secs(5);
-/// The kernel tells of a close after it has returned.
+/// How long to wait for a submitted job to leave the state `new`. Linux notifies the mount of the last close
+/// asynchronously, after `close` has returned.
 const BEGINS_MAX: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(5);
 const NAME_BYTES_MAX: usize = 240;
@@ -24,7 +25,7 @@ const TEXT_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Change {
-    /// A file; at one that is closed only its owner may look.
+    /// Submits a job file. A private job is visible only to its owner and root.
     Drop {
         name: String,
         text: Vec<u8>,
@@ -38,7 +39,7 @@ pub(crate) enum Change {
 }
 
 impl Change {
-    /// By the word that an address has for it.
+    /// Parses the verb in a URL, such as `cancel`, into an action on job `id`.
     pub(crate) fn named(word: &str, id: u64) -> Option<Self> {
         let all = [Self::Again(id), Self::Cancel(id), Self::Suspend(id), Self::Resume(id), Self::Remove(id)];
         all.into_iter().find(|change| change.word() == word)
@@ -55,7 +56,7 @@ impl Change {
         }
     }
 
-    /// What it is about: a job's number, or a file's name.
+    /// Returns the action's target for the audit log: a job ID, or the name of the submitted file.
     pub(crate) fn object(&self) -> String {
         match self {
             Self::Drop { name, .. } => name.chars().take(NAME_BYTES_MAX).collect(),
@@ -69,9 +70,9 @@ impl Change {
         matches!(self, Self::Drop { .. } | Self::Again(_))
     }
 
-    /// Answers the job that was made or changed.
+    /// Performs the action, and returns the ID of the job that was created or changed.
     pub(crate) fn make(&self, source: &Source) -> Made<u64> {
-        // So that no mount is not taken for no job.
+        // Fail early if kosfs is not mounted, so that a missing mount is not reported as a missing job.
         source.dir("jobs")?;
         match *self {
             Self::Drop { ref name, ref text, closed } => drop_job(source, name, text, closed),
@@ -109,7 +110,8 @@ fn tell(source: &Source, id: u64, word: &str) -> Made<u64> {
 }
 
 fn remove(source: &Source, id: u64) -> Made<u64> {
-    // Who is not its owner would take away as much of it as he may, and leave the rest.
+    // Opening `ctl` for writing checks that the caller may control the job. Otherwise another user could
+    // delete some of the job's files and leave the rest.
     source.open_as(format!("jobs/{id}/ctl"), OFlags::WRONLY, 0).map_err(at(id))?;
     if !status(source, id)?.has_ended() {
         return Err(Refusal::new(
@@ -122,7 +124,8 @@ fn remove(source: &Source, id: u64) -> Made<u64> {
 
 fn again(source: &Source, id: u64) -> Made<u64> {
     let status = status(source, id)?;
-    // It would run as who asks: a click of root's must not give somebody's script root's rights.
+    // The new job runs as the requester, so a click by root must not run another user's script with root
+    // privileges.
     if Some(status.count("uid")) != source.uid.map(u64::from) {
         return Err(Refusal::new(StatusCode::FORBIDDEN, format!("Only its owner can run job {id} again.")));
     }
@@ -133,7 +136,7 @@ fn again(source: &Source, id: u64) -> Made<u64> {
     drop_job(source, &name, &bytes(&spec, JOB_SPEC_BYTES_MAX as u64)?, closed)
 }
 
-/// Why a file of this name would be no job.
+/// Returns an error message if `name` is not valid as the name of a job file.
 fn wrong_name(name: &str) -> Option<&'static str> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(['/', '\0']) {
         Some("A job name must be 1 to 240 bytes long, and must not contain a slash or a NUL byte.")
@@ -148,8 +151,11 @@ fn wrong_name(name: &str) -> Option<&'static str> {
     }
 }
 
-/// A file is judged whenever a descriptor of it is closed, and leaves the directory with the last one. So while there is a second
-/// one nobody else can drop a file of that name, and the newest job of that name is ours.
+/// Submits a job file and returns the new job's ID.
+///
+/// The node validates the file whenever one of its descriptors is closed, and removes it from `jobs/` at the
+/// last close. Holding a second descriptor therefore reserves the name, which guarantees that `jobs/by-name`
+/// still points to this job when the ID is read.
 fn drop_job(source: &Source, name: &str, text: &[u8], closed: bool) -> Made<u64> {
     if let Some(why) = wrong_name(name).or_else(|| text.is_empty().then_some("The job file is empty.")) {
         return Err(Refusal::bad(why));
@@ -158,7 +164,7 @@ fn drop_job(source: &Source, name: &str, text: &[u8], closed: bool) -> Made<u64>
     let last = match file.try_clone().and_then(|last| file.write_all(text).map(|()| last)) {
         Ok(last) => last,
         Err(e) => {
-            // Half a script must not run.
+            // Unlink the file before it is closed, so that a partly written script does not run.
             unlinkat(source.dir("jobs")?.0, name, AtFlags::empty()).map_err(io::Error::from)?;
             return Err(e.into());
         }
@@ -192,7 +198,8 @@ fn create(source: &Source, name: &str, mode: u32) -> Made<File> {
     }
 }
 
-/// With what the node wrote about a file, if an error of close says that it was judged.
+/// Converts an error from closing a job file. If the node rejected the job, the result includes the node's
+/// explanation from `jobs/rejected`.
 fn rejected(source: &Source, name: &str, why: io::Error) -> Refusal {
     let status = match why.kind() {
         ErrorKind::InvalidInput => StatusCode::BAD_REQUEST,
@@ -206,10 +213,10 @@ fn rejected(source: &Source, name: &str, why: io::Error) -> Refusal {
     )
 }
 
-/// close(2) with its error.
+/// Closes a file and returns the error of close(2), which dropping a `File` would discard.
 fn close(file: File) -> io::Result<()> {
     #[expect(unsafe_code, reason = "the standard library hides the error of close")]
-    // SAFETY: the descriptor is ours, and nothing else closes it.
+    // SAFETY: `into_raw_fd` transfers ownership of the descriptor, so nothing else closes it.
     let closed = unsafe { rustix::io::try_close(file.into_raw_fd()) };
     Ok(closed?)
 }

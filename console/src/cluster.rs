@@ -1,4 +1,4 @@
-//! How the cluster is: `sys/status`, and what the machines tell in `nodes/`.
+//! Reads the cluster's health from `sys/status`, and each machine's resources from `nodes/`.
 
 use crate::amount::{count, counted};
 use crate::source::Source;
@@ -7,15 +7,15 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::{io, thread};
 
-/// Nodes that a sentence names.
+/// The maximum number of unreachable nodes that the health summary lists by name.
 const NAMED_MAX: usize = 4;
-/// Machines that one thread asks, one after the other.
+/// The minimum number of machines that each thread queries, one after another.
 const ASKED_IN_A_ROW: usize = 8;
 const THREADS_MAX: usize = 16;
 const NO_REDUNDANCY: &str =
     "Some data has no redundancy left. Another node failure would make that data unreadable.";
 
-/// `sys/status`, as far as it is shown.
+/// The fields of `sys/status` that the console displays.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Cluster {
     pub(crate) health: String,
@@ -40,7 +40,7 @@ pub(crate) struct Node {
     pub(crate) host: String,
     pub(crate) state: String,
     pub(crate) rack: Option<String>,
-    /// How its copy of the metadata is, if it has one.
+    /// The state of the node's metadata replica, if it has one.
     pub(crate) copy: Option<String>,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct Worker {
 }
 
 impl Node {
-    /// Its directory in `nodes/`.
+    /// Returns the name of the node's directory in `nodes/`.
     pub(crate) fn name(&self) -> String {
         if self.addr.is_empty() { self.host.clone() } else { format!("node-{}", self.id) }
     }
@@ -62,16 +62,16 @@ impl Node {
     }
 }
 
-/// The first thing a page says.
+/// The summary of the cluster's health at the top of a page.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Sentence {
     pub(crate) sign: &'static str,
-    /// How it is coloured: not at all, `bad` or `worse`.
+    /// The CSS class that sets the colour: empty, `bad` or `worse`.
     pub(crate) class: &'static str,
-    /// For the head of all pages.
+    /// The health in one word, shown in the header of every page.
     pub(crate) word: &'static str,
     pub(crate) text: String,
-    /// What may still go wrong.
+    /// A second sentence about the remaining risk, such as how many nodes can fail without data loss.
     pub(crate) more: String,
 }
 
@@ -80,7 +80,7 @@ impl Cluster {
         serde_json::from_str(&source.read("sys/status")?).map_err(io::Error::from)
     }
 
-    /// What matters most of how it is.
+    /// Summarizes the cluster's health, reporting only the most severe problem.
     pub(crate) fn sentence(&self) -> Sentence {
         let bad = |text: String, more: &str| Sentence {
             sign: "▲",
@@ -137,7 +137,7 @@ impl Cluster {
         }
     }
 
-    /// Attempts that a node's agents run, and how many they may; none where it runs no jobs.
+    /// Returns the busy and total task slots of a node's workers, or `None` if the node runs no jobs.
     pub(crate) fn slots(&self, node: &Node) -> Option<(u64, u64)> {
         let name = node.name();
         let own = self.workers.iter().filter(|worker| is_on(&worker.name, &name));
@@ -145,7 +145,8 @@ impl Cluster {
     }
 }
 
-/// Whether a worker is a node's: one that has all of the machine is called as it, others have a number behind it.
+/// Returns whether a worker belongs to a node. A worker that has the whole machine is named after the node;
+/// other workers are named `NODE-NUMBER`.
 pub(crate) fn is_on(worker: &str, node: &str) -> bool {
     let rest = worker.strip_prefix(node);
     rest.is_some_and(|rest| {
@@ -153,7 +154,7 @@ pub(crate) fn is_on(worker: &str, node: &str) -> bool {
     })
 }
 
-/// A paragraph of lines of `key value`.
+/// One paragraph of `key value` lines from a control file.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Lines(BTreeMap<String, String>);
 
@@ -163,12 +164,12 @@ impl Lines {
         Self(text.lines().filter_map(pair).collect())
     }
 
-    /// One for each paragraph.
+    /// Parses each paragraph of `text` separately.
     pub(crate) fn all_of(text: &str) -> Vec<Self> {
         text.split("\n\n").map(Self::of).filter(|lines| !lines.0.is_empty()).collect()
     }
 
-    /// None where it is not known.
+    /// Returns the value of `key`, or `None` if it is absent, empty or `unknown`.
     pub(crate) fn word(&self, key: &str) -> Option<&str> {
         self.0.get(key).map(String::as_str).filter(|word| *word != "unknown" && !word.is_empty())
     }
@@ -182,22 +183,23 @@ impl Lines {
     }
 }
 
-/// Bytes in use, and there are.
+/// Used bytes and total bytes, if known.
 pub(crate) type Usage = Option<(u64, u64)>;
 
-/// What a machine has. What it does not tell is not there.
+/// A machine's resources and their usage. Values that the machine does not report are `None` or empty.
 #[derive(Debug, Default)]
 pub(crate) struct Machine {
-    /// The load of the last minute, and cores.
+    /// The one-minute load average and the number of cores.
     pub(crate) load: Option<(f64, u64)>,
     pub(crate) memory: Usage,
-    /// Of that, what is for files.
+    /// The usage of the memory tier, the part of RAM that stores file data.
     pub(crate) tier: Usage,
     pub(crate) gpus: Vec<Lines>,
 }
 
 impl Machine {
-    /// Of each of these nodes. New threads have the rights of the one that starts them.
+    /// Reads the resources of all `nodes`, in parallel if there are many. The spawned threads inherit the
+    /// calling thread's credentials.
     pub(crate) fn all<'a>(source: &Source, nodes: &'a [Node]) -> Vec<(&'a Node, Self)> {
         let ask =
             |nodes: &'a [Node]| nodes.iter().map(|node| (node, Self::of(source, node))).collect::<Vec<_>>();
@@ -234,11 +236,13 @@ impl Machine {
     }
 }
 
-/// Which running jobs are on which worker, the names of each with how many tasks.
+/// Groups the running jobs by worker and then by job name. Each value holds the number of running tasks and
+/// the ID of one job with that name.
 pub(crate) fn runs(source: &Source, jobs: &[Status]) -> BTreeMap<String, BTreeMap<String, (u64, u64)>> {
     let names: BTreeMap<_, _> = jobs.iter().map(|job| (job.count("id"), job.word("name"))).collect();
     let places = source.rows("sched/running");
-    // An earlier leader tells one node of each.
+    // A leader of an older version has no `sched/running`. Fall back to the job list, which names one node
+    // per job.
     let (places, tasks) = if places.is_empty() { (jobs, "tasks_running") } else { (&places[..], "tasks") };
     let mut runs: BTreeMap<String, BTreeMap<String, (u64, u64)>> = BTreeMap::new();
     for place in places {

@@ -1,5 +1,5 @@
-//! `sys/events`. Its older half goes from time to time, and each leader has its own: so an event is known by its time, not by where
-//! it stands.
+//! Parses the event log `sys/events`. Event IDs are derived from timestamps instead of line numbers, because
+//! the log periodically drops its older half and each leader has its own log.
 
 use crate::source::Source;
 use kos_view::status::unix_seconds;
@@ -8,9 +8,10 @@ use std::fmt::Write as _;
 use std::io;
 use utoipa::ToSchema;
 
-/// More than one second has: of a kind there are 20 in a minute.
+/// The number of event IDs reserved for each second. This is ample, because each kind of event is limited to
+/// 20 per minute.
 const IN_A_SECOND_MAX: u64 = 1000;
-/// What somebody gets who begins to follow.
+/// The number of past events with which a new stream starts.
 const FIRST_MAX: usize = 20;
 
 /// A cluster event.
@@ -26,18 +27,18 @@ pub(crate) struct Event {
 }
 
 impl Event {
-    /// Since 1970.
+    /// Returns the time of the event in Unix seconds.
     pub(crate) const fn seconds(&self) -> u64 {
         self.id / IN_A_SECOND_MAX
     }
 }
 
-/// The oldest first.
+/// Returns all events, oldest first.
 pub(crate) fn all(source: &Source) -> io::Result<Vec<Event>> {
     Ok(parse(&source.read("sys/events")?))
 }
 
-/// The same of the last ones, which are enough to look at.
+/// Returns the latest events, oldest first, without parsing the rest of the log.
 pub(crate) fn last(source: &Source, most: usize) -> io::Result<Vec<Event>> {
     let text = source.read("sys/events")?;
     Ok(parse(&text[text.rmatch_indices('\n').nth(most).map_or(0, |(end, _)| end + 1)..]))
@@ -48,19 +49,20 @@ fn parse(text: &str) -> Vec<Event> {
     let event = |line: &str| {
         let mut words = line.splitn(3, ' ');
         let (time, kind, text) = (words.next()?, words.next()?, words.next()?);
-        // Also where the clock went back.
+        // IDs must increase even if the clock went backwards.
         last = (last + 1).max(unix_seconds(time)? * IN_A_SECOND_MAX);
         Some(Event { id: last, time: time.to_owned(), kind: kind.to_owned(), text: text.to_owned() })
     };
     text.lines().filter_map(event).collect()
 }
 
-/// The next piece of a stream.
+/// The next chunk of an event stream.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct News {
-    /// As server-sent events; a comment where there are none, by which it is noticed that nobody listens.
+    /// The events in the server-sent events format. If there are none, this is a comment line, so that
+    /// sending it detects a disconnected client.
     pub(crate) text: String,
-    /// The last event that has been told.
+    /// The ID of the last event sent, after which the next batch starts.
     pub(crate) end: u64,
 }
 
@@ -72,7 +74,7 @@ impl News {
         };
         let mut news = Self { text: String::new(), end: after.unwrap_or_default() };
         for event in &events[first..] {
-            // Text takes all that is written.
+            // Writing to a `String` cannot fail.
             let _ = write!(news.text, "id: {}\ndata: {}\n\n", event.id, serde_json::to_string(event)?);
             news.end = event.id;
         }

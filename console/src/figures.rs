@@ -1,43 +1,43 @@
-//! What is measured over time: the last hour, how long calls take, and a rebuild. Of a leader that measures none of it there is
-//! nothing here.
+//! Metrics for display: charts of the last hour, call latencies and rebuild progress. The results are empty
+//! if the leader does not provide these metrics.
 
 use crate::amount::{count, duration, size};
 use crate::source::Source;
 use kos_view::status::{Status, span};
 use serde_json::Value;
 
-/// Seconds that a chart shows, at most and at least.
+/// The longest time span that a chart shows, in seconds. `SECONDS_MIN` is the shortest.
 const HOUR: u64 = 3600;
 const SECONDS_MIN: u64 = 300;
 
-/// A number of a row, if it is known.
+/// Returns the column `key` of a row as a float, if it has a numeric value.
 pub(crate) fn number(row: &Status, key: &str) -> Option<f64> {
     row.0.get(key).and_then(Value::as_f64)
 }
 
-/// The same of bytes and other whole numbers.
+/// Returns the column `key` of a row, if it holds an unsigned integer.
 pub(crate) fn whole(row: &Status, key: &str) -> Option<u64> {
     row.0.get(key).and_then(Value::as_u64)
 }
 
-/// A column of `sys/history`.
+/// A time series from one column of `sys/history`.
 #[derive(Debug)]
 pub(crate) struct Chart {
     pub(crate) name: &'static str,
     pub(crate) key: &'static str,
-    /// The newest value, as people read it.
+    /// The latest value, formatted for display.
     pub(crate) now: String,
-    /// The value at its upper edge, and the same for people.
+    /// The maximum of the vertical axis. `top_text` is the same value formatted for display.
     pub(crate) top: f64,
     pub(crate) top_text: String,
-    /// That it shows: fewer than an hour has where no more is known.
+    /// The time span of the chart. It is less than an hour if the history is shorter.
     seconds: u64,
-    /// Seconds before the newest one, each with its value.
+    /// The samples, as pairs of age (seconds before the latest sample) and value.
     values: Vec<(u64, f64)>,
 }
 
 impl Chart {
-    /// Those of which something is known.
+    /// Returns the charts that have at least one sample.
     pub(crate) fn all(source: &Source) -> Vec<Self> {
         let rows = source.rows("sys/history");
         let Some(last) = rows.last() else { return Vec::new() };
@@ -63,14 +63,15 @@ impl Chart {
         charts.into_iter().flatten().collect()
     }
 
-    /// How far it goes back.
+    /// Returns the time span of the chart, rounded to minutes.
     pub(crate) fn minutes(&self) -> u64 {
         (self.seconds + 30) / 60
     }
 
-    /// Its time in so many steps, or in as many as were measured, the oldest first: the highest value of each, from 0 to 1.
+    /// Divides the time span into at most `steps` intervals, oldest first. Returns each interval's highest
+    /// value on a scale from 0 to 1, or `None` if it has no sample.
     pub(crate) fn steps(&self, steps: usize) -> Vec<Option<f64>> {
-        // A value comes about every 10 s.
+        // Samples arrive about every 10 s, so shorter intervals would show false gaps.
         let steps = steps.min(self.seconds as usize / 12);
         let mut all = vec![None; steps];
         for &(age, value) in &self.values {
@@ -82,11 +83,12 @@ impl Chart {
     }
 }
 
-/// The lines of `sys/metrics`.
+/// The samples in `sys/metrics`, as pairs of name (including labels) and value.
 #[derive(Debug)]
 pub(crate) struct Metrics(Vec<(String, f64)>);
 
-/// How long calls of one kind took, since the leader's start.
+/// The count, median latency and p99 latency of one kind of call since the leader started, formatted for
+/// display.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Call {
     pub(crate) name: String,
@@ -111,7 +113,8 @@ impl Metrics {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| *value as u64)
     }
 
-    /// What stands between a beginning of names and the end of their last label, each with its value.
+    /// Finds the samples whose name starts with `start`, a prefix that ends at the opening quote of the last
+    /// label. Yields that label's value and the sample's value.
     fn labelled<'a>(&'a self, start: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
         self.0
             .iter()
@@ -140,7 +143,7 @@ impl Metrics {
             .collect()
     }
 
-    /// Stripes that lack shards: how many more they may lose, and how many they are.
+    /// Counts the stripes that are missing shards, grouped by how many more shards they can lose.
     pub(crate) fn by_spare(&self) -> Vec<(String, u64)> {
         let all = self.labelled("kos_stripes_by_spare{shards=\"");
         all.map(|(spare, stripes)| (spare.to_owned(), stripes as u64))
@@ -148,7 +151,8 @@ impl Metrics {
             .collect()
     }
 
-    /// While one runs: a sentence, stripes that are done, and all of them.
+    /// During a rebuild, returns a sentence with the estimated time left, the number of rebuilt stripes and
+    /// the total number to rebuild.
     pub(crate) fn rebuild(&self) -> Option<(String, u64, u64)> {
         let left = self.number("kos_rebuild_stripes_left").filter(|&left| left > 0)?;
         let (done, seconds) =

@@ -1,4 +1,4 @@
-//! One job: the files of its directory.
+//! Reads the details of one job from the files in its directory.
 
 use crate::output::{first_lines, last_lines};
 use crate::source::{Source, bytes};
@@ -6,40 +6,41 @@ use kos_core::job::spec::{self, Spec};
 use kos_view::status::Status;
 use std::io;
 
-/// Of what it printed, and of what was dropped.
+/// The maximum number of bytes read from each of a job's status and output files.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
-/// Specifications are no larger.
+/// The maximum size of a job specification.
 const SPEC_BYTES_MAX: u64 = 1 << 20;
 const ADDRESS_BYTES_MAX: u64 = 64;
-/// Of its tasks and results, those that are named.
+/// The maximum number of tasks or result files that are listed individually.
 const NAMED_MAX: usize = 10;
-/// Results that are counted.
+/// The number of result files at which counting stops.
 const RESULTS_MAX: usize = 10_000;
 
 #[derive(Debug)]
 pub(crate) struct Job {
     pub(crate) status: Status,
-    /// Why it does not run, and what of it means nothing here.
+    /// The lines of the job's `why` file: the reason why it is not running, and notes about settings that
+    /// kosfs ignores.
     pub(crate) why: Vec<String>,
     pub(crate) metrics: Status,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
     pub(crate) spec: String,
-    /// What it asked for, if that can be read.
+    /// The parsed job specification, or `None` if it cannot be read or parsed.
     pub(crate) asked: Option<Spec>,
     pub(crate) nodes: Vec<String>,
-    /// Those that did not go well.
+    /// The tasks that failed or await a retry, up to a limit.
     pub(crate) tasks: Vec<Task>,
-    /// Ranks and copies that run, each with its node.
+    /// The task index and node of each running rank or service instance.
     pub(crate) places: Vec<(String, String)>,
     /// The tasks that are past their first attempt, up to a limit.
     pub(crate) restarted: Vec<Task>,
-    /// Of a service.
+    /// The address at which the job accepts connections, if it is a service.
     pub(crate) address: Option<String>,
     pub(crate) results: Results,
 }
 
-/// A task that failed or is tried again.
+/// One row of a job's `tasks` file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Task {
     pub(crate) index: String,
@@ -50,7 +51,7 @@ pub(crate) struct Task {
     pub(crate) reason: String,
 }
 
-/// The files that it left.
+/// A summary of the files in a job's `result` directory.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
     pub(crate) files: Vec<(String, u64)>,
@@ -59,11 +60,12 @@ pub(crate) struct Results {
 }
 
 impl Job {
-    /// `PermissionDenied` where only its owner may look at it, `NotFound` where there is none.
+    /// Reads job `id`. Fails with `PermissionDenied` for another user's private job, and with `NotFound` if
+    /// the job does not exist.
     pub(crate) fn of(source: &Source, id: u64) -> io::Result<Self> {
         let path = |file: &str| format!("jobs/{id}/{file}");
         let status = Status::parse(&source.start_of(&path("status"), TEXT_BYTES_MAX)?);
-        // The others may be missing: it can be removed meanwhile.
+        // Tolerate errors on the remaining files, because the job can be removed concurrently.
         let text = |file: &str, max| source.start_of(&path(file), max).unwrap_or_default();
         let printed = |file: &str| {
             let end = source.end_of(&path(file), TEXT_BYTES_MAX);
@@ -94,13 +96,13 @@ impl Job {
     }
 }
 
-/// Where a job answers, if it is a service.
+/// Returns the address at which a job accepts connections, if it is a service.
 pub(crate) fn address_of(source: &Source, id: u64) -> Option<String> {
     let text = source.start_of(&format!("jobs/{id}/address"), ADDRESS_BYTES_MAX).ok()?;
     text.trim_end().parse::<std::net::SocketAddr>().ok().map(|address| address.to_string())
 }
 
-/// The first tasks that did not go well, of a table.
+/// Returns the first few tasks in a `tasks` file that failed or await a retry.
 fn troubled(table: &str) -> Vec<Task> {
     all_tasks(table).filter(|task| task.state != "running").take(NAMED_MAX).collect()
 }

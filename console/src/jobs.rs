@@ -1,5 +1,7 @@
-//! Lists of jobs, as `sched/find` and `sched/counts` have them. Of an earlier leader `sched/jobs` has the newest of those that
-//! everybody may look at, and the directories of `jobs/` the older ones.
+//! Lists and counts jobs, using `sched/find` and `sched/counts`.
+//!
+//! A leader of an older version lacks those files. The fallback reads the newest world-readable jobs from
+//! `sched/jobs`, and older jobs from the directories in `jobs/`.
 
 use crate::source::Source;
 use kos_core::job::sched::is_nowhere;
@@ -13,19 +15,20 @@ use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
 use utoipa::IntoParams;
 
-/// Jobs of a page.
+/// The number of jobs per page.
 pub(crate) const ROWS: usize = 50;
-/// `sched/find` answers no more at once.
+/// The maximum number of jobs that one `sched/find` query returns.
 const FOUND_MAX: usize = 1000;
-/// In the place of a state: those that not everybody may look at, and the reader may.
+/// The value of the state filter that selects the private jobs that the user may read.
 pub(crate) const CLOSED: &str = "closed";
-/// Older jobs that are looked at one by one for a page.
+/// The maximum number of jobs whose `status` files are read individually to fill one page.
 const LOOKED_MAX: usize = 500;
-/// `sched/jobs` has no more jobs than this, and no more bytes; a line of it has fewer than the difference.
+/// `sched/jobs` may be truncated if it has this many jobs, or at least `TABLE_BYTES_NEAR` bytes. The latter
+/// is the file's size limit minus a margin that exceeds the length of any line.
 const TABLE_JOBS_MAX: usize = 10_000;
 const TABLE_BYTES_NEAR: usize = (3 << 20) - (64 << 10);
 
-/// Where jobs of each state are, as `jobs/` has them.
+/// The subdirectories of `jobs/` that list jobs by state, each with the states that it includes.
 pub(crate) const VIEWS: [(&str, &[&str]); 4] = [
     ("running", &["running"]),
     ("queued", &["new", "waiting", "ready", "suspended"]),
@@ -54,18 +57,19 @@ pub(crate) struct Wanted {
 }
 
 impl Wanted {
-    /// States that are meant; none where it is no state.
+    /// Returns the job states that the filter selects, or `None` if it names an unknown state.
     fn states(&self) -> Option<Vec<&str>> {
         let all = || VIEWS.iter().flat_map(|(_, states)| states.iter().copied());
         match VIEWS.iter().find(|(view, _)| *view == self.state) {
             _ if self.state.is_empty() || self.state == CLOSED => Some(all().collect()),
-            // `failed` is both: the directory has more.
+            // `failed` names both a state and a directory. Use the directory, which includes more states.
             Some((_, states)) => Some(states.to_vec()),
             None => self.state.split(',').map(|wanted| all().find(|state| *state == wanted)).collect(),
         }
     }
 
-    /// The same filter as pages apply it: the name of one of the [`GROUPS`] selects exactly the states of that group.
+    /// Returns the filter that pages use, in which the name of one of the [`GROUPS`] is expanded to exactly
+    /// the states of that group.
     pub(crate) fn by_group(&self) -> Self {
         let group = GROUPS.iter().find(|(name, _)| *name == self.state);
         Self {
@@ -75,19 +79,19 @@ impl Wanted {
     }
 }
 
-/// Some jobs, the newest first.
+/// One page of jobs, newest first.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     pub(crate) jobs: Vec<Status>,
-    /// There may be more behind this one.
+    /// The `after` value for the next page, if there may be more jobs.
     pub(crate) next: Option<u64>,
 }
 
-/// The jobs of `sched/jobs`, the newest first.
+/// The jobs listed in `sched/jobs`, newest first.
 #[derive(Debug, Clone)]
 pub(crate) struct Table {
     pub(crate) jobs: Vec<Status>,
-    /// There may be older ones.
+    /// Whether the list reached its size limit, so that older jobs may be missing.
     pub(crate) is_cut: bool,
 }
 
@@ -104,7 +108,7 @@ impl Table {
         self.jobs.iter().filter(|job| states.contains(&&*job.word("state"))).count()
     }
 
-    /// Those that wait: first those that will never run as things are, then who waits longest.
+    /// Returns the waiting jobs, oldest first, with the jobs that no current node can run at the front.
     fn waiting(&self) -> Vec<&Status> {
         let mut jobs: Vec<_> =
             self.jobs.iter().filter(|job| ["ready", "waiting"].contains(&&*job.word("state"))).collect();
@@ -113,19 +117,19 @@ impl Table {
     }
 }
 
-/// The answer of `sched/find`, where there is one.
+/// Runs a `sched/find` query. Returns `None` if the query fails or the leader does not support it.
 fn search(source: &Source, query: &str) -> Option<Vec<Status>> {
     source.newer(&format!("sched/find/{query}")).map(|text| Status::rows(&text).collect())
 }
 
-/// How many jobs there are.
+/// Job counts by state and by reason for waiting.
 #[derive(Debug)]
 pub(crate) struct Counts {
     /// The number of jobs in each of the [`GROUPS`].
     pub(crate) views: [u64; 5],
-    /// Of those that wait, how many for each kind of reason.
+    /// The number of waiting jobs for each reason.
     pub(crate) why: Vec<(String, u64)>,
-    /// There may be more.
+    /// Whether the counts come from a truncated list, and may therefore be too low.
     pub(crate) is_cut: bool,
 }
 
@@ -149,13 +153,14 @@ impl Counts {
         Ok(Self { views, why: why.collect(), is_cut: false })
     }
 
-    /// Those that no node can run as things are.
+    /// Returns the number of jobs that no current node can run.
     pub(crate) fn never(&self) -> u64 {
         self.why.iter().find(|(kind, _)| kind == "never").map_or(0, |(_, number)| *number)
     }
 }
 
-/// Some that wait: first those that will never run as things are, then who waits longest.
+/// Returns a limited number of waiting jobs, oldest first, with the jobs that no current node can run at the
+/// front.
 pub(crate) fn waiting(source: &Source, most: usize) -> io::Result<Vec<Status>> {
     let oldest = |term| search(source, &format!("{term},order=oldest,max={most}"));
     let mut jobs = match oldest("why=never").zip(oldest("state=ready+waiting")) {
@@ -168,7 +173,7 @@ pub(crate) fn waiting(source: &Source, most: usize) -> io::Result<Vec<Status>> {
     Ok(jobs)
 }
 
-/// Some that run, the oldest first.
+/// Returns a limited number of running jobs, oldest first.
 pub(crate) fn running(source: &Source, most: usize) -> io::Result<Vec<Status>> {
     if let Some(jobs) = search(source, &format!("state=running,order=oldest,max={}", most.min(FOUND_MAX))) {
         return Ok(jobs);
@@ -182,7 +187,7 @@ pub(crate) fn running(source: &Source, most: usize) -> io::Result<Vec<Status>> {
         .collect())
 }
 
-/// Seconds from the drop to the start, of the newest that began, in order.
+/// Returns the seconds from submission to start for the newest jobs that have started, in ascending order.
 pub(crate) fn waits(source: &Source) -> io::Result<Vec<u64>> {
     let begun = search(source, &format!("state=running+done+failed,max={FOUND_MAX}"));
     let jobs = begun.map_or_else(|| Table::of(source).map(|table| table.jobs), Ok)?;
@@ -192,27 +197,28 @@ pub(crate) fn waits(source: &Source) -> io::Result<Vec<u64>> {
     Ok(waits)
 }
 
-/// Whether no node can run it as things are.
+/// Returns whether the job is ready but no current node can run it.
 pub(crate) fn will_never_run(job: &Status) -> bool {
     job.word("state") == "ready" && job.0.get("why").and_then(Value::as_str).is_some_and(is_nowhere)
 }
 
-/// When something was, in seconds since 1970.
+/// Returns the timestamp field `key` of a job in Unix seconds.
 pub(crate) fn time(job: &Status, key: &str) -> Option<u64> {
     unix_seconds(job.0.get(key)?.as_str()?)
 }
 
-/// Seconds since 1970.
+/// Returns the current time in Unix seconds.
 pub(crate) fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs())
 }
 
-/// Seconds since a moment.
+/// Returns the seconds elapsed since the Unix time `at`.
 pub(crate) fn since(at: u64) -> u64 {
     now().saturating_sub(at)
 }
 
-/// A page of those that are wanted. Nothing where no such state or user is known.
+/// Returns one page of the jobs that match the filter. The page is empty if the filter names an unknown state
+/// or user.
 pub(crate) fn find(source: &Source, wanted: &Wanted) -> io::Result<Found> {
     find_by(source, wanted, || Table::of(source))
 }
@@ -224,7 +230,7 @@ fn query(states: &[&str], uid: Option<u64>, wanted: &Wanted) -> String {
     if !wanted.name.is_empty() {
         query += ",name=";
         for c in wanted.name.chars() {
-            // Text takes all that is written.
+            // Writing to a `String` cannot fail.
             let _ = if ",/%+=\0".contains(c) {
                 write!(query, "%{:02X}", u32::from(c))
             } else {
@@ -236,7 +242,7 @@ fn query(states: &[&str], uid: Option<u64>, wanted: &Wanted) -> String {
 }
 
 impl Found {
-    /// Of one more than a page has, if there are so many.
+    /// Builds a page from up to `ROWS + 1` jobs. The extra job only indicates that a next page exists.
     fn page(mut jobs: Vec<Status>) -> Self {
         let next = jobs.get(ROWS).map(|_| jobs[ROWS - 1].count("id"));
         jobs.truncate(ROWS);
@@ -275,7 +281,8 @@ fn find_by(source: &Source, wanted: &Wanted, table: impl FnOnce() -> io::Result<
     Ok(Found { jobs, next })
 }
 
-/// Adds jobs that the table has no room for, and answers behind which there may be more.
+/// Appends matching jobs that are too old to appear in `sched/jobs`. Returns the `after` value for the next
+/// page, if there may be more.
 fn find_older(
     source: &Source,
     states: &[&str],
@@ -293,14 +300,15 @@ fn find_older(
     Ok(look_at(source, &older, is_meant, jobs))
 }
 
-/// No list has them: of the next jobs in `jobs/`, those are looked at that the list of all leaves out.
+/// Returns one page of private jobs. No control file lists them, so this reads the jobs that appear in
+/// `jobs/` but not in the public list.
 fn find_closed(source: &Source, before: u64, is_meant: impl Fn(&Status) -> bool) -> io::Result<Found> {
     let mut ids = source.numbers("jobs")?;
     ids.retain(|&id| id < before);
     ids.sort_unstable_by(|one, other| other.cmp(one));
     let rest = ids.get(FOUND_MAX).map(|id| id + 1);
     ids.truncate(FOUND_MAX);
-    // Not as it was a moment ago: a new one would seem closed.
+    // Bypass the cache: a new job would be missing from a stale list, and so would appear to be private.
     let all = format!("sched/find/after={},max={FOUND_MAX}", ids.first().map_or(1, |id| id + 1));
     let all = source.read_now(&all).or_else(|_earlier| source.read_now("sched/jobs"))?;
     let open: HashSet<u64> = all.lines().filter_map(|line| line.split('\t').next()?.parse().ok()).collect();
@@ -310,7 +318,8 @@ fn find_closed(source: &Source, before: u64, is_meant: impl Fn(&Status) -> bool)
     Ok(Found { jobs, next })
 }
 
-/// Adds those of these jobs that are meant, and answers behind which it has stopped.
+/// Reads the status of each job in `older` and appends the matching jobs. If a limit stops the scan, returns
+/// the `after` value for the next page.
 fn look_at(
     source: &Source,
     older: &[u64],
@@ -319,10 +328,10 @@ fn look_at(
 ) -> Option<u64> {
     for (looked, &id) in older.iter().enumerate() {
         if jobs.len() == ROWS || looked == LOOKED_MAX {
-            // Behind the last that was looked at.
+            // The next page starts with this job, which has not been read yet.
             return Some(id + 1);
         }
-        // Others may not look at it, or it was removed meanwhile.
+        // Skip jobs that the user may not read, or that were removed concurrently.
         let Ok(text) = source.start_of(&format!("jobs/{id}/status"), 64 << 10) else {
             continue;
         };

@@ -1,5 +1,8 @@
-//! Keys, by which somebody elsewhere is a user here. Each is a file in his home on the mount, named by the key's hash: who can write
-//! there is that user, and so a key holds on all machines, and ends when its file is removed.
+//! Login keys and API tokens, which authenticate an HTTP client as a Unix user.
+//!
+//! Each key has a file in the user's home directory on the mount, named after the key's hash. Only the user
+//! can write there, so the file proves who created the key. A key is valid on all machines, and removing its
+//! file revokes it.
 
 use crate::jobs::now;
 use crate::source::{Folder, Source};
@@ -14,13 +17,13 @@ use std::os::unix::fs::MetadataExt;
 use std::str::FromStr;
 
 const DIR: &str = ".kos-keys";
-/// Of one user.
+/// The maximum number of keys per user.
 const KEYS_MAX: usize = 256;
 const FILE_BYTES_MAX: u64 = 1024;
 const SECRET_DIGITS: usize = 40;
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 
-/// `kos_UID_SECRET`
+/// A login key or API token, written as `kos_UID_SECRET`.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Key {
     pub(crate) uid: u32,
@@ -30,17 +33,17 @@ pub(crate) struct Key {
 impl Key {
     fn new(uid: u32) -> io::Result<Self> {
         let mut bytes = [0; SECRET_DIGITS / 2];
-        // So few are never cut short.
+        // getrandom(2) never returns a short read for a buffer this small.
         getrandom(&mut bytes, GetRandomFlags::empty())?;
         Ok(Self { uid, secret: bytes.iter().map(|byte| format!("{byte:02x}")).collect() })
     }
 
-    /// The name of its file.
+    /// Returns the key's hash, which is the name of its file.
     fn hash(&self) -> String {
         blake3::hash(self.to_string().as_bytes()).to_hex().to_string()
     }
 
-    /// A word that only who has the key knows, and that tells nothing of it.
+    /// Derives a DNS label that cannot be guessed without the key and reveals nothing about it.
     pub(crate) fn label(&self) -> String {
         blake3::hash(format!("label {self}").as_bytes()).to_hex()[..16].to_owned()
     }
@@ -52,7 +55,7 @@ impl fmt::Display for Key {
     }
 }
 
-/// No log is to have it.
+/// Omits the secret, so that it never reaches a log.
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "a key of {}", self.uid)
@@ -64,32 +67,32 @@ impl FromStr for Key {
 
     fn from_str(text: &str) -> Result<Self, ()> {
         let (uid, secret) = text.strip_prefix("kos_").and_then(|rest| rest.split_once('_')).ok_or(())?;
-        // The last number is no user: to the kernel it says "as before".
+        // Reject `u32::MAX`, which setresuid(2) interprets as "leave the user ID unchanged".
         let uid = uid.parse().ok().filter(|&uid| uid != u32::MAX).ok_or(())?;
         let is_secret = secret.len() == SECRET_DIGITS && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
         is_secret.then(|| Self { uid, secret: secret.to_owned() }).ok_or(())
     }
 }
 
-/// What a key is for.
+/// The purpose of a key, which determines how a client must present it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Kind {
-    /// In an address: it is taken once, for the next kind.
+    /// A one-time key in a login URL, which is exchanged for a `Browser` key.
     Login,
-    /// In a cookie.
+    /// A key stored in a browser's cookie.
     Browser,
-    /// In a program's `Authorization`.
+    /// An API token, sent in the `Authorization` header.
     Token,
 }
 
-/// What its file says.
+/// The contents of a key's file: the key's purpose, name and expiry time.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Grant {
     pub(crate) kind: Kind,
-    /// Of a token.
+    /// The name of an API token. Empty for other kinds of key.
     pub(crate) name: String,
-    /// In seconds since 1970.
+    /// The expiry time in Unix seconds.
     pub(crate) ends: u64,
 }
 
@@ -99,7 +102,7 @@ impl Grant {
     }
 }
 
-/// The keys of a user, for a thread that has his rights.
+/// One user's key directory. It must be used from a thread that has that user's credentials.
 #[derive(Debug)]
 pub(crate) struct Keys<'a> {
     source: &'a Source,
@@ -108,13 +111,14 @@ pub(crate) struct Keys<'a> {
 }
 
 impl<'a> Keys<'a> {
-    /// `NotFound` where he never had any.
+    /// Opens a user's key directory. Fails with `NotFound` if the user has never created a key.
     pub(crate) fn of(source: &'a Source, uid: u32) -> io::Result<Self> {
         his_alone(source, &format!("home/{uid}"), uid)?;
         Ok(Self { source, uid, dir: his_alone(source, &format!("home/{uid}/{DIR}"), uid)? })
     }
 
-    /// The same, with their directory made. `NotFound` where he has no home.
+    /// Opens a user's key directory, creating it if necessary. Fails with `NotFound` if the user has no home
+    /// directory.
     pub(crate) fn made(source: &'a Source, uid: u32) -> io::Result<Self> {
         match mkdirat(his_alone(source, &format!("home/{uid}"), uid)?.0, DIR, Mode::RWXU) {
             Ok(()) | Err(Errno::EXIST) => Self::of(source, uid),
@@ -122,7 +126,7 @@ impl<'a> Keys<'a> {
         }
     }
 
-    /// What a key is good for now.
+    /// Returns the key's grant, or `None` if the key is unknown or has expired.
     pub(crate) fn grant(&self, key: &Key) -> io::Result<Option<Grant>> {
         Ok(self.read(&key.hash())?.filter(|grant| grant.ends > now()))
     }
@@ -138,10 +142,10 @@ impl<'a> Keys<'a> {
         }
     }
 
-    /// All, also those that have ended, each with the name of its file.
+    /// Returns the file name and grant of every key, including expired keys.
     pub(crate) fn all(&self) -> io::Result<Vec<(String, Grant)>> {
         let mut all = Vec::new();
-        // Two that are made at once may both find room.
+        // Read more than `KEYS_MAX` entries, because concurrent additions can exceed that limit.
         for name in self.dir.names()?.take(2 * KEYS_MAX) {
             let name = name?.to_string_lossy().into_owned();
             all.extend(self.read(&name)?.map(|grant| (name, grant)));
@@ -164,12 +168,12 @@ impl<'a> Keys<'a> {
         Ok(key)
     }
 
-    /// Answers whether it was there: of several who take the same key, one hears so.
+    /// Revokes a key and returns whether it existed. Of several concurrent callers, only one gets `true`.
     pub(crate) fn remove(&self, key: &Key) -> io::Result<bool> {
         self.unlink(&key.hash())
     }
 
-    /// Answers how many there were.
+    /// Revokes all keys that match the predicate, and returns their number.
     pub(crate) fn remove_all(&self, is_meant: impl Fn(&Grant) -> bool) -> io::Result<usize> {
         let meant = self.all()?.into_iter().filter(|(_, grant)| is_meant(grant));
         meant.map(|(hash, _)| self.unlink(&hash).map(usize::from)).sum()
@@ -179,13 +183,13 @@ impl<'a> Keys<'a> {
         match unlinkat(&self.dir.0, hash, AtFlags::empty()) {
             Err(Errno::NOENT) => Ok(false),
             Err(e) => Err(e.into()),
-            // No power cut is to bring it back.
+            // Sync the directory, so that a power failure cannot restore the revoked key.
             Ok(()) => self.dir.0.sync_all().map(|()| true),
         }
     }
 }
 
-/// A directory into which nobody else can have put anything.
+/// Opens a directory, and checks that `uid` owns it and that no other user can write to it.
 fn his_alone(source: &Source, path: &str, uid: u32) -> io::Result<Folder> {
     let dir = source.dir(path)?;
     let found = dir.0.metadata()?;
@@ -199,7 +203,7 @@ fn his_alone(source: &Source, path: &str, uid: u32) -> io::Result<Folder> {
     Err(io::Error::new(ErrorKind::PermissionDenied, why))
 }
 
-/// Makes a user's home as his first job would, for who may write `home/`.
+/// Creates a user's home directory, as the user's first job would. The caller needs write access to `home/`.
 pub(crate) fn make_home(source: &Source, uid: u32, gid: u32) -> io::Result<()> {
     if !geteuid().is_root() && geteuid().as_raw() != uid {
         return Err(ErrorKind::PermissionDenied.into());

@@ -1,4 +1,4 @@
-//! `kos login` and `kos logout`: a user makes and ends his keys, by his own rights.
+//! `kos login` and `kos logout`, which create and revoke keys with the calling user's own permissions.
 
 use crate::door::beacon;
 use crate::jobs::now;
@@ -9,7 +9,7 @@ use rustix::process::{getegid, geteuid};
 use std::io::{self, ErrorKind, Write};
 use std::path::PathBuf;
 
-/// Time enough to carry an address to a browser.
+/// The lifetime of a login URL: long enough to copy it into a browser.
 const LOGIN_SECONDS: u64 = 600;
 const DAY_SECONDS: u64 = 86_400;
 const NAME_BYTES_MAX: usize = 64;
@@ -60,7 +60,7 @@ pub(crate) fn run(mount: PathBuf, args: &Args, beacons: &[String]) -> Result<(),
     io::stdout().write_all(said.as_bytes()).map_err(|e| format!("cannot write to standard output: {e}"))
 }
 
-/// Ends the tokens of a name, or else all logins.
+/// Revokes the API tokens with the given name, or all browser logins and login URLs if no name is given.
 pub(crate) fn end(mount: PathBuf, token: Option<&str>) -> Result<(), String> {
     let uid = geteuid().as_raw();
     let source = mounted(mount, uid)?;
@@ -88,7 +88,7 @@ fn mounted(mount: PathBuf, uid: u32) -> Result<Source, String> {
 
 fn add(source: &Source, uid: u32, grant: &Grant, beacons: &[String]) -> io::Result<Key> {
     match make_home(source, uid, getegid().as_raw()) {
-        // Only the node's owner makes homes.
+        // Only the user who runs the node can create home directories, so ask the console to do it.
         Err(e) if e.kind() == ErrorKind::PermissionDenied => beacon::ask_for_home(beacons.first().ok_or(e)?)?,
         made => made?,
     }
@@ -113,8 +113,10 @@ fn list(source: &Source, uid: u32) -> io::Result<String> {
     Ok(all.into_iter().map(line).collect())
 }
 
-/// Browsers give the cookies of 127.0.0.1 to all its ports, at which other users' services may listen. Those of a name that
-/// nobody else knows stay with this console, and all names below `localhost` lead here.
+/// Replaces a loopback address in the console's URL with an unguessable subdomain of `localhost`.
+///
+/// Browsers send the cookies of 127.0.0.1 to all of its ports, on which other users' services may listen. A
+/// host name that no other user knows keeps the cookie private, and still resolves to this machine.
 fn own_name(address: &str, key: &Key) -> String {
     match address.strip_prefix("http://127.0.0.1:").or_else(|| address.strip_prefix("http://[::1]:")) {
         Some(port) => format!("http://{}.localhost:{port}", key.label()),

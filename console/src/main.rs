@@ -1,5 +1,12 @@
-//! `kos-serve`, which `kos serve`, `login`, `logout` and `top` execute: shows a cluster in a browser or a terminal, and to programs.
-//! It knows only files below the mount.
+//! `kos-serve` provides the web console, the HTTP API and the terminal dashboard. The commands `kos serve`,
+//! `kos login`, `kos logout` and `kos top` execute it.
+//!
+//! The console reads and changes the cluster only through files under the mount (`source`), so ordinary file
+//! permissions decide what each user may do. The web console runs as two processes: an unprivileged HTTP
+//! server (`door`), and a privileged helper (`keeper`) that acts on behalf of authenticated users.
+//!
+//! `cluster`, `jobs`, `job`, `events` and `figures` parse the files. `pages`, `api` and `top` present the
+//! results.
 
 mod amount;
 mod answer;

@@ -1,14 +1,14 @@
-//! What programs print, as text that a page can hold.
+//! Cleans and truncates job output for display on a page.
 
 use std::iter::Peekable;
 use std::str::Chars;
 
-/// What a page has room for, when it is written as HTML.
+/// The maximum size of one block of output after HTML escaping.
 const HTML_BYTES_MAX: usize = 12 << 10;
 
-/// The end of what somebody printed, without what commands a terminal, and as much of it as a page has room for.
+/// Returns as much of the end of `text` as fits on a page, without terminal control sequences.
 ///
-/// `is_cut` says that there is more before it: then it begins with a whole line.
+/// If `text` was already truncated at the front, its first line is dropped because it may be incomplete.
 pub(crate) fn last_lines(text: &str, is_cut: bool) -> String {
     let text = if is_cut { text.split_once('\n').map_or(text, |(_, whole)| whole) } else { text };
     let lines: Vec<_> = text.split('\n').map(shown).collect();
@@ -18,7 +18,7 @@ pub(crate) fn last_lines(text: &str, is_cut: bool) -> String {
     text[if line < text.len() { line } else { start }..].to_owned()
 }
 
-/// The beginning of what somebody wrote, as far as a page has room.
+/// Returns as much of the start of `text` as fits on a page.
 pub(crate) fn first_lines(text: &str) -> String {
     let mut room = HTML_BYTES_MAX / 2;
     let fits = text.char_indices().find(|&(_, c)| {
@@ -33,7 +33,7 @@ pub(crate) fn first_lines(text: &str) -> String {
     }
 }
 
-/// Where the last characters begin that need no more bytes.
+/// Returns the offset of the longest suffix of `text` that takes at most `max` bytes after HTML escaping.
 fn start_of_last(text: &str, max: usize) -> usize {
     let mut room = max;
     for (at, c) in text.char_indices().rev() {
@@ -50,7 +50,8 @@ const fn html_bytes(c: char) -> usize {
     }
 }
 
-/// A line as a terminal would show it in the end: what was written over is gone, and so are colours.
+/// Returns a line without escape sequences, control characters, or text that a carriage return has
+/// overwritten.
 fn shown(line: &str) -> String {
     let line = line.trim_end_matches('\r');
     let mut chars = line.rsplit('\r').next().unwrap_or_default().chars().peekable();
@@ -66,11 +67,11 @@ fn shown(line: &str) -> String {
     text
 }
 
-/// What follows an escape.
+/// Skips the rest of a terminal escape sequence after its ESC character.
 fn skip_command(chars: &mut Peekable<Chars<'_>>) {
     match chars.next() {
         Some('[') => drop(chars.find(|c| ('@'..='~').contains(c))),
-        // A title or a link, up to a bell or another escape with a backslash.
+        // An OSC sequence, such as a title or a link, ends with BEL or with ESC and a backslash.
         Some(']') => {
             let end = chars.find(|c| ['\u{7}', '\u{1b}'].contains(c));
             if end == Some('\u{1b}') {

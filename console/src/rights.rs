@@ -1,4 +1,5 @@
-//! As whom files are touched. The kernel decides what he may: nothing here knows any rule about it.
+//! Switches the user and groups with which the console accesses files. Linux performs the permission checks,
+//! so this module contains no access rules.
 
 use rustix::process::{Gid, Uid, chdir, geteuid};
 use rustix::thread::{set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
@@ -6,12 +7,13 @@ use std::io::{self, ErrorKind};
 use std::process::{Command, Stdio};
 use std::thread;
 
-/// Whom the kernel takes for nobody, unless it is told otherwise.
+/// The user and group ID of `nobody`, which is also Linux's default overflow ID.
 pub(crate) const NOBODY: u32 = 65534;
 
-/// Gives up root's rights for good, where it has them. Before there is a second thread, which would keep them.
+/// Permanently drops root privileges, if the process has them. Call this before starting any other thread,
+/// because it affects only the calling thread.
 pub(crate) fn give_up() -> io::Result<()> {
-    // Not to keep a directory of the caller's busy.
+    // Leave the inherited working directory, so that its filesystem is not kept busy.
     chdir("/")?;
     if geteuid().is_root() {
         let (uid, gid) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
@@ -22,24 +24,24 @@ pub(crate) fn give_up() -> io::Result<()> {
     Ok(set_no_new_privs(true)?)
 }
 
-/// A user with his groups.
+/// A user ID and that user's groups.
 #[derive(Debug, Clone)]
 pub(crate) struct Rights {
     uid: u32,
-    /// His own one first.
+    /// The user's group IDs, starting with the primary group.
     groups: Vec<u32>,
 }
 
 impl Rights {
-    /// Enough for what he owns.
+    /// Returns credentials without the user's groups. They suffice to access files that the user owns.
     pub(crate) fn without_groups(uid: u32) -> Self {
         Self { uid, groups: vec![NOBODY] }
     }
 
-    /// As this machine knows him now. `id` asks directory services, too.
+    /// Looks up a user's current groups. It runs `id`, which also consults directory services such as LDAP.
     pub(crate) fn of(uid: u32) -> io::Result<Self> {
         if !geteuid().is_root() {
-            // This process has his groups, and can take no others.
+            // An unprivileged process already has its user's groups, and cannot change them.
             return Ok(Self::without_groups(uid));
         }
         let said = Command::new("id").args(["-G", &uid.to_string()]).stdin(Stdio::null()).output()?;
@@ -53,7 +55,7 @@ impl Rights {
         }
     }
 
-    /// Does something in a thread that has these rights and no others, and ends with it.
+    /// Runs `work` in a new thread that has exactly these credentials. The thread is never reused.
     pub(crate) fn act<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
         thread::scope(|scope| {
             let acts = thread::Builder::new().spawn_scoped(scope, || self.take().map(|()| work()))?;
@@ -71,7 +73,8 @@ impl Rights {
         }
         let groups: Vec<_> = self.groups.iter().copied().map(Gid::from_raw).collect();
         set_thread_groups(&groups)?;
-        // The effective ones alone, which files go by: with the real one he could send this process signals.
+        // Change only the effective IDs, which govern file access. Changing the real user ID would let the
+        // user send signals to this process.
         set_thread_res_gid(Gid::ROOT, groups[0], Gid::ROOT)?;
         Ok(set_thread_res_uid(Uid::ROOT, Uid::from_raw(self.uid), Uid::ROOT)?)
     }

@@ -1,4 +1,5 @@
-//! The files below the mount. No link is followed: who owns a job or a directory could lead a reader anywhere by one.
+//! Opens and reads files under the mount, and caches control files briefly. Symbolic links are never
+//! followed, because the owner of a job or directory could use one to redirect a reader to any file.
 
 use kos_types::lock;
 use kos_view::status::Status;
@@ -12,21 +13,23 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// More than any of them has that is read whole.
+/// The read limit for files that are read in full. It exceeds the size of any control file.
 const BYTES_MAX: u64 = 8 << 20;
-/// What is remembered: searches make up names without end.
+/// The cache is cleared when it exceeds this size. A limit is needed because each job search caches a
+/// different path.
 const KEPT_BYTES_MAX: usize = 16 << 20;
 const KEPT_MAX: usize = 4096;
-/// Whoever looks sees what is at most so old, however many look.
+/// How long a control file is cached, so that the load on the mount does not grow with the number of viewers.
 const FRESH: Duration = Duration::from_secs(1);
-/// What a machine tells of itself changes slowly, and costs a question to that machine.
+/// How long files in `nodes/` are cached. They change slowly, and each read costs a request to the machine
+/// concerned.
 const FRESH_OF_MACHINES: Duration = Duration::from_secs(10);
 
-/// A mount, as one reader sees it.
+/// One user's access to the mount, with a cache of the control files read for that user.
 #[derive(Debug)]
 pub(crate) struct Source {
     pub(crate) mount: PathBuf,
-    /// Who that is; none for everybody.
+    /// The authenticated user, or `None` for anonymous access.
     pub(crate) uid: Option<u32>,
     kept: Mutex<Kept>,
 }
@@ -34,7 +37,7 @@ pub(crate) struct Source {
 #[derive(Debug, Default)]
 struct Kept {
     files: HashMap<String, (Instant, Arc<str>)>,
-    /// That were put there since it was empty.
+    /// The total bytes inserted since the cache was last cleared.
     bytes: usize,
 }
 
@@ -43,9 +46,10 @@ impl Source {
         Self { mount, uid, kept: Mutex::default() }
     }
 
-    /// Opens what is below the mount; `mode` is for what is made.
+    /// Opens a path beneath the mount point without following symbolic links. `mode` applies if the file is
+    /// created.
     pub(crate) fn open_as(&self, path: impl AsRef<Path>, flags: OFlags, mode: u32) -> io::Result<File> {
-        // Anew each time: who holds it keeps others from unmounting.
+        // Reopen the mount point on every call, because a retained descriptor would prevent unmounting.
         let root = openat(CWD, &self.mount, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let below = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
         let flags = flags | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
@@ -60,27 +64,28 @@ impl Source {
         self.open_as(dir, OFlags::RDONLY | OFlags::DIRECTORY, 0).map(Folder)
     }
 
-    /// A file that tells how something is, now or a moment ago.
+    /// Reads a control file, using cached contents if they are younger than `FRESH`.
     pub(crate) fn read(&self, file: &str) -> io::Result<Arc<str>> {
         self.read_within(file, FRESH)
     }
 
-    /// The same, as it is now.
+    /// Reads a control file without using cached contents.
     pub(crate) fn read_now(&self, file: &str) -> io::Result<Arc<str>> {
         self.read_within(file, Duration::ZERO)
     }
 
-    /// The same of one that earlier builds lack: none where it is not there, or says why it has nothing to tell.
+    /// Reads a control file that older versions lack. Returns `None` if the file cannot be read, or contains
+    /// an error message instead of data.
     pub(crate) fn newer(&self, file: &str) -> Option<Arc<str>> {
         self.read(file).ok().filter(|text| !text.starts_with("# ") && !text.starts_with("error"))
     }
 
-    /// The rows of such a table.
+    /// Reads a control file that contains a table. Returns no rows if the file is unavailable.
     pub(crate) fn rows(&self, file: &str) -> Vec<Status> {
         self.newer(file).map(|text| Status::rows(&text).collect()).unwrap_or_default()
     }
 
-    /// A file in `nodes/`; nothing where it cannot be read.
+    /// Reads `nodes/NODE/FILE`. Returns an empty string on error.
     pub(crate) fn machine(&self, node: &str, file: &str) -> Arc<str> {
         self.read_within(&format!("nodes/{node}/{file}"), FRESH_OF_MACHINES).unwrap_or_default()
     }
@@ -101,7 +106,7 @@ impl Source {
         Ok(text)
     }
 
-    /// What is in a directory of numbers.
+    /// Lists the directory entries whose names are numbers, such as job IDs.
     pub(crate) fn numbers(&self, dir: &str) -> io::Result<Vec<u64>> {
         let mut numbers = Vec::new();
         for name in self.dir(dir)?.names()? {
@@ -110,32 +115,32 @@ impl Source {
         Ok(numbers)
     }
 
-    /// The first bytes of a file, as text.
+    /// Reads the first `max` bytes of a file as text.
     pub(crate) fn start_of(&self, file: &str, max: u64) -> io::Result<String> {
         Ok(String::from_utf8_lossy(&bytes(&self.open(file)?, max)?).into_owned())
     }
 
-    /// The last bytes of a file, as text, and whether there is more before them.
+    /// Reads the last `max` bytes of a file as text, and returns whether earlier bytes were skipped.
     pub(crate) fn end_of(&self, file: &str, max: u64) -> io::Result<(String, bool)> {
         end_of(&self.open(file)?, max)
     }
 }
 
-/// The same of any file.
+/// Reads the last `max` bytes of an open file as text, and returns whether earlier bytes were skipped.
 pub(crate) fn end_of(mut file: &File, max: u64) -> io::Result<(String, bool)> {
     let from = file.seek(SeekFrom::End(0))?.saturating_sub(max);
     file.seek(SeekFrom::Start(from))?;
     Ok((String::from_utf8_lossy(&bytes(file, max)?).into_owned(), from > 0))
 }
 
-/// The next bytes of a file.
+/// Reads up to `max` bytes from the file's current position.
 pub(crate) fn bytes(file: &File, max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.take(max).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-/// A directory that is open.
+/// An open directory under the mount.
 #[derive(Debug)]
 pub(crate) struct Folder(pub(crate) File);
 
@@ -146,7 +151,7 @@ impl Folder {
         Ok(names.filter(|name| !matches!(name, Ok(name) if name == "." || name == "..")))
     }
 
-    /// None for what was removed meanwhile.
+    /// Returns the attributes of an entry, or `None` if it no longer exists.
     pub(crate) fn stat(&self, name: impl AsRef<Path>) -> io::Result<Option<Stat>> {
         match statat(&self.0, name.as_ref(), AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from) {
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),

@@ -1,4 +1,4 @@
-//! Jobs, nodes and devices, and all at once.
+//! API response bodies for jobs, nodes, devices and the export of the whole cluster state.
 
 use crate::answer::{Answer, Made, Refusal};
 use crate::cluster::{Cluster, Lines, Machine};
@@ -16,12 +16,12 @@ use utoipa::ToSchema;
 
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 const TEXT_BYTES_MAX: u64 = 64 << 10;
-/// Of an export.
+/// The maximum number of events in an export.
 const EVENTS_MAX: usize = 100;
 
 type Fields = Map<String, Value>;
 
-/// What `kos status --json` says.
+/// Returns the cluster status in the format of `kos status --json`.
 pub(super) fn status(source: &Source) -> io::Result<Fields> {
     Ok(serde_json::from_str(&source.read("sys/status")?)?)
 }
@@ -34,7 +34,7 @@ pub(super) fn table(source: &Source, file: &str) -> Vec<Fields> {
     source.rows(file).into_iter().map(known).collect()
 }
 
-/// Lines of `key value`, with numbers as numbers.
+/// Converts `key value` lines to JSON fields. Numeric values become JSON numbers.
 fn fields(lines: &Lines) -> Fields {
     let value = |text: &str| serde_json::from_str(text).map_or_else(|_text| text.into(), Value::Number);
     lines.all().keys().filter_map(|key| Some((key.clone(), value(lines.word(key)?)))).collect()
@@ -189,7 +189,8 @@ impl Device {
             for (kind, file) in [("cpu", "cpu"), ("memory", "memory"), ("disk", "disks"), ("gpu", "gpus")] {
                 for lines in Lines::all_of(&source.machine(&node, file)) {
                     let mut fields = fields(&lines);
-                    // Of these there are several lines, and one would mislead.
+                    // Drop keys that occur on several lines, because only one of their values was parsed, and
+                    // keys that clash with the fields of `Device`.
                     fields.retain(|key, _| {
                         !["cache", "numa", "share", "file", "node", "kind"].contains(&&**key)
                     });

@@ -1,4 +1,5 @@
-//! `sys/metrics`, and behind it what other files say, in Prometheus' form.
+//! The Prometheus endpoint: the contents of `sys/metrics`, followed by gauges derived from other control
+//! files.
 
 use crate::cluster::{Cluster, Lines};
 use crate::figures::whole;
@@ -13,7 +14,7 @@ const PAGE_STATES: [&str; 7] = ["total", "free", "used", "pinned", "dirty", "sha
 pub(super) fn text(source: &Source) -> io::Result<String> {
     let mut text = source.read("sys/metrics")?.to_string();
     let mut gauge = |name: &str, help: &str, values: Vec<(String, u64)>| {
-        // Text takes all that is written.
+        // Writing to a `String` cannot fail.
         if !values.is_empty() {
             let _ = write!(text, "# HELP kos_{name} {help}\n# TYPE kos_{name} gauge\n");
         }

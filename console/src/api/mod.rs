@@ -1,4 +1,9 @@
-//! The same data for programs, as JSON.
+//! The request and response bodies of the HTTP API.
+//!
+//! `Data` lists the read-only queries. Each query is answered from files under the mount, with the
+//! credentials of the calling thread. `data` covers jobs, nodes and devices, `regions` lists directories,
+//! `metrics` produces the Prometheus output, and `submission` parses job submissions. The names and doc
+//! comments of types that derive utoipa traits are published in the OpenAPI description.
 
 mod data;
 mod metrics;
@@ -16,7 +21,7 @@ use crate::source::Source;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// What a program may read.
+/// A read-only API query.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Data {
     Status,
@@ -32,14 +37,14 @@ pub(crate) enum Data {
     Regions(Place),
     History,
     Export,
-    /// Those behind one.
+    /// The events after the given event ID, or the latest events if there is no ID.
     Events(Option<u64>),
     Metrics,
 }
 
 impl Data {
     pub(crate) fn answer(&self, source: &Source) -> Made {
-        // So that no mount is not taken for nothing in it.
+        // Fail early if kosfs is not mounted, so that a missing mount is not reported as an empty result.
         source.dir("jobs")?;
         Ok(match self {
             Self::Status => Answer::json(&data::status(source)?)?,

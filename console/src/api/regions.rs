@@ -1,4 +1,4 @@
-//! Files below `mem/`, with how they are kept.
+//! `/api/regions`: lists the files in a directory under `mem/`, with their storage policies.
 
 use crate::answer::{Made, Refusal};
 use crate::source::{Folder, Source};
@@ -13,9 +13,9 @@ use std::path::Path;
 use utoipa::{IntoParams, ToSchema};
 
 const NAMES_MAX: usize = 200;
-/// Behind `user.kos.`
+/// The extended attributes that a listing reports, without their `user.kos.` prefix.
 const POLICY: [&str; 7] = ["durability", "ec", "pin", "seal", "type", "consistency", "copies"];
-/// `copies` has a line for each machine.
+/// The buffer size for an attribute value. It is large because `user.kos.copies` has one line per machine.
 const VALUE_BYTES_MAX: usize = 8 << 10;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
@@ -63,7 +63,8 @@ impl Regions {
             }
             _ => Refusal::at(&format!("directory {path}"), why),
         })?;
-        // The first so many, whatever the size of the directory.
+        // The heap retains only the names that sort first, so memory use is bounded however large the
+        // directory is.
         let mut first = BinaryHeap::new();
         for name in dir.names()? {
             let name = name?;
@@ -95,7 +96,8 @@ impl Region {
             FileType::Symlink => "link",
             _ => "other",
         };
-        // An open could take a lease from who writes it.
+        // Read the attributes by path, because opening the file could recall the lease of a mount that is
+        // writing it.
         let path = Path::new(&format!("/proc/self/fd/{}", dir.0.as_raw_fd())).join(name);
         let attribute = |key: &str| {
             let mut value = [0; VALUE_BYTES_MAX];

@@ -1,4 +1,5 @@
-//! A job that a program says in JSON. The node reads that form itself, and judges it: only some names are translated here.
+//! Job submissions in JSON. The node parses and validates JSON job specifications itself, so this module only
+//! translates a few key names.
 
 use crate::answer::{Made, Refusal};
 use crate::change::Change;

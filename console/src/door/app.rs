@@ -1,5 +1,5 @@
-//! Who asks, and how his question gets its answer. All reading is done by threads of which there are only so many: a mount that
-//! hangs holds these up and nobody else.
+//! Extracts the caller's key from an HTTP request and dispatches the request. All blocking work runs in a
+//! bounded thread pool, so a stalled mount blocks only that pool and not the HTTP server.
 
 use super::server::{Peer, Way};
 use crate::answer::{Answer, Made, Refusal};
@@ -20,17 +20,18 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Answers that are made at once.
+/// The maximum number of requests that are handled concurrently.
 pub(super) const READERS_MAX: usize = 16;
-/// Streams of events: they leave connections for others.
+/// The maximum number of open event streams. The limit leaves connections free for other requests.
 const STREAMS_MAX: usize = 64;
-/// For an answer, and before it for its turn.
+/// The time limit for handling a request, including the wait for a free thread.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
-/// What handlers share.
+/// The state that all HTTP handlers share.
 #[derive(Debug, Clone)]
 pub(super) struct App {
-    /// None on a user's own node.
+    /// Reads the mount for anonymous requests. `None` if an ordinary user runs the node, in which case a
+    /// login is required.
     everybody: Option<Arc<Source>>,
     keeper: Arc<Line>,
     readers: Arc<Semaphore>,
@@ -69,7 +70,8 @@ impl App {
         self.by_reader(move || ask.answer(&source)).await
     }
 
-    /// Answers why not; nothing where it is there.
+    /// Asks the privileged helper to create a user's home directory. Returns an error message, or an empty
+    /// string on success.
     pub(super) async fn make_home(&self, uid: u32, gid: u32) -> String {
         match self.by_keeper(Request::Home { uid, gid }).await {
             Ok(answer) => String::from_utf8_lossy(&answer.body).into_owned(),
@@ -78,15 +80,17 @@ impl App {
     }
 }
 
-/// Somebody who asks, with the key that he gives.
+/// The sender of an HTTP request, with the login key or API token that it presented, if any.
 #[derive(Debug, Clone)]
 pub(super) struct Caller {
     pub(super) app: App,
     peer: Peer,
-    /// What the cookie of this server is called: a browser has one jar for all ports of a host.
+    /// The name of the login cookie. It includes the port, because browsers share cookies between all ports
+    /// of a host.
     cookie: String,
     key: Option<(Kind, String)>,
-    /// The guard has seen that it is this server's.
+    /// Whether the request has an `Origin` header. The `guard` middleware has already rejected foreign
+    /// origins.
     has_origin: bool,
 }
 
@@ -104,7 +108,8 @@ impl FromRequestParts<App> for Caller {
 }
 
 fn key_in(headers: &HeaderMap, cookie: &str) -> Option<(Kind, String)> {
-    // Other schemes are those of a proxy before this server.
+    // Ignore authorization schemes other than `Bearer`: they are meant for a reverse proxy in front of this
+    // server.
     let said = headers.get(AUTHORIZATION).and_then(|said| said.to_str().ok()?.split_once(' '));
     if let Some((_, token)) = said.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) {
         return Some((Kind::Token, token.trim().to_owned()));
@@ -145,7 +150,7 @@ impl Caller {
         let from = self.peer.addr.ip().to_canonical().to_string();
         let answer = self.app.by_keeper(Request::Ask { key, kind, from, ask: ask.clone() }).await?;
         if kind == Kind::Browser && only_reads && answer.status == StatusCode::UNAUTHORIZED {
-            // His login has ended: he is anybody again.
+            // The login has expired or was revoked. Serve the request anonymously and delete the cookie.
             let answer = self.app.for_everybody(ask.clone()).await.unwrap_or_else(|why| ask.refused(&why));
             return Ok(Answer { key: Some(String::new()), ..answer });
         }

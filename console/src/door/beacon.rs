@@ -1,5 +1,8 @@
-//! How programs of this machine find a console: by a socket in the abstract space, which is gone with it. The kernel tells them
-//! whose process that is. They say a line: an empty one to hear its address, `home` to get a home on the mount.
+//! The discovery socket, through which local programs find the console.
+//!
+//! It is an abstract Unix socket, so it disappears when the console exits, and its peer credentials show
+//! which user runs the console. A client sends one line: an empty line to get the console's URL, or `home` to
+//! have its home directory created on the mount.
 
 use super::app::App;
 use kos_types::log_line;
@@ -14,14 +17,16 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 const HOME: &[u8] = b"home\n";
-/// For the line to come.
+/// The time limit for receiving the request line, and for sending the response line.
 const LINE_LIMIT: Duration = Duration::from_secs(2);
-/// Longer than the console waits for the mount.
+/// How long a client waits for its home directory to be created. This exceeds the console's own timeout for
+/// the mount.
 const HOME_LIMIT: Duration = Duration::from_secs(15);
 const CALLERS_MAX: usize = 32;
 const SAID_BYTES_MAX: u64 = 1024;
 
-/// Anybody can take a name. Then it gets letters behind it that nobody could foresee.
+/// Binds the abstract socket `name`. Any user can occupy an abstract name, so an unpredictable suffix is
+/// appended if the name is in use.
 pub(super) fn bind(name: &str) -> Result<UnixListener, String> {
     let bind =
         |name: &str| SocketAddr::from_abstract_name(name).and_then(|addr| UnixListener::bind_addr(&addr));
@@ -34,7 +39,7 @@ pub(super) fn bind(name: &str) -> Result<UnixListener, String> {
     .map_err(|e| format!("cannot listen on @{name}: {e}"))
 }
 
-/// For the runtime that this is called in.
+/// Registers the listener with the current Tokio runtime.
 pub(super) fn taken(listener: UnixListener) -> Result<tokio::net::UnixListener, String> {
     let taken = listener.set_nonblocking(true).and_then(|()| tokio::net::UnixListener::from_std(listener));
     taken.map_err(|e| format!("cannot listen on the discovery socket: {e}"))
@@ -47,7 +52,7 @@ pub(super) async fn serve(listener: tokio::net::UnixListener, address: String, a
             Ok((stream, _)) => {
                 let (address, app) = (address.clone(), app.clone());
                 tokio::spawn(async move {
-                    // How it ends is the other side's affair.
+                    // Connection errors affect only the client, so they are ignored.
                     let _ = converse(&stream, address, &app).await;
                     drop(place);
                 });
@@ -60,7 +65,7 @@ pub(super) async fn serve(listener: tokio::net::UnixListener, address: String, a
     }
 }
 
-/// Lines are so short that they come and go whole.
+/// Serves one request. The lines are short enough for a single read and a single write.
 async fn converse(stream: &tokio::net::UnixStream, address: String, app: &App) -> io::Result<()> {
     let mut line = [0; HOME.len()];
     let read = stream.async_io(Interest::READABLE, || Ok(rustix::io::read(stream, &mut line)?));
@@ -76,7 +81,7 @@ async fn converse(stream: &tokio::net::UnixStream, address: String, app: &App) -
     timeout(LINE_LIMIT, write).await?.map(drop)
 }
 
-/// Has the console make the home of who asks.
+/// Asks the console that listens on the abstract socket `name` to create the calling user's home directory.
 pub(crate) fn ask_for_home(name: &str) -> io::Result<()> {
     let none = |_| {
         io::Error::other(

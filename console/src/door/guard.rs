@@ -1,7 +1,7 @@
-//! Who may ask, and what browsers are told beside each answer.
+//! Middleware that checks the `Host` and `Origin` headers and adds security headers to every response.
 //!
-//! A page of somebody else can have a browser ask this server, by a name of its own that leads here. So only names that nobody else
-//! can give out are answered.
+//! The host check prevents DNS rebinding, in which a foreign page reaches this server through a domain name
+//! that the attacker controls. Only IP addresses, `localhost` and this machine's own names are accepted.
 
 use super::server::{Peer, Way};
 use axum::Extension;
@@ -13,7 +13,8 @@ use axum::response::{IntoResponse, Response};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Told beside everything: pages have no scripts, styles or frames but their own.
+/// The headers added to every response. They restrict pages to the console's own scripts and styles, and
+/// forbid framing.
 const TOLD: [(HeaderName, &str); 5] = [
     (
         header::CONTENT_SECURITY_POLICY,
@@ -22,7 +23,7 @@ const TOLD: [(HeaderName, &str); 5] = [
     ),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::X_FRAME_OPTIONS, "DENY"),
-    // With none at all, browsers would not tell the origin of our own forms.
+    // With `no-referrer`, browsers would hide the origin of the console's own form submissions.
     (header::REFERRER_POLICY, "same-origin"),
     (header::CACHE_CONTROL, "no-store"),
 ];
@@ -31,11 +32,13 @@ const TOLD: [(HeaderName, &str); 5] = [
 pub(super) struct Guard {
     /// This machine's names.
     pub(super) own: Vec<String>,
-    /// Else other machines may read without it what everybody may.
+    /// Whether plain HTTP requests from other machines are redirected to HTTPS. If false, those machines can
+    /// read public data without TLS.
     pub(super) insists_on_tls: bool,
 }
 
-/// Answers those who may ask.
+/// Rejects requests with a foreign host or origin, redirects to HTTPS if required, and adds the security
+/// headers.
 pub(super) async fn guard(
     State(guard): State<Arc<Guard>>,
     Extension(peer): Extension<Peer>,
@@ -63,7 +66,7 @@ pub(super) async fn guard(
     answer
 }
 
-/// Why a request is not answered.
+/// Returns an error message if the request's `Host` or `Origin` header is not acceptable.
 fn refusal(headers: &HeaderMap, own: &[String]) -> Option<&'static str> {
     let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = text(header::HOST).unwrap_or_default();
@@ -87,7 +90,7 @@ fn is_own(host: &str, own: &[String]) -> bool {
     let is_address = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     !host.as_str().contains('@')
         && (is_address
-            // Those below it, too, lead to no other machine.
+            // Subdomains of `localhost` also always resolve to the local machine.
             || name.rsplit('.').next().is_some_and(|last| last.eq_ignore_ascii_case("localhost"))
             || own.iter().any(|own| own.eq_ignore_ascii_case(name)))
 }

@@ -1,15 +1,17 @@
-//! Where it listens, and what a browser may call it.
+//! Chooses the console's listening address, its accepted host names and its URL.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs};
 
 const PORT: u16 = 7670;
-/// Ports behind the first that are tried before any other: people find it again.
+/// The number of ports after the default port that are tried before an arbitrary free port, so that the URL
+/// stays predictable.
 const NEXT_MAX: u16 = 9;
 
-/// A socket at the address that somebody asked for, or at the default one, with the names of this machine by which it is asked.
+/// Binds to the `--web` address or to the default address. Returns the listener and the host names that
+/// clients may use.
 ///
-/// Of a port that was asked for only that is taken.
+/// An explicit port has no fallback: the call fails if that port is in use.
 pub(crate) fn listen(web: Option<&str>) -> Result<(TcpListener, Vec<String>), String> {
     let Wish { addr, port, name } = web.map_or_else(|| Ok(Wish::default()), Wish::parse)?;
     let ports = match port {
@@ -32,11 +34,11 @@ pub(crate) fn listen(web: Option<&str>) -> Result<(TcpListener, Vec<String>), St
     Err(format!("cannot listen on {}: {e}; omit the port to use a free one", SocketAddr::new(addr, port)))
 }
 
-/// What people type to reach a server that listens there.
+/// Returns the URL at which users reach a server that listens on `addr`.
 pub(crate) fn address(addr: SocketAddr, own: &[String], has_tls: bool) -> String {
     match own.first() {
         _ if !has_tls => format!("http://{addr}/"),
-        // The first of two is the one that it was given.
+        // If there are two names, the first was given with `--web`.
         Some(name) if own.len() > 1 || addr.ip().is_unspecified() => {
             format!("https://{name}:{}/", addr.port())
         }
@@ -44,7 +46,7 @@ pub(crate) fn address(addr: SocketAddr, own: &[String], has_tls: bool) -> String
     }
 }
 
-/// What `--web` says.
+/// The parsed value of `--web`.
 #[derive(Debug, PartialEq, Eq)]
 struct Wish {
     addr: IpAddr,

@@ -1,5 +1,11 @@
-//! The process that speaks HTTP. Root's goes on as nobody, and reads by itself what everybody may; what comes with a key it hands to
-//! the keeper.
+//! The console's unprivileged HTTP server.
+//!
+//! If root starts the server, it binds its sockets, starts the privileged helper and switches to the user
+//! `nobody` before it accepts a connection. It answers anonymous requests itself, so they see only
+//! world-readable files. It forwards requests that carry a login key or API token to the helper.
+//!
+//! `listen`, `tls` and `server` handle connections, `guard` checks headers, `routes` and `programs` define
+//! the URLs, and `app` dispatches requests. `beacon` lets local programs find the server.
 
 mod app;
 pub(crate) mod beacon;
@@ -19,7 +25,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Answers until the process is ended, or its keeper.
+/// Serves HTTP until this process is killed or the privileged helper exits.
 pub(crate) fn run(
     mount: PathBuf,
     web: Option<&str>,
@@ -37,7 +43,8 @@ pub(crate) fn run(
     let beacons: Vec<_> = beacons.iter().map(|name| beacon::bind(name)).collect::<Result<_, _>>()?;
     let (line, mut keeper) =
         Line::start(&mount, state).map_err(|e| format!("cannot start the privileged helper process: {e}"))?;
-    // What a user's own process reads, not everybody may.
+    // Allow anonymous requests only if the server will run as `nobody`. Under an ordinary account they would
+    // expose that user's private files.
     let everybody = [0, NOBODY].contains(&geteuid().as_raw()).then(|| Source::new(mount.clone(), None));
     rights::give_up().map_err(|e| format!("cannot drop root privileges: {e}"))?;
 
@@ -56,12 +63,12 @@ pub(crate) fn run(
     let guard = guard::Guard { own, insists_on_tls: state.is_some() };
     let router = routes::router(app, Arc::new(guard));
     runtime.spawn(server::serve(listener.map_err(|e| format!("cannot listen: {e}"))?, tls, router));
-    // Nobody may be there to read it.
+    // Ignore write errors, because standard output may have no reader.
     let _ = writeln!(io::stdout(), "{address} shows {}", mount.display());
 
     let ended = keeper.wait();
     drop(inside);
-    // Readers may hang in the mount.
+    // Do not wait for the blocking threads, which may be stuck on a stalled mount.
     runtime.shutdown_background();
     match ended.map_err(|e| format!("cannot wait for the privileged helper process: {e}"))? {
         ended if ended.success() => Ok(()),

@@ -1,4 +1,5 @@
-//! The addresses below `/api`, and `/metrics`. Their description is made from what stands here.
+//! The routes under `/api`, and `/metrics`. The OpenAPI description is generated from the handlers' names,
+//! attributes and doc comments.
 
 use super::app::{App, Caller};
 use super::server::{CONNECTION_LIMIT, REQUEST_LIMIT};
@@ -25,7 +26,7 @@ use tokio::time::{sleep, timeout};
 use utoipa::OpenApi;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 
-/// Between two looks for events.
+/// The interval at which an event stream polls for new events.
 const LOOK: Duration = Duration::from_secs(1);
 
 #[derive(Debug, OpenApi)]
@@ -56,7 +57,7 @@ pub(super) fn router() -> Router<App> {
         .route("/metrics", get(metrics))
 }
 
-/// What an address says, or why it cannot be read.
+/// The parsed query string of a URL, or the parse error.
 type Asked<T> = Result<Query<T>, QueryRejection>;
 type Named<T> = Result<Path<T>, PathRejection>;
 
@@ -68,7 +69,7 @@ fn named<T>(path: Named<T>) -> Made<T> {
     path.map(|path| path.0).map_err(|_no| Refusal::missing("Invalid job ID. A job ID is a number."))
 }
 
-/// Answers what could be understood.
+/// Handles a successfully parsed request, or returns the parse error as JSON.
 async fn answer(caller: &Caller, ask: Made<Ask>) -> Response {
     match ask {
         Ok(ask) => caller.ask(ask).await,
@@ -230,7 +231,8 @@ async fn events(caller: Caller, headers: HeaderMap) -> Response {
             Ok(_) if Instant::now() > until => return None,
             Ok(from) => {
                 sleep(LOOK).await;
-                // Also where the key has ended: who comes back hears why.
+                // Any error ends the stream, including an expired key. The client receives the error when it
+                // reconnects.
                 news(&caller, Some(from)).await.ok()?
             }
         };

@@ -1,4 +1,4 @@
-//! Which address is which page or button.
+//! The routes for pages, buttons and static files.
 
 use super::app::{App, Caller};
 use super::guard::{Guard, guard};
@@ -22,7 +22,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = "text/css; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// The address, kind and text of a file in `static/`.
+/// Expands to the URL path, content type and contents of a file in `static/`.
 macro_rules! embedded {
     ($name:literal, $kind:expr) => {
         (concat!("/", $name), $kind, include_str!(concat!("../../static/", $name)))
@@ -53,7 +53,7 @@ pub(super) fn router(app: App, guarded: Arc<Guard>) -> Router {
         .route("/login", get(login))
         .route("/logout", post(|caller: Caller| async move { caller.ask(Ask::Leave).await }));
     let with_file = |router: Router<App>, (path, kind, text): (&str, &'static str, &'static str)| {
-        // Those of others have their versions in their names.
+        // Vendored libraries have their version in the file name, so browsers may cache them indefinitely.
         let kept = if path.contains(".min.") { "max-age=31536000, immutable" } else { "no-cache" };
         router.route(path, get(move || async move { ([(CONTENT_TYPE, kind), (CACHE_CONTROL, kept)], text) }))
     };

@@ -1,4 +1,4 @@
-//! Connections: how many, for how long, and which of them are encrypted.
+//! Accepts HTTP and HTTPS connections, and limits their number and lifetime.
 
 use axum::{Extension, Router};
 use hyper::server::conn::http1;
@@ -14,17 +14,17 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-/// Browsers keep some open each.
+/// The maximum number of open connections. Each browser holds several.
 const CONNECTIONS_MAX: usize = 256;
-/// For a whole request to come; so long a silent connection stays.
+/// The time limit for receiving a request. It is also the idle timeout of a connection.
 pub(super) const REQUEST_LIMIT: Duration = Duration::from_secs(30);
-/// A connection is for so long, and then for what is under way.
+/// The lifetime of a connection. When it expires, a request in progress gets a grace period to finish.
 pub(super) const CONNECTION_LIMIT: Duration = Duration::from_secs(600);
 const REQUEST_BYTES_MAX: usize = 32 << 10;
-/// The first byte of TLS, which begins no request.
+/// The first byte of a TLS handshake. No HTTP request starts with this byte.
 const HANDSHAKE: u8 = 0x16;
 
-/// Where a request comes from.
+/// The client's address and the kind of connection that it uses.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Peer {
     pub(super) addr: SocketAddr,
@@ -35,11 +35,11 @@ pub(super) struct Peer {
 pub(super) enum Way {
     Loopback,
     Tls,
-    /// Others may read along.
+    /// An unencrypted connection from another machine, which is open to eavesdropping.
     Plain,
 }
 
-/// Answers until the process is ended.
+/// Accepts and serves connections until the process exits.
 pub(super) async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, router: Router) {
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     while let Ok(place) = Arc::clone(&connections).acquire_owned().await {
@@ -52,7 +52,7 @@ pub(super) async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, route
                 });
             }
             Err(e) => {
-                // As where there are too many open files: some close soon.
+                // Errors such as too many open files clear when connections close, so retry after a pause.
                 kos_types::log_line(format_args!("kos serve: cannot accept a connection: {e}"));
                 sleep(Duration::from_secs(1)).await;
             }
@@ -60,10 +60,11 @@ pub(super) async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, route
     }
 }
 
-/// One port takes both: who types an address without `https://` is told so.
+/// Detects whether the client uses TLS, and serves the connection. One port accepts both protocols, so that a
+/// user who omits `https://` gets a useful response.
 async fn greet(stream: TcpStream, addr: SocketAddr, tls: Option<TlsAcceptor>, router: Router) {
     let mut first = [0];
-    // How it ends is the other side's affair.
+    // Connection errors affect only the client, so they are ignored.
     let Ok(Ok(1)) = timeout(REQUEST_LIMIT, stream.peek(&mut first)).await else { return };
     let Ok(()) = stream.set_nodelay(true) else { return };
     match tls.filter(|_| first == [HANDSHAKE]) {

@@ -1,4 +1,5 @@
-//! The certificate: a node's is in its state directory, where its owner may put another one; else it is made at each start.
+//! The console's TLS certificate. It is stored in the node's data directory, where the operator can replace
+//! it. Without a data directory, a new self-signed certificate is generated at each start.
 
 use kos_types::whole_file;
 use rustls::ServerConfig;
@@ -17,7 +18,8 @@ const KEY: &str = "key.pem";
 
 type Tried<T> = Result<T, Box<dyn Error>>;
 
-/// For a server with these names and this address.
+/// Creates the TLS acceptor. If a certificate must be generated, it covers the given host names, `ip` and
+/// `localhost`.
 pub(super) fn acceptor(state: Option<&Path>, own: &[String], ip: IpAddr) -> Result<TlsAcceptor, String> {
     let addr = Some(ip).filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string());
     let names = own.iter().cloned().chain(addr).chain(["localhost".to_owned()]).collect();
@@ -31,7 +33,7 @@ pub(super) fn acceptor(state: Option<&Path>, own: &[String], ip: IpAddr) -> Resu
     }
 }
 
-/// A certificate that is signed by its own key, and that.
+/// Generates a self-signed certificate and its private key, both in PEM format.
 fn make(names: Vec<String>) -> Tried<[String; 2]> {
     let made = rcgen::generate_simple_self_signed(names)?;
     Ok([made.cert.pem(), made.signing_key.serialize_pem()])
@@ -39,7 +41,8 @@ fn make(names: Vec<String>) -> Tried<[String; 2]> {
 
 fn kept(dir: &Path, names: Vec<String>) -> Tried<[String; 2]> {
     if !dir.try_exists()? {
-        // Both or none, whenever the power fails.
+        // Write to a temporary directory and rename it, so that a power failure leaves either both files or
+        // neither.
         let draft = dir.with_extension("new");
         for (name, text) in [CHAIN, KEY].into_iter().zip(make(names)?) {
             whole_file::write(&draft, name, text)?;

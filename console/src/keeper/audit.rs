@@ -1,4 +1,4 @@
-//! Who changed what by a key, or tried to: a line of JSON each.
+//! The audit log. It has one line of JSON for each change that an authenticated user made or attempted.
 
 use crate::answer::{Answer, Made, Refusal};
 use crate::jobs::now;
@@ -14,9 +14,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-/// Then it is put aside, in the place of the one before.
+/// The size at which the log is rotated. Only one rotated file is retained.
 const BYTES_MAX: u64 = 16 << 20;
-/// Of its end, what is answered.
+/// The number of bytes at the end of the log that the API returns.
 const SHOWN_BYTES_MAX: u64 = 256 << 10;
 const RESULT_CHARS_MAX: usize = 200;
 
@@ -31,7 +31,7 @@ pub(super) struct Entry {
     did: &'static str,
     #[serde(skip_serializing_if = "String::is_empty")]
     object: String,
-    /// That was made or changed.
+    /// The ID of the job that was created or changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     job: Option<u64>,
     result: String,
@@ -44,11 +44,12 @@ impl Entry {
     }
 }
 
-/// A file of the node; without one, standard error.
+/// The audit log: a file in the node's data directory, or standard error if the console has no data
+/// directory.
 #[derive(Debug)]
 pub(super) struct Audit {
     path: Option<PathBuf>,
-    /// Held while it is put aside.
+    /// Serializes opening and rotating the log file.
     turn: Mutex<()>,
 }
 
@@ -57,7 +58,7 @@ impl Audit {
         Self { path: state.map(|state| state.join("log/audit.log")), turn: Mutex::default() }
     }
 
-    /// Does something and writes it down. Where the log cannot be opened it is not done.
+    /// Runs `act` and logs its outcome. If the log cannot be opened, `act` is not run.
     pub(super) fn of<T>(
         &self,
         mut entry: Entry,
@@ -81,7 +82,7 @@ impl Audit {
             |mut file: File| file.write_all(format!("{line}\n").as_bytes()).and_then(|()| file.sync_data());
         match file.map(write) {
             Some(Ok(())) => {}
-            // It is done all the same, and who asked has to know that.
+            // The action has already run, so the requester must get its result even though logging failed.
             Some(Err(e)) => {
                 log_line(format_args!("kos serve: cannot write this entry to the audit log ({e}): {line}"))
             }
@@ -98,7 +99,7 @@ impl Audit {
         File::options().create(true).append(true).mode(0o600).open(path)
     }
 
-    /// The last entries, the oldest first.
+    /// Returns the latest entries as JSON, oldest first.
     pub(super) fn newest(&self) -> Made {
         let none = || {
             Refusal::missing(
@@ -109,7 +110,7 @@ impl Audit {
             Err(e) if e.kind() == ErrorKind::NotFound => String::new(),
             file => end_of(&file?, SHOWN_BYTES_MAX)?.0,
         };
-        // The first may be cut.
+        // Skip lines that do not parse, because the read may start in the middle of a line.
         let entries: Vec<Value> = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
         Ok(Answer::json(&entries)?)
     }

@@ -1,5 +1,7 @@
-//! How the two processes speak. Over the keeper's standard input comes a socket for each request: that has the request up to its
-//! end, and takes the answer.
+//! The protocol between the HTTP server and the privileged helper.
+//!
+//! For each request, the server passes a new socket over the helper's standard input. The helper reads the
+//! request from that socket until end of file, and writes the response to it.
 
 use crate::answer::Answer;
 use crate::ask::Ask;
@@ -21,23 +23,24 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::thread;
 
-/// A job's file, and all that a request's head has room for.
+/// The maximum size of a request, which allows for a job file plus any data taken from the HTTP headers.
 const REQUEST_BYTES_MAX: u64 = 2 * JOB_SPEC_BYTES_MAX as u64;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// With the key as it was given, what it was given as, and the address that it came from.
+    /// A request on behalf of a user, with the unverified key, the way in which the key was presented, and
+    /// the client's IP address.
     Ask { key: String, kind: Kind, from: String, ask: Ask },
-    /// A user of this machine needs a home for his keys.
+    /// Creates a local user's home directory, which stores that user's keys.
     Home { uid: u32, gid: u32 },
 }
 
-/// The way to the keeper, who ends when it is dropped.
+/// The HTTP server's connection to the privileged helper. Dropping it makes the helper exit.
 #[derive(Debug)]
 pub(crate) struct Line(UnixStream);
 
 impl Line {
-    /// Starts him, with the rights of this process.
+    /// Starts the helper process, which inherits the current privileges of this process.
     pub(crate) fn start(mount: &Path, state: Option<&Path>) -> io::Result<(Self, Child)> {
         let (own, his) = UnixStream::pair()?;
         let mut command = Command::new(std::env::current_exe()?);
@@ -49,7 +52,8 @@ impl Line {
         Ok((Self(own), command.spawn()?))
     }
 
-    /// Waits as long as he takes: so he has no more threads than there are readers here. Whoever asked has a deadline.
+    /// Sends a request and waits for the response. There is no timeout here, so the helper never handles more
+    /// requests than the server has blocking threads. The HTTP handler applies its own deadline.
     pub(crate) fn ask(&self, request: &Request) -> io::Result<Answer> {
         let (mut own, his) = UnixStream::pair()?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -65,7 +69,7 @@ impl Line {
     }
 }
 
-/// The keeper's side, until the other one ends.
+/// Runs the helper's request loop, with one thread per request, until the HTTP server closes the connection.
 pub(super) fn serve(answer: impl Fn(Request) -> Answer + Send + Sync + 'static) -> io::Result<()> {
     let answer = Arc::new(answer);
     loop {

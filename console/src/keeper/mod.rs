@@ -1,5 +1,10 @@
-//! The second process, which alone keeps root's rights. It speaks no HTTP and believes the first one nothing: for each request it
-//! looks at the key itself, and then does the work in a thread that has that user's rights.
+//! The privileged helper, the only console process that retains root privileges.
+//!
+//! The helper parses no HTTP and does not trust the HTTP server. It verifies the key of each user request
+//! itself, and then does the work in a thread that has that user's credentials.
+//!
+//! `line` is the protocol between the two processes, `audit` logs changes, and `watch` stops the console when
+//! its node is gone.
 
 mod audit;
 mod line;
@@ -25,7 +30,7 @@ use std::time::{Duration, Instant};
 
 /// How long a browser stays logged in.
 pub(crate) const BROWSER_SECONDS: u64 = 12 * 3600;
-/// Users whose groups and files are remembered, and for how long.
+/// The maximum number of users whose groups and file contents are cached. Entries expire after `USER_FRESH`.
 const USERS_MAX: usize = 16;
 const USER_FRESH: Duration = Duration::from_secs(30);
 
@@ -43,9 +48,9 @@ struct User {
     since: Instant,
 }
 
-/// Answers until the first process ends.
+/// Serves requests until the HTTP server exits.
 pub(crate) fn run(mount: PathBuf, state: Option<PathBuf>) -> Result<(), String> {
-    // All modes are said where something is made.
+    // Clear the umask, because every file and directory is created with an explicit mode.
     rustix::process::umask(Mode::empty());
     let keeper = Arc::new(Keeper { audit: Audit::new(state.as_deref()), mount, users: Mutex::default() });
     if let Some(state) = state {
@@ -108,11 +113,12 @@ impl Keeper {
         }
     }
 
-    /// What a key is good for. Whose it only claims to be is not asked of the machine.
+    /// Returns the grant of a valid key, or `None` for an invalid key. The key's user ID is still unverified,
+    /// so it is not looked up in the system's user database.
     fn grant(&self, key: &Key) -> io::Result<Option<Grant>> {
         let source = Source::new(self.mount.clone(), None);
         let found = Rights::without_groups(key.uid).act(|| {
-            // So that no mount is not taken for no key.
+            // Fail early if kosfs is not mounted, so that a missing mount is not reported as an invalid key.
             source.dir("home")?;
             match Keys::of(&source, key.uid).and_then(|keys| keys.grant(key)) {
                 Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),

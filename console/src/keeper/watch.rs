@@ -1,4 +1,5 @@
-//! A node that ends otherwise than by `kos down` leaves no console behind. The mount is not asked: that would keep it busy.
+//! Stops the console if its node goes away without `kos down`. The checks use `/proc` and never access the
+//! mount, because that would keep the mount busy.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -7,17 +8,19 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const LOOK: Duration = Duration::from_secs(1);
-/// An upgrade may take the mount away for a moment.
+/// How long the mount may be absent before the console exits. An upgrade can unmount it briefly.
 const AWAY_MAX: Duration = Duration::from_secs(10);
-/// How the programs are called that serve mounts.
+/// The names of the executables that serve mounts.
 const SERVERS: [&[u8]; 2] = [b"fabricd", b"mount.kosfs"];
 
-/// Ends this process once the state directory is gone, or the mount, or all who could serve it.
+/// Exits the process once the data directory is gone, the filesystem is unmounted, or no process is left that
+/// could serve the mount.
 pub(super) fn end_with_node(mount: &Path, state: &Path) {
     let (mut seen, mut server) = (Instant::now(), None);
     while seen.elapsed() < AWAY_MAX && !matches!(state.try_exists(), Ok(false)) {
         thread::sleep(LOOK);
-        // The last process of a namespace keeps its mounts, dead ones too.
+        // The mount table alone is not enough: a dead mount stays listed as long as any process remains in
+        // its namespace.
         server = server.filter(|known: &PathBuf| serves(known)).or_else(find_server);
         if server.is_some() && is_mounted(mount) {
             seen = Instant::now();
@@ -30,7 +33,8 @@ fn find_server() -> Option<PathBuf> {
     fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path()).find(|process| serves(process))
 }
 
-/// Whether a process is one of those, with the same mounts as this one.
+/// Returns whether the process with this `/proc` directory runs one of the `SERVERS` in the console's mount
+/// namespace.
 fn serves(process: &Path) -> bool {
     let words = fs::read(process.join("cmdline")).unwrap_or_default();
     let program = words.split(|&byte| byte == 0).next().unwrap_or_default();
@@ -39,7 +43,7 @@ fn serves(process: &Path) -> bool {
 }
 
 fn is_mounted(mount: &Path) -> bool {
-    // As the kernel's table writes it.
+    // Escape the path in the same way as `/proc/self/mountinfo`.
     let escape = |&byte: &u8| match byte {
         b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
         _ => vec![byte],

@@ -1,4 +1,4 @@
-//! One job: what it prints; which tasks failed; what it used of what it asked for; its result.
+//! The page of one job: its output, failed tasks, requested and used resources, and result files.
 
 use super::jobs::{bar, seconds_left, sign};
 use super::{Frame, short};
@@ -17,7 +17,8 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 const NAME_MAX: usize = 120;
-/// Nodes that are named, and ranks of each.
+/// The maximum number of nodes listed. It also bounds each node's list of ranks and the number of explanation
+/// lines.
 const PLACES_MAX: usize = 16;
 
 #[derive(Debug, Template)]
@@ -30,18 +31,18 @@ pub(crate) struct One {
     pub(crate) class: &'static str,
     pub(crate) life: String,
     pub(crate) why: Vec<String>,
-    /// What may be typed about it now.
+    /// The actions that apply to the job in its current state.
     pub(crate) commands: Vec<Action>,
-    /// Why they are no buttons.
+    /// Explains why the user gets no buttons for the actions. Empty if the user may control the job.
     pub(crate) may_not: String,
-    /// Of a service.
+    /// The address at which the job accepts connections, if it is a service.
     pub(crate) address: Option<String>,
-    /// The section's heading, and the ranks or service replicas that run on each node.
+    /// The section's heading, and the ranks or service instances that run on each node.
     pub(crate) places: Option<(&'static str, Vec<(String, String)>)>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
     pub(crate) spec: String,
-    /// Of an array.
+    /// The progress bar and task counts of a job that has several tasks.
     pub(crate) tasks: Option<(Bar, String)>,
     pub(crate) troubled: Vec<Task>,
     pub(crate) used: Vec<Used>,
@@ -49,19 +50,19 @@ pub(crate) struct One {
     pub(crate) results_count: String,
 }
 
-/// Something to do about it.
+/// An action that the job's page offers, such as cancelling the job.
 #[derive(Debug)]
 pub(crate) struct Action {
     pub(crate) what: &'static str,
-    /// For the shell.
+    /// The equivalent shell command.
     pub(crate) line: String,
-    /// Its word in an address, and its key; none where the reader may not do it here.
+    /// The button's URL verb and keyboard shortcut, or `None` if the user may not perform the action.
     pub(crate) button: Option<(&'static str, char)>,
-    /// What is asked before, where something is lost by it.
+    /// The confirmation prompt of a destructive action. Empty for other actions.
     pub(crate) question: String,
 }
 
-/// An amount that it used, beside what it asked for if that is known.
+/// One row of a job's resource usage, compared with the requested amount if that is known.
 #[derive(Debug)]
 pub(crate) struct Used {
     pub(crate) name: &'static str,
@@ -76,7 +77,7 @@ impl One {
         let (status, state) = (&job.status, job.status.word("state"));
         let (name, (sign, class)) = (short(&status.word("name"), NAME_MAX), sign(&state));
         let (tasks, results) = (status.count("tasks"), &job.results);
-        // The node looks through all jobs for it.
+        // Read the current usage only if tasks are running, because the node scans all jobs to report it.
         let now = if status.count("tasks_running") > 0 {
             used_now(source, id, job.address.is_some())
         } else {
@@ -115,9 +116,9 @@ impl One {
     }
 }
 
-/// Why it does not run, or ended otherwise than it should; and what of it means nothing here.
+/// Returns the lines that explain why the job is waiting or failed, and which of its settings kosfs ignores.
 fn why(job: &Job, state: &str) -> Vec<String> {
-    // The first line says no more than its life of one that began.
+    // Once the job has started, the first line of its `why` file only repeats the page's summary line.
     let has_begun = ["running", "done", "failed", "cancelled", "lost"].contains(&state);
     let reason = Some(job.status.word("reason")).filter(|reason| reason != "-");
     let lines = job.why.iter().skip(usize::from(has_begun)).take(PLACES_MAX);
@@ -140,7 +141,8 @@ fn restarts(job: &Job) -> Option<String> {
     }
 }
 
-/// `failed with exit status 1 on node-2 after 14m00s, 3h02m ago, submitted by bob`
+/// Returns the job's summary line, such as `failed with exit status 1 on node-2 after 14m00s, 3h02m ago,
+/// submitted by bob`.
 fn life(job: &Job, state: &str) -> String {
     let status = &job.status;
     let uid = status.word("uid");
@@ -163,7 +165,8 @@ fn life(job: &Job, state: &str) -> String {
     }
 }
 
-/// A line for the shell each. Which are buttons is only what is offered: the kernel decides when one is pressed.
+/// Returns the actions that apply in `state`. The ownership check here only selects which buttons to show;
+/// file permissions are enforced when a button is pressed.
 fn commands(status: &Status, state: &str, source: &Source) -> Vec<Action> {
     let (id, uid) = (status.count("id"), source.uid.map(u64::from));
     let is_own = uid == Some(status.count("uid"));
@@ -224,14 +227,15 @@ fn places(job: &Job) -> Option<(&'static str, Vec<(String, String)>)> {
     (!lines.is_empty()).then_some((heading, lines))
 }
 
-/// What its tasks have together while they run, as far as it is measured.
+/// Returns the current total resource usage of the job's running tasks, omitting values that are not
+/// measured.
 fn used_now(source: &Source, id: u64, is_service: bool) -> Vec<Used> {
     let mut places = source.rows("sched/running");
     places.retain(|place| place.count("id") == id);
     let sum = |key| places.iter().filter_map(|place| number(place, key)).reduce(|one, other| one + other);
     let cores = sum("cores_used").zip(sum("cores_asked")).map(|(used, asked)| Used {
         name: "Current cores",
-        // A service asks for none.
+        // A service reserves no cores, so there is no requested amount to show.
         text: if asked > 0.0 { format!("{used:.1} of {asked}") } else { format!("{used:.1}") },
         bar: (asked > 0.0).then(|| Bar::new(&[("", (used * 100.0) as u64)], (asked * 100.0) as u64)),
     });
@@ -261,7 +265,8 @@ fn tasks_text(status: &Status) -> String {
     format!("{done} of {all} done, {running} running, {failed} {unfinished}")
 }
 
-/// What is known of it, which is nothing before the first task has ended.
+/// Returns the job's recorded usage and requested resources. No usage is recorded until the first task has
+/// ended.
 fn used(job: &Job) -> Vec<Used> {
     let (known, asked) = (&job.metrics, job.asked.as_ref());
     let memory = known.count("memory_bytes");

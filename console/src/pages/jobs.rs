@@ -1,4 +1,4 @@
-//! What runs, why the rest waits, how far.
+//! The job list page, which shows each job's state, its progress and its reason for waiting.
 
 use super::{Frame, short};
 use crate::amount::{Bar, count, counted};
@@ -23,16 +23,16 @@ const WHY_MAX: usize = 160;
 pub(crate) struct Jobs {
     pub(crate) frame: Frame,
     pub(crate) sentence: String,
-    /// How many of those that wait can never run.
+    /// The number of queued jobs that no current node can run.
     pub(crate) never: u64,
-    /// What the others wait for.
+    /// A sentence that summarizes what the queued jobs are waiting for.
     pub(crate) reasons: String,
     pub(crate) wanted: Wanted,
     pub(crate) chips: Vec<Chip>,
     pub(crate) rows: Vec<Row>,
-    /// Behind which the next page begins.
+    /// The ID of the job after which the next page starts.
     pub(crate) after: Option<u64>,
-    /// The address of the next page.
+    /// The URL of the next page.
     pub(crate) next: Option<String>,
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct Chip {
     pub(crate) is_on: bool,
 }
 
-/// A job in a list.
+/// One row of a job list, formatted for display.
 #[derive(Debug)]
 pub(crate) struct Row {
     pub(crate) id: u64,
@@ -86,14 +86,14 @@ impl Row {
     }
 }
 
-/// Tasks that are done, run, and failed.
+/// Returns a progress bar of the job's finished, running and failed tasks.
 pub(super) fn bar(job: &Status) -> Bar {
     let unfinished = if job.word("state") == "cancelled" { "rest" } else { "act" };
     let parts = [("", "tasks_done"), ("rest", "tasks_running"), (unfinished, "tasks_failed")];
     Bar::new(&parts.map(|(class, key)| (class, job.count(key))), job.count("tasks"))
 }
 
-/// The sign of a state, and the class that colours it.
+/// Returns the symbol for a job state, and the CSS class that colours it.
 pub(super) fn sign(state: &str) -> (&'static str, &'static str) {
     match state {
         "running" => ("●", "on"),
@@ -105,7 +105,7 @@ pub(super) fn sign(state: &str) -> (&'static str, &'static str) {
     }
 }
 
-/// Why it does not run, where it does, or how it ended.
+/// Returns the details column of a job: why it is waiting, where it is running, or why it failed.
 fn why(job: &Status, state: &str) -> String {
     let known = |key: &str| Some(job.word(key)).filter(|word| word != "-");
     let (running, failed) = (job.count("tasks_running"), job.count("tasks_failed"));
@@ -143,7 +143,7 @@ pub(super) fn seconds_left<'a>(rows: impl IntoIterator<Item = &'a Status>) -> Op
     rows.into_iter().filter_map(|row| whole(row, "seconds_left")).max().filter(|&left| left > 0)
 }
 
-/// The same list, with another state or behind another job.
+/// Returns the URL of the job list with the same user and name filters, but with the given state and page.
 fn href(wanted: &Wanted, state: &str, after: Option<u64>) -> String {
     let text = |word: &str| {
         let Ok(word) = urlencode(word);
@@ -190,7 +190,8 @@ impl Jobs {
     }
 }
 
-/// Of those that run: where a service answers, and how long others have to go.
+/// Adds details to the rows of running jobs: the address of a service, or the estimated time left of any
+/// other job.
 fn add_news(source: &Source, rows: &mut [Row]) {
     let mut running = rows.iter_mut().filter(|row| row.state == "running").peekable();
     let places = if running.peek().is_some() { source.rows("sched/running") } else { Vec::new() };
@@ -204,7 +205,7 @@ fn add_news(source: &Source, rows: &mut [Row]) {
     }
 }
 
-/// `Queued jobs are waiting for: free resources (2), quota (1).`
+/// Returns a sentence such as `Queued jobs are waiting for: free resources (2), quota (1).`
 fn reasons(counts: &Counts) -> String {
     let words = [
         ("room", "free resources"),

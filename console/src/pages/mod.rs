@@ -1,4 +1,8 @@
-//! Pages, each from the files that it names.
+//! The console's HTML pages.
+//!
+//! Each submodule reads control files into one struct, which an Askama template in `console/templates`
+//! renders. `kos top` displays the same structs in a terminal. Lists and user-supplied strings are truncated,
+//! so that pages stay small however large the cluster is.
 
 pub(crate) mod job;
 pub(crate) mod jobs;
@@ -21,7 +25,7 @@ use std::io;
 
 const REMARKS_MAX: usize = 6;
 const HTML: &str = "text/html; charset=utf-8";
-/// The paths and names of those that the head has.
+/// The URL path and title of each page in the navigation bar.
 pub(crate) const PAGES: [(&str, &str); 5] = [
     ("/", "Overview"),
     ("/storage", "Storage"),
@@ -36,7 +40,7 @@ pub(crate) enum Page {
     Storage,
     Jobs(Wanted),
     Job(u64),
-    /// Without the first so many.
+    /// The node list, starting at the given offset.
     Nodes(usize),
     Sched,
 }
@@ -47,7 +51,7 @@ impl Page {
             Self::Overview => overview::Overview::of(source)?.render(),
             Self::Storage => storage::Storage::of(source)?.render(),
             Self::Jobs(wanted) => match wanted.name.trim().parse::<u64>() {
-                // Who types a number means that job.
+                // A search for the ID of an existing job redirects to that job's page.
                 Ok(id) if source.dir("jobs")?.stat(id.to_string())?.is_some() => {
                     return Ok(Answer::see(format!("/jobs/{id}")));
                 }
@@ -61,16 +65,16 @@ impl Page {
     }
 }
 
-/// What all pages have.
+/// The title and header data that all pages share.
 #[derive(Debug)]
 pub(crate) struct Frame {
     pub(crate) title: String,
-    /// The path of the page in the head.
+    /// The URL path of the active entry in the navigation bar.
     pub(crate) at: &'static str,
-    /// Where kosfs is mounted.
+    /// The mount point of kosfs.
     pub(crate) mount: String,
     pub(crate) how: Sentence,
-    /// Who is logged in.
+    /// The name of the logged-in user, if any.
     pub(crate) user: Option<String>,
 }
 
@@ -86,12 +90,12 @@ impl Frame {
     }
 }
 
-/// What is said in the place of a page.
+/// The error page shown when a request fails.
 #[derive(Debug, Template)]
 #[template(path = "trouble.html")]
 struct Trouble<'a> {
     why: &'a Refusal,
-    /// It is asked for again.
+    /// Whether the error may be temporary, in which case the browser reloads the page automatically.
     may_pass: bool,
 }
 
@@ -102,7 +106,7 @@ pub(crate) fn trouble(why: &Refusal) -> Answer {
     }
 }
 
-/// What the leader has its users know, as far as there is room.
+/// Returns the leader's remarks from `sys/status`, truncated to fit on a page.
 fn remarks(cluster: &Cluster) -> Vec<String> {
     let mut remarks: Vec<_> =
         cluster.remarks.iter().take(REMARKS_MAX).map(|remark| short(remark, 400)).collect();
@@ -112,12 +116,12 @@ fn remarks(cluster: &Cluster) -> Vec<String> {
     remarks
 }
 
-/// How far one is that runs.
+/// Returns a description and a progress bar if a rebuild is running.
 fn rebuild(metrics: &Metrics) -> Option<(String, Bar)> {
     metrics.rebuild().map(|(text, done, all)| (text, Bar::new(&[("", done)], all)))
 }
 
-/// The first characters of what somebody else chose, in one line.
+/// Truncates untrusted text to `max` characters, and replaces control characters so that it fits on one line.
 fn short(text: &str, max: usize) -> String {
     let text = text.replace(char::is_control, " ");
     match text.char_indices().nth(max) {

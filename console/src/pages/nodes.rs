@@ -1,4 +1,4 @@
-//! Who is busy with what, and which GPUs are free.
+//! The nodes page, which shows each node's load, memory, running jobs and GPUs.
 
 use super::{Frame, short};
 use crate::amount::{Bar, count, size};
@@ -9,12 +9,12 @@ use askama::Template;
 use std::collections::BTreeMap;
 use std::io;
 
-/// Jobs that are named of a node.
+/// The maximum number of job names listed per node.
 const NAMED_MAX: usize = 3;
-/// Of a page.
+/// The number of nodes per page.
 const NODES_MAX: usize = 32;
 const GPUS_MAX: usize = 48;
-/// Jobs whose names are looked up.
+/// The maximum number of running jobs whose names are looked up.
 const JOBS_MAX: usize = 1000;
 
 #[derive(Debug, Template)]
@@ -23,7 +23,7 @@ pub(crate) struct Nodes {
     pub(crate) frame: Frame,
     pub(crate) sentence: String,
     pub(crate) nodes: Vec<Node>,
-    /// Where the next page begins.
+    /// The offset in the node list at which the next page starts.
     pub(crate) next: Option<usize>,
     pub(crate) gpus: Vec<Gpu>,
     pub(crate) gpus_more: usize,
@@ -32,14 +32,14 @@ pub(crate) struct Nodes {
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) name: String,
-    /// Its host, its rack, and what it is to the others.
+    /// The node's host name, rack, role (leader or metadata replica) and any abnormal state.
     pub(crate) more_of_it: String,
     pub(crate) state: String,
     pub(crate) answers: bool,
     pub(crate) load: Option<(Bar, String)>,
     pub(crate) memory: Option<(Bar, String)>,
     pub(crate) tier: Option<(Bar, String)>,
-    /// Names of jobs that run there, each with its number.
+    /// The name and ID of jobs that are running on the node.
     pub(crate) runs: Vec<(String, u64)>,
     pub(crate) more: usize,
     pub(crate) busy: String,
@@ -104,7 +104,7 @@ impl Nodes {
             });
         }
         let gpus_more = gpus.len().saturating_sub(GPUS_MAX);
-        // Those with most room first, where not all are shown.
+        // If not all GPUs fit on the page, show the GPUs with the most free memory.
         if gpus_more > 0 {
             gpus.sort_by_key(|gpu| std::cmp::Reverse(gpu.free));
             gpus.truncate(GPUS_MAX);
@@ -144,7 +144,7 @@ fn sentence(cluster: &Cluster) -> String {
         (some, all) if some == all => format!("All {} nodes are up", count(all as u64)),
         (some, all) => format!("{some} of {all} nodes are up"),
     };
-    // Services take none, so there may be more tasks than places.
+    // Services occupy no task slots, so there may be more tasks than slots.
     format!("{nodes}. Running tasks: {}. Task slots: {}.", count(busy), count(slots))
 }
 

@@ -1,4 +1,4 @@
-//! Is it well; what is free; the last hour; who waits and why; what happened.
+//! The overview page: cluster health, free capacity, charts of the last hour, waiting jobs and recent events.
 
 use super::jobs::Row;
 use super::{Frame, rebuild, remarks, short};
@@ -17,12 +17,12 @@ use std::io;
 
 const EVENTS_MAX: usize = 8;
 const WAITING_MAX: usize = 8;
-/// Of the jobs that run longest, those that are asked whether they are services.
+/// The number of running jobs, oldest first, that are checked for being a service.
 const ASKED_MAX: usize = 64;
 const SERVICES_MAX: usize = 8;
-/// Points of a chart that is drawn without a script.
+/// The number of points in the SVG chart that is shown without JavaScript.
 const STEPS: usize = 120;
-/// Troubled ones first.
+/// The maximum number of nodes shown. Unreachable nodes are listed first.
 const NODES_MAX: usize = 64;
 
 #[derive(Debug, Template)]
@@ -40,7 +40,7 @@ pub(crate) struct Overview {
     pub(crate) events: Vec<Event>,
 }
 
-/// Something of which there is only so much.
+/// The free and total capacity of a resource: the memory tier, GPU memory or disks.
 #[derive(Debug)]
 pub(crate) struct Amount {
     pub(crate) name: &'static str,
@@ -72,7 +72,7 @@ pub(crate) struct Service {
     pub(crate) id: u64,
     pub(crate) name: String,
     pub(crate) address: String,
-    /// How many of its copies are healthy.
+    /// A sentence that says how many of the service's instances are healthy.
     pub(crate) how: String,
 }
 
@@ -124,14 +124,14 @@ impl Overview {
     }
 }
 
-/// A line through its values, with gaps where there are none.
+/// Returns the SVG path of a chart, with gaps where there are no samples.
 fn path(chart: &Chart) -> String {
     let (mut path, mut is_drawing) = (String::new(), false);
     let steps = chart.steps(STEPS);
     for (nth, value) in steps.iter().enumerate() {
         let x = nth * STEPS / steps.len();
         if let Some(value) = value {
-            // Text takes all that is written.
+            // Writing to a `String` cannot fail.
             let _ = write!(path, "{}{x} {:.0}h1", if is_drawing { 'L' } else { 'M' }, 39.0 - value * 38.0);
         }
         is_drawing = value.is_some();
@@ -154,7 +154,7 @@ fn services(source: &Source) -> io::Result<Vec<Service>> {
     Ok(running(source, ASKED_MAX)?.iter().filter_map(service).take(SERVICES_MAX).collect())
 }
 
-/// What is to be said of all memory beside how much is used.
+/// Describes the pinned and spilled bytes of the memory tier, given the totals row of `sys/memory`.
 fn states(all: Option<&Status>) -> String {
     let state = |(key, word)| {
         whole(all?, key).filter(|&bytes| bytes > 0).map(|bytes| format!("; {} {word}", size(bytes)))
@@ -192,7 +192,7 @@ fn amounts<'a>(
     .collect()
 }
 
-/// As the page of jobs has them.
+/// Returns the job counts in the same groups that the job list page uses.
 fn counts(all: &Counts) -> Vec<Count> {
     let words = [
         ("running", "on", "●", "running"),
@@ -209,7 +209,7 @@ fn counts(all: &Counts) -> Vec<Count> {
     words.into_iter().zip(all.views).map(count).collect()
 }
 
-/// The last ones, the newest first.
+/// Returns the latest events, newest first.
 fn last_events(source: &Source) -> io::Result<Vec<Event>> {
     let event = |event: events::Event| Event {
         ago: span(since(event.seconds())),

@@ -1,4 +1,4 @@
-//! How long people wait, and who had how much.
+//! The scheduling page: queue times, waiting jobs and resource usage per user.
 
 use super::Frame;
 use super::jobs::Row;
@@ -13,7 +13,7 @@ use std::io;
 
 const WAITING_MAX: usize = 20;
 const USERS_MAX: usize = 20;
-/// Seconds within which jobs began, and what that is called; the last has all others.
+/// The buckets of the queue time histogram: an upper bound in seconds, and a label.
 const STEPS: [(u64, &str); 6] = [
     (1, "up to 1 s"),
     (10, "1 to 10 s"),
@@ -85,12 +85,12 @@ impl Sched {
     }
 }
 
-/// What so many of a hundred did not exceed.
+/// Returns the given percentile of sorted values, or `None` if there are no values.
 fn part(sorted: &[u64], percent: usize) -> Option<u64> {
     sorted.get((sorted.len() * percent).div_ceil(100).checked_sub(1)?).copied()
 }
 
-/// Times are known to the second.
+/// Formats a queue time as at least one second, which is the resolution of job timestamps.
 fn within(seconds: u64) -> String {
     span(seconds.max(1))
 }
@@ -106,7 +106,7 @@ fn steps(waits: &[u64]) -> Vec<Step> {
     if waits.is_empty() { Vec::new() } else { STEPS.into_iter().map(step).collect() }
 }
 
-/// Averages since the daemon started; none where no job has ended.
+/// Returns the scheduler's statistics since the daemon started. The list is empty until a job has ended.
 fn figures(metrics: &Status) -> Vec<(&'static str, String)> {
     if metrics.count("jobs_ended") == 0 {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! Is data whole; who holds the memory; which disk or quota is next.
+//! The storage page: redundancy, memory tier usage, disks, snapshots, latencies and quotas.
 
 use super::{Frame, rebuild, remarks, short};
 use crate::amount::{Bar, count, duration, size};
@@ -14,7 +14,7 @@ use std::io;
 
 const QUOTAS_MAX: usize = 20;
 const DISKS_MAX: usize = 40;
-/// Of types of memory, snapshots, slow calls, and machines with copies.
+/// The row limit of the tables of memory types, snapshots, slow calls and sealed caches.
 const ROWS_MAX: usize = 12;
 
 #[derive(Debug, Template)]
@@ -25,23 +25,24 @@ pub(crate) struct Storage {
     pub(crate) shares: Vec<Full>,
     pub(crate) disks: Vec<Disk>,
     pub(crate) disks_more: usize,
-    /// What they are, how many, and whether somebody should look.
+    /// One row per stripe condition: a description, the number of stripes, and whether to highlight the row
+    /// as a problem.
     pub(crate) stripes: Vec<(String, String, bool)>,
     pub(crate) rebuild: Option<(String, Bar)>,
-    /// A type of memory, and its bytes that are free, used, pinned, dirty, shared and spilled.
+    /// One row per memory type: its name, and its free, used, pinned, dirty, shared and spilled bytes.
     pub(crate) types: Vec<(String, [String; 6])>,
-    /// A snapshot, what it holds, and what it alone.
+    /// One row per snapshot: its name, the bytes that it retains, and the bytes that deleting it would free.
     pub(crate) held: Vec<[String; 3]>,
-    /// A node, and its copies of sealed files.
+    /// One row per node: its name, and the number and total size of the sealed files that it caches.
     pub(crate) copies: Vec<[String; 3]>,
     pub(crate) calls: Vec<Call>,
-    /// How long, which, where, whose, when.
+    /// One row per slow call: duration, operation, host, user and age.
     pub(crate) slow: Vec<[String; 5]>,
     pub(crate) quotas: Vec<Full>,
     pub(crate) quotas_more: usize,
 }
 
-/// Something that may be full.
+/// The used bytes and optional limit of a quota, or of a share of the memory tier.
 #[derive(Debug)]
 pub(crate) struct Full {
     pub(crate) name: String,
@@ -66,7 +67,7 @@ impl Full {
     }
 }
 
-/// A state directory of a node.
+/// One row of the disk table, which describes one data directory of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
     pub(crate) node: String,
@@ -75,9 +76,9 @@ pub(crate) struct Disk {
     pub(crate) space: Option<(Bar, String)>,
     pub(crate) shards: u64,
     pub(crate) failed: String,
-    /// Within which 99 of 100 reads, writes and syncs ended, in its slowest place.
+    /// The p99 latencies of reads, writes and syncs, each from the disk's slowest shard directory.
     pub(crate) seconds: [Option<f64>; 3],
-    /// How full it is.
+    /// The used fraction of the disk, from 0 to 1000.
     pub(crate) thousandths: u64,
 }
 
@@ -162,7 +163,8 @@ fn of_type(row: &Status) -> (String, [String; 6]) {
     )
 }
 
-/// All together, which is the last row, and the newest ones.
+/// Builds the snapshot table from `sys/held`: the total, which is the file's last row, followed by the newest
+/// snapshots.
 fn held(rows: &[Status]) -> Vec<[String; 3]> {
     let row = |(nth, row): (usize, &Status)| {
         let name =
@@ -172,7 +174,7 @@ fn held(rows: &[Status]) -> Vec<[String; 3]> {
     rows.iter().rev().take(if rows.len() > 1 { ROWS_MAX } else { 0 }).enumerate().map(row).collect()
 }
 
-/// The nodes that have most.
+/// Sums the cached sealed files per node, and returns the nodes that cache the most bytes.
 fn copies(rows: &[Status]) -> Vec<[String; 3]> {
     let mut nodes: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for row in rows {
@@ -190,7 +192,8 @@ fn slow(call: &Status, users: &HashMap<String, String>) -> [String; 5] {
     [took, call.word("call"), short(&call.word("host"), 40), users.get(&uid).cloned().unwrap_or(uid), ago]
 }
 
-/// The shares of the memory tiers, the fullest first: `share NAME bytes_used N bytes_total N`.
+/// Sums each share of the memory tier over all nodes, fullest first. The input lines have the form `share
+/// NAME bytes_used N bytes_total N`.
 fn shares(memories: impl Iterator<Item = std::sync::Arc<str>>) -> Vec<Full> {
     let mut all: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for text in memories {
@@ -211,7 +214,8 @@ fn shares(memories: impl Iterator<Item = std::sync::Arc<str>>) -> Vec<Full> {
     shares
 }
 
-/// A paragraph for each place; several are in one directory.
+/// Parses a node's `disks` file, which has one paragraph per shard directory. Shard directories in the same
+/// data directory are merged into one row.
 fn disks(node: &str, text: &str) -> Vec<Disk> {
     let mut found: Vec<Disk> = Vec::new();
     for place in Lines::all_of(text) {
@@ -248,17 +252,18 @@ fn disks(node: &str, text: &str) -> Vec<Disk> {
     found
 }
 
-/// The state directory that a place is in.
+/// Returns the data directory that contains a shard directory.
 fn state_of(place: &str) -> String {
     let above = place.rsplit_once("/shards/").filter(|(_, number)| number.parse::<u32>().is_ok());
     above.map_or(place, |(state, _)| state).to_owned()
 }
 
-/// Who has how much, the fullest quotas first: `user N bytes N inodes N`, `tree PATH …`, with `bytes_max N` where there is a limit.
+/// Parses the usage of users and directory trees from `sys/usage`, fullest quota first. The lines have the
+/// form `user N bytes N inodes N` or `tree PATH …`, and include `bytes_max N` if there is a limit.
 fn quotas(text: &str, users: &HashMap<String, String>) -> Vec<Full> {
     let quota = |line: &str| {
         let (kind, rest) = line.split_once(' ').filter(|(kind, _)| ["user", "tree"].contains(kind))?;
-        // A path may have any words.
+        // Split at the last occurrence, because a path may itself contain the word `bytes`.
         let (name, numbers) = rest.rsplit_once(" bytes ")?;
         let words: Vec<_> = numbers.split(' ').collect();
         let most = words.windows(2).find(|pair| pair[0] == "bytes_max").and_then(|pair| pair[1].parse().ok());

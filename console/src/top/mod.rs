@@ -1,5 +1,7 @@
-//! `kos top`: the same pages in a terminal, with the rights of who types it. A thread of its own touches the mount, so that one
-//! that hangs leaves the keys alive.
+//! `kos top`, which shows the console's pages in a terminal, with the permissions of the user who runs it.
+//!
+//! Only a background thread accesses the mount, so the keyboard stays responsive if the mount stalls. `views`
+//! converts pages to rows of `text`, `state` handles key presses, and `screen` draws the result.
 
 mod screen;
 mod state;
@@ -22,16 +24,17 @@ use text::Look;
 use views::{Sheet, View};
 
 const PERIOD: Duration = Duration::from_secs(2);
-/// Between two looks at whether something was read.
+/// The interval at which the UI thread checks for a result from the reader thread.
 const POLL: Duration = Duration::from_millis(100);
 const POLL_WHILE_READ: Duration = Duration::from_millis(10);
-/// Where no terminal says.
+/// The output width when `kos top` does not run in a terminal.
 const COLUMNS: usize = 100;
 const PRINT_LIMIT: Duration = Duration::from_secs(30);
 
-/// For the thread that reads: a change to make first, and a view for so many columns. It has one at a time.
+/// A request to the reader thread: an optional job action to perform first, the view to load, and the
+/// terminal width. At most one request is outstanding.
 type Order = (Option<Change>, View, usize);
-/// How the change went, and the view.
+/// The reader thread's response: the result of the job action, the requested view, and that view's contents.
 type Report = (Option<Made<u64>>, View, Made<Sheet>);
 
 pub(crate) fn run(mount: PathBuf) -> Result<(), String> {
@@ -59,7 +62,7 @@ fn start_reader(source: Source) -> (Sender<Order>, Receiver<Report>) {
     (orders, reports)
 }
 
-/// The overview, once.
+/// Prints the overview once, for use without a terminal.
 fn print(orders: &Sender<Order>, reports: &Receiver<Report>) -> Result<(), String> {
     orders.send((None, View::Overview, COLUMNS)).map_err(|e| e.to_string())?;
     let (_, _, sheet) =

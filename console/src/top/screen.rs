@@ -1,4 +1,4 @@
-//! Where things stand in the terminal: the head, as many rows as fit, and the keys.
+//! Draws the terminal screen: a header, as many rows as fit, and a footer with key hints or a prompt.
 
 use super::state::{Prompt, State};
 use super::text::{Look, Row};
@@ -9,11 +9,11 @@ use ratatui::layout::{Constraint, Layout};
 use ratatui::text::Text;
 use std::time::Duration;
 
-/// What is older says its age.
+/// If the displayed data is at least this old, the header shows its age.
 const FRESH: Duration = Duration::from_secs(10);
-/// With fewer, names of pages are cut.
+/// Page names are abbreviated in terminals with fewer columns than this.
 const WIDE: u16 = 100;
-/// With fewer, the mount is not named.
+/// The mount point is omitted from the header in terminals with fewer columns than this.
 const NARROW: u16 = 80;
 const HELP: [&str; 6] = [
     "1 to 5   switch between pages         a   run the job again",
@@ -47,7 +47,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, state: &State, look: Look, mount: &str
         line.spans.insert(0, if Some(nth) == marked { "> " } else { "  " }.into());
         line
     };
-    // The first sentence never goes.
+    // The summary in the first row stays visible while the other rows scroll.
     let shown = rows.iter().enumerate().filter(|&(nth, _)| nth == 0 || nth > past);
     frame.render_widget(shown.take(room).map(line).collect::<Text<'_>>(), middle);
     frame.render_widget(foot.iter().map(|row| look.line(row)).collect::<Text<'_>>(), bottom);

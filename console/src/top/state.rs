@@ -1,4 +1,4 @@
-//! What keys do. Nothing here touches the terminal or the mount.
+//! The UI state of `kos top` and its handling of key presses. This module performs no I/O.
 
 use super::text::Row;
 use super::views::{Sheet, View};
@@ -7,30 +7,30 @@ use crate::change::Change;
 use crate::jobs::{CLOSED, Wanted};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-/// What Tab goes through.
+/// The job state filters through which the Tab key cycles.
 const STATES: [&str; 7] = ["", "running", "queued", "failed", "cancelled", "done", CLOSED];
 const TYPED_MAX: usize = 60;
 
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) view: View,
-    /// Where Esc leads from a job.
+    /// The view to which Esc returns from a job's page.
     before: View,
-    /// None until it is read.
+    /// The contents of the current view, or `None` while they are loading.
     pub(super) sheet: Option<Sheet>,
-    /// The job that is marked: by its number, for lists move.
+    /// The ID of the selected job. A row index would not work, because lists change between refreshes.
     pub(super) marked: Option<u64>,
-    /// Rows that are scrolled past, where no job is marked.
+    /// The number of rows scrolled beyond the selected job, or from the top if no job is selected.
     pub(super) scrolled: usize,
     pub(super) prompt: Prompt,
-    /// That is to be made.
+    /// A job action that is waiting to be sent to the reader thread.
     pub(super) change: Option<Change>,
-    /// The key of a change, until the job that it is for has been read.
+    /// An action key that was pressed in a list. It takes effect once the selected job's page has loaded.
     pressed: Option<char>,
     pub(super) is_held: bool,
 }
 
-/// What the last lines are for.
+/// The contents of the footer: key hints, help, a search field, a confirmation prompt or a message.
 #[derive(Debug, Default)]
 pub(super) enum Prompt {
     #[default]
@@ -52,7 +52,8 @@ pub(super) enum Step {
 }
 
 impl State {
-    /// What the reader reports. Answers whether it is of what is shown now.
+    /// Applies a response from the reader thread. Returns false if the current view is no longer the view
+    /// that was loaded.
     pub(super) fn take(&mut self, changed: Option<Made<u64>>, view: &View, sheet: Made<Sheet>) -> bool {
         match changed {
             Some(Err(why)) => {
@@ -155,7 +156,7 @@ impl State {
             KeyCode::Char(' ') => self.is_held = !self.is_held,
             KeyCode::Char(key @ ('a' | 's' | 'x' | 'd')) => match (&self.view, self.marked) {
                 (View::Job(_), _) => self.act(key),
-                // He sees first what it is that he changes.
+                // Open the job's page first, so that the user sees which job the action affects.
                 (_, Some(id)) => {
                     self.go(View::Job(id));
                     self.pressed = Some(key);
@@ -166,7 +167,7 @@ impl State {
         }
     }
 
-    /// To the next job; beyond the last one, and where there is none, by a row.
+    /// Moves the selection by one job. Scrolls by one row instead if no further job follows.
     fn step(&mut self, is_down: bool) {
         let Some(Sheet { rows, .. }) = &self.sheet else { return };
         let jobs: Vec<_> = rows.iter().filter_map(|row| row.job).collect();

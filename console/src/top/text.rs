@@ -1,10 +1,10 @@
-//! Lines of text with what they mean, and how a terminal shows that.
+//! Styled rows of text, and their rendering for the terminal's capabilities.
 
 use crate::amount::Bar;
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
 
-/// Signs, and what stands for each without UTF-8.
+/// The ASCII replacements for symbols, used if the locale is not UTF-8.
 const PLAIN: [(&str, char); 11] = [
     ("▲", '!'),
     ("✕■", 'X'),
@@ -19,11 +19,11 @@ const PLAIN: [(&str, char); 11] = [
     ("µ", 'u'),
 ];
 
-/// A line: its pieces, each with the class that it has on a page.
+/// One line of output, made of text spans that are styled with the CSS class names of the web pages.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Row {
     pieces: Vec<(String, &'static str)>,
-    /// That it stands for.
+    /// The ID of the job that this row describes, if any.
     pub(super) job: Option<u64>,
 }
 
@@ -37,7 +37,7 @@ impl Row {
         self
     }
 
-    /// A column of so many cells, and a gap.
+    /// Appends a column that is `cells` wide, followed by a gap. The text is padded or truncated to fit.
     pub(super) fn cell(self, text: &str, cells: usize, class: &'static str) -> Self {
         let width = |text: &str| Span::raw(text).width();
         let mut text = text.to_owned();
@@ -61,7 +61,7 @@ impl Row {
     }
 }
 
-/// What the terminal can show.
+/// Whether the terminal supports colours and non-ASCII symbols.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Look {
     has_colours: bool,
@@ -75,7 +75,8 @@ impl Look {
         Self { has_colours: set("NO_COLOR").is_none(), has_signs: locale.to_lowercase().contains("utf") }
     }
 
-    /// All text passes here: others chose some of it, and it must not command the terminal.
+    /// Renders a row. All output passes through this method, which replaces control characters so that other
+    /// users' text cannot send commands to the terminal.
     pub(super) fn line(self, row: &Row) -> Line<'static> {
         let shown = |c: char| match c {
             '\t' => ' ',

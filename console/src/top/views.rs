@@ -1,4 +1,4 @@
-//! The pages, as lines.
+//! Converts the console's pages to rows of text for `kos top`.
 
 use super::text::Row;
 use crate::amount::Bar;
@@ -14,10 +14,10 @@ use crate::pages::sched::Sched;
 use crate::pages::storage::Storage;
 use crate::source::Source;
 
-/// With fewer there are no charts.
+/// Charts are omitted in terminals with fewer columns than this.
 const CHART_COLUMNS_MIN: usize = 80;
 const HEIGHTS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
-/// Of what a job printed, on each of its two outputs.
+/// The number of trailing lines shown from each of a job's stdout and stderr.
 const PRINTED_MAX: usize = 12;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,15 +31,15 @@ pub(super) enum View {
     Job(u64),
 }
 
-/// What a view shows.
+/// The loaded contents of a view.
 #[derive(Debug, Default)]
 pub(super) struct Sheet {
-    /// How the cluster is, in a word.
+    /// The cluster's health and the user name, for the header.
     pub(super) how: Row,
     pub(super) rows: Vec<Row>,
-    /// Of a job.
+    /// The available actions, if the view shows a single job.
     pub(super) actions: Vec<Action>,
-    /// Where a list goes on.
+    /// The view of the next page, if the list continues.
     pub(super) next: Option<View>,
 }
 
@@ -66,7 +66,7 @@ impl Sheet {
         }
     }
 
-    /// Begins with how the cluster is.
+    /// Starts a view with the cluster's health summary, remarks and rebuild progress.
     fn of_health(frame: &Frame, remarks: &[String], rebuild: Option<&(String, Bar)>) -> Self {
         let how = &frame.how;
         let mut sheet = Self::new(frame, Row::of(format!("{} ", how.sign), how.class).and(&how.text, "head"));
@@ -81,7 +81,7 @@ impl Sheet {
         );
     }
 
-    /// Nothing where it has no rows.
+    /// Appends a section with a heading, unless the section has no rows.
     fn part(&mut self, head: &str, rows: impl IntoIterator<Item = Row>) {
         let mut rows = rows.into_iter().peekable();
         if rows.peek().is_some() {

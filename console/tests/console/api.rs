@@ -1,4 +1,4 @@
-//! What programs elsewhere do.
+//! Tests of the HTTP API and the Prometheus endpoint.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -127,7 +127,7 @@ fn events_come_as_they_happen_and_once() {
         let mut stream = TcpStream::connect("127.0.0.1:7670").expect("connects");
         stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a deadline");
         write!(stream, "GET /api/events HTTP/1.0\r\nHost: localhost\r\n{head}\r\n").expect("asks");
-        // It sends an empty line each second.
+        // The server sends a keep-alive line every second, so limit the number of lines to bound the wait.
         let lines = BufReader::new(stream).lines().take(200).map(|line| line.expect("a line"));
         lines.filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok())
     };

@@ -1,4 +1,5 @@
-//! Pages stay small beside a cluster that no test can start: its files are written here, as a leader of an earlier build has them.
+//! Tests that pages stay small on large clusters. A cluster that is too large to start is simulated by
+//! writing its control files, in the format of an older leader.
 
 use std::fs;
 use std::process::Command;
@@ -110,7 +111,7 @@ fn pages_are_small_with_100_000_jobs() {
     {
         assert!(curl(&[], path).is(200).body.len() < PAGE_BYTES_MAX, "{path}");
         let time = |_| {
-            // What it shows may be a second old: each is made anew.
+            // Wait for the console's one-second cache to expire, so that every request is measured uncached.
             thread::sleep(Duration::from_millis(1100));
             let took = expect(Command::new("curl").args([
                 "-so/dev/null",

@@ -1,4 +1,4 @@
-//! Pages as people use them.
+//! Tests that use the console's pages in a real browser.
 
 use std::process::Command;
 
@@ -21,7 +21,7 @@ fn jobs_are_handled_by_clicks_by_keys_and_without_scripts() {
 
     let hers = node.job("ann", NASTY, "echo '<script>alert(2)</script>'; until [ -e \"$KOS_MOUNT/mem/go\" ]; do sleep 0.1; done; echo went on; exec sleep 600");
     let his = node.job("bob", "giant", "#KOS --cpus=4000\ntrue");
-    // Nobody loads it anew.
+    // The page must update itself without a reload.
     browser.shows("cannot run:");
     browser.open(&format!("{ADDRESS}/jobs/{hers}"));
     browser.shows("log in with `kos login`");
@@ -40,7 +40,7 @@ fn jobs_are_handled_by_clicks_by_keys_and_without_scripts() {
     browser.shows("Suspend");
     browser.look("job");
 
-    // By keys alone from here on.
+    // The following steps use only the keyboard.
     browser.press("3");
     browser.until("location.pathname == '/jobs'");
     browser.press("j\n");
@@ -122,7 +122,7 @@ fn pages_fit_each_screen_and_tell_what_is_wrong() {
     browser.look("node-lost");
 
     node.kos("root", &["up"]);
-    // Up to the last byte.
+    // Fill the disk completely.
     run(Command::new("sh").args(["-c", "cat /dev/zero > state/filler"]).current_dir(node.dir.path()));
     browser.open(&format!("{ADDRESS}/storage"));
     browser.until("document.querySelector('.say.bad, .say.worse') && document.querySelector('.bar .look')");

@@ -1,4 +1,5 @@
-//! A headless Chromium, by its own protocol over two pipes. With `KOS_PICTURES=DIR` it leaves pictures there.
+//! Drives a headless Chromium through the DevTools protocol over two pipes. Set `KOS_PICTURES=DIR` to save
+//! screenshots in `DIR`.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Write};
@@ -19,9 +20,9 @@ pub(crate) struct Chromium {
     messages: Receiver<Value>,
     session: Value,
     count: u64,
-    /// What it asked, each agreed to.
+    /// The messages of the JavaScript dialogs that pages opened. Every dialog is accepted automatically.
     pub(crate) questions: VecDeque<String>,
-    /// Exceptions, and what the pages' own policy forbade.
+    /// JavaScript exceptions and Content Security Policy violations.
     pub(crate) faults: Vec<String>,
 }
 
@@ -102,7 +103,7 @@ impl Chromium {
         answer["result"].take()
     }
 
-    /// Null between two pages.
+    /// Evaluates a JavaScript expression. Returns null while the browser is navigating between pages.
     pub(crate) fn value(&mut self, script: &str) -> Value {
         self.try_call("Runtime.evaluate", json!({ "expression": script, "returnByValue": true }))["result"]["result"]["value"].take()
     }
@@ -132,7 +133,7 @@ impl Chromium {
         );
     }
 
-    /// With the mouse, on the link or button that says this.
+    /// Clicks the link or button whose label starts with the given text.
     pub(crate) fn click(&mut self, words: &str) {
         let it = format!(
             "[...document.querySelectorAll('a, button')].find(one => one.innerText.startsWith({}))",
@@ -150,7 +151,7 @@ impl Chromium {
         }
     }
 
-    /// A line's end is Enter.
+    /// Types the given keys. A newline stands for Enter.
     pub(crate) fn press(&mut self, keys: &str) {
         for key in keys.chars() {
             let (name, text, code) = if key == '\n' {
@@ -165,7 +166,7 @@ impl Chromium {
         }
     }
 
-    /// Nothing of the page is beside the screen. Then its picture.
+    /// Checks that the page does not overflow horizontally, and saves a screenshot if `KOS_PICTURES` is set.
     pub(crate) fn look(&mut self, name: &str) {
         self.until("document.documentElement.scrollWidth <= innerWidth");
         let Some(dir) = std::env::var_os("KOS_PICTURES") else { return };
@@ -185,7 +186,7 @@ impl Chromium {
 
 impl Drop for Chromium {
     fn drop(&mut self) {
-        // It ends with its pipe, and takes its other processes along.
+        // Closing the pipe makes Chromium exit together with its child processes.
         drop(self.child.stdin.take());
         while self.messages.recv_timeout(DEADLINE).is_ok() {}
         let _ = self.child.kill();

@@ -1,4 +1,4 @@
-//! Who sees and does what.
+//! Tests of authentication and permissions with logins and API tokens.
 
 use std::fs;
 use std::process::Command;
@@ -22,7 +22,7 @@ fn a_token_does_what_its_user_can_and_no_more() {
     wait_for("her groups", || by(&ann, &[], &output).body == "1001\n1001 2000\n");
 
     for path in [&job, &output, &format!("/jobs/{id}")] {
-        // Hers first: what is remembered for her is not for others.
+        // The owner reads first, to check that data cached for the owner is not served to other users.
         by(&ann, &[], path).is(200);
         by(&root, &[], path).is(200);
         by(&bob, &[], path).is(403);
@@ -117,7 +117,7 @@ fn keys_end_and_are_good_for_one_thing() {
     assert!(browse(&[], "/").is(200).says("Log in").head.contains("Max-Age=0"));
     by(&token, &[], "/api/status").is(200);
 
-    // Where others could have put a key, none counts.
+    // No key is valid while other users can write to the key directory.
     node.sh("ann", "chmod o+w home/1001/.kos-keys");
     by(&token, &[], "/api/status").is(401);
     node.sh("ann", "chmod o-w home/1001/.kos-keys");
@@ -135,7 +135,7 @@ fn keys_end_and_are_good_for_one_thing() {
 #[test]
 fn a_users_own_node_shows_nothing_without_his_login() {
     let node = Node::unstarted();
-    // In this test's mounts alone users may open the device.
+    // Let ordinary users open `/dev/fuse`, in this test's mount namespace only.
     let own = "mkdir dev; mount -t tmpfs none dev; mknod -m 666 dev/fuse c 10 229; mount --bind dev/fuse /dev/fuse; umount dev; chown ann .";
     expect(Command::new("sh").args(["-ec", own]).current_dir(node.dir.path()));
     assert!(node.kos("ann", &["up"]).contains("the console is at"));

@@ -1,4 +1,4 @@
-//! It starts and ends with its node, and is never in its way.
+//! Tests that the console starts and stops with its node, and never prevents the node from starting.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -60,14 +60,14 @@ fn a_node_starts_whatever_happens_to_its_console() {
             "{web}: {said}"
         );
     }
-    // As in a first build.
+    // Simulate a build that does not include `kos-serve` yet.
     let programs = node.programs();
     fs::remove_file(programs.join("kos-serve")).expect("removes");
     let (code, _, said) = run(node.command("root", programs.join("kos").to_str().expect("a path")).arg("up"));
     assert_eq!((code, &*said, node.processes().len()), (Some(0), "", 0));
     assert!(node.kos("root", &["up"]).contains("http://127.0.0.1:7671/"));
 
-    // Its node is taken away behind its back.
+    // The console must exit when its data directory disappears without `kos down`.
     fs::rename(node.path("state"), node.path("moved")).expect("renames");
     wait_for("its end", || node.processes().is_empty());
     fs::rename(node.path("moved"), node.path("state")).expect("renames");
@@ -123,7 +123,7 @@ fn other_machines_are_answered_by_tls() {
         run(node.command("root", "kos").args(["up", "--web", OUTSIDE])).2.contains("cannot use cert.pem")
     );
 
-    // By hand it shows what everybody may read without TLS, too, and takes no key so.
+    // A manually started console serves public data over plain HTTP, but accepts keys only over TLS.
     let mut by_hand = node.command("root", "kos").args(["serve", "--web", OUTSIDE]).spawn().expect("kos");
     wait_for("a page", || curl(&[], &plain).status == 200);
     by(&token, &[], &format!("{plain}api/status")).is(403).says("https://");

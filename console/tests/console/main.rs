@@ -1,4 +1,7 @@
-//! The console of a real node: by curl, in a browser and in a terminal. Each test has a network, mounts and users of its own.
+//! Integration tests of the console, using curl, a browser and a terminal.
+//!
+//! Each test has its own network namespace, mount namespace and user accounts. `node` provides that fixture
+//! and `chromium` drives the browser; the other modules contain the tests.
 
 mod api;
 mod bounds;

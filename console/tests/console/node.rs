@@ -1,4 +1,4 @@
-//! A node as `kos up` starts it, and those who use it.
+//! The test fixture: a node started with `kos up`, test users, and an HTTP client.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -10,23 +10,23 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Each test has this port for itself.
+/// The console's default URL. Tests do not compete for the port, because each has its own network namespace.
 pub(crate) const ADDRESS: &str = "http://127.0.0.1:7670";
-/// An address of the machine that is not its loopback.
+/// A local address outside the loopback range, so that requests appear to come from another machine.
 pub(crate) const OUTSIDE: &str = "10.77.0.1";
 const USERS: &str = "root:x:0:0::/:/bin/sh\nann:x:1001:1001::/:/bin/sh\nbob:x:1002:1002::/:/bin/sh\nnobody:x:65534:65534::/:/bin/sh\n";
 const GROUPS: &str = "root:x:0:\nann:x:1001:\nbob:x:1002:\nlab:x:2000:ann\n";
 
-/// Gives this thread, and all that it starts, a network that leads nowhere and mounts of its own.
+/// Moves this thread and its future child processes into private network and mount namespaces.
 pub(crate) fn isolate() {
     #[expect(unsafe_code, reason = "some flags would take descriptors from other threads")]
-    // SAFETY: the table of descriptors stays shared.
+    // SAFETY: the flags do not include `CLONE_FILES`, so all threads still share the descriptor table.
     unsafe { unshare_unsafe(UnshareFlags::NEWNET | UnshareFlags::NEWNS) }.expect("namespaces");
     let script = format!("mount --make-rprivate /; ip link set lo up; ip addr add {OUTSIDE}/32 dev lo");
     expect(Command::new("sh").args(["-ec", &script]));
 }
 
-/// Its exit code, what it printed, and what it complained of.
+/// Runs a command and returns its exit code, stdout and stderr.
 pub(crate) fn run(command: &mut Command) -> (Option<i32>, String, String) {
     let ended = command.stdin(Stdio::null()).output().unwrap_or_else(|e| panic!("{command:?}: {e}"));
     let [out, err] = [ended.stdout, ended.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
@@ -67,7 +67,7 @@ impl Node {
         self.dir.path().join(name)
     }
 
-    /// A program as a user types it, with a deadline.
+    /// Builds a command that runs `program` as `user`, with a timeout.
     pub(crate) fn command(&self, user: &str, program: &str) -> Command {
         let mut command = Command::new("timeout");
         command.args(["-k", "5", "200", "setpriv", "--init-groups", "--reuid", user, "--regid", user]);
@@ -84,7 +84,8 @@ impl Node {
         command
     }
 
-    /// Where others than root may start them.
+    /// Returns a directory from which non-root users can execute the kosfs binaries, creating it on first
+    /// use.
     pub(crate) fn programs(&self) -> PathBuf {
         let dir = self.path("bin");
         if fs::create_dir(&dir).is_ok() {
@@ -101,7 +102,7 @@ impl Node {
         expect(self.command(user, "kos").args(words))
     }
 
-    /// A line for the shell, in the mount.
+    /// Runs a shell command as `user` in the mount's root directory, and returns its stdout.
     pub(crate) fn sh(&self, user: &str, line: &str) -> String {
         expect(self.command(user, "sh").args(["-ec", &format!("cd kos; {line}")]))
     }
@@ -110,7 +111,7 @@ impl Node {
         self.kos(user, &["login", "--token", "test"]).trim_end().to_owned()
     }
 
-    /// Drops a script, and answers its job.
+    /// Submits a shell script as `user` and returns the job ID.
     pub(crate) fn job(&self, user: &str, name: &str, text: &str) -> u64 {
         let path = self.path(name);
         fs::write(&path, format!("#!/bin/sh\n{text}\n")).expect("writes");
@@ -126,7 +127,7 @@ impl Node {
         wait_for(&format!("job {id} {state}"), || self.state_of(id) == state);
     }
 
-    /// Those of its console.
+    /// Returns the process IDs of this node's console.
     pub(crate) fn processes(&self) -> Vec<u32> {
         let pids = fs::read_dir("/proc")
             .expect("/proc")
@@ -148,14 +149,14 @@ impl Drop for Node {
             eprintln!("{}", fs::read_to_string(self.path("state/log/console.log")).unwrap_or_default());
         }
         run(self.command("root", "kos").args(["down", "--wipe"]));
-        // A directory is not removed while a file of it is mounted.
+        // The temporary directory cannot be removed while its files are bind-mounted.
         run(Command::new("umount").args(["-l", "/etc/passwd", "/etc/group"]));
     }
 }
 
 #[derive(Debug)]
 pub(crate) struct Answer {
-    /// 0 where there is none.
+    /// The HTTP status, or 0 if there was no response.
     pub(crate) status: u16,
     pub(crate) head: String,
     pub(crate) body: String,
@@ -179,7 +180,7 @@ impl Answer {
     }
 }
 
-/// Asks for a path of the usual address, or for a whole address.
+/// Sends a request with curl. `address` is either a full URL or a path on the default console.
 pub(crate) fn curl(words: &[&str], address: &str) -> Answer {
     let address = if address.starts_with('/') { format!("{ADDRESS}{address}") } else { address.to_owned() };
     let mut command = Command::new("curl");
@@ -193,7 +194,7 @@ pub(crate) fn curl(words: &[&str], address: &str) -> Answer {
     Answer { status, head: head.to_owned(), body: body.to_owned() }
 }
 
-/// The same with a token.
+/// Sends a request with curl, authenticated with an API token.
 pub(crate) fn by(token: &str, words: &[&str], address: &str) -> Answer {
     curl(&[&["-H", &format!("Authorization: Bearer {token}")], words].concat(), address)
 }

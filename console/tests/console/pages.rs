@@ -1,4 +1,4 @@
-//! Pages of a real node with real jobs, as a plain HTTP client gets them.
+//! Tests that fetch the pages of a real node with a plain HTTP client.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,10 +12,10 @@ use serde_json::Value;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const PAGES: [&str; 5] = ["/", "/storage", "/jobs", "/nodes", "/sched"];
-/// What a page may have.
+/// The largest acceptable size of a page.
 const PAGE_BYTES_MAX: usize = 50_000;
 
-/// A node, and a console of it.
+/// A running node, and a `kos-serve` process that serves its mount.
 struct Console {
     node: Daemon,
     server: Child,
@@ -65,7 +65,7 @@ impl Console {
         self.ask(&format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", self.addr))
     }
 
-    /// A page that is there, and small.
+    /// Fetches a page, and asserts that the request succeeds and that the page is within the size limit.
     fn page(&self, path: &str) -> String {
         let Answer { status, body, .. } = self.get(path);
         assert_eq!(status, 200, "{path}: {body}");
@@ -79,7 +79,7 @@ impl Console {
         serde_json::from_str(&body).expect("json")
     }
 
-    /// Drops a job, and answers its number.
+    /// Submits a job file and returns the job ID.
     fn drop_job(&self, name: &str, text: &str) -> u64 {
         fs::write(self.node.mount().join("jobs").join(name), text).expect("drops");
         let job = fs::read_link(self.node.mount().join("jobs/by-name").join(name)).expect("it was refused");
@@ -189,11 +189,11 @@ fn only_this_machines_names_are_answered_and_nothing_is_changed() {
             && status.contains("CapPrm:\t0000000000000000\n")
     );
 
-    // Many jobs whose names need most room.
+    // Submit more than one page of jobs, with names that grow the most under HTML escaping.
     for n in 0..60 {
         console.drop_job(&format!("{n}{}", "<&".repeat(100)), "#!/bin/sh\n#KOS --cpus=4000\ntrue\n");
     }
-    // What was read a moment ago may be shown again.
+    // Poll, because the console may briefly serve a cached job list.
     wait_for("all jobs", || console.page("/jobs").contains("running, 60 queued"));
     let first = console.page("/jobs");
     let next =

@@ -1,4 +1,4 @@
-//! The rules and the board of examples/monitoring, in a Prometheus that scrapes a node.
+//! Tests the alert rules and dashboard in `examples/monitoring` with a real Prometheus that scrapes a node.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -10,7 +10,7 @@ use crate::node::{Node, curl, expect};
 
 const API: &str = "http://127.0.0.1:9090/api/v1";
 
-/// What it answers, once it does.
+/// Calls the Prometheus API and returns the response's `data` field, or null if Prometheus is not up yet.
 fn ask(path: &str, query: &str) -> Value {
     let said = curl(&["--get", "--data-urlencode", &format!("query={query}")], &format!("{API}/{path}"));
     serde_json::from_str::<Value>(&said.body).map(|said| said["data"].clone()).unwrap_or_default()

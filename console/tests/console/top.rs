@@ -1,4 +1,4 @@
-//! `kos top` in a terminal of tmux.
+//! Tests `kos top` in a tmux terminal.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ impl Terminal<'_> {
         self.tmux(&["send-keys"].into_iter().chain(keys.split(' ')).collect::<Vec<_>>());
     }
 
-    /// Answers the screen that has these words.
+    /// Waits until the screen contains the given text, and returns the screen's contents.
     #[track_caller]
     fn shows(&self, words: &str) -> String {
         let began = Instant::now();
