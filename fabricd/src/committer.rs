@@ -1,5 +1,8 @@
-//! Applies commands one group at a time: each is decided by kos-core, written to the tables, and in force before the next.
-//! What the node and its background work share is here.
+//! The committer, through which every metadata change passes, and the state that the server shares with its
+//! background threads.
+//!
+//! Commands are applied one group at a time. `kos_core` computes a group's changes, and they are written to
+//! the metadata store before the next group starts.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -34,64 +37,65 @@ use crate::sync::change_counter::ChangeCounter;
 use crate::sync::taken_along::Turns;
 use crate::sync::timed_lock::TimedLock;
 
-/// What the node and its background work share.
+/// The state shared by the metadata server's request handlers and its background threads.
 pub(crate) struct NodeState {
     pub(crate) db: Arc<Db>,
     pub(crate) stripes: Stripes,
     pub(crate) counters: Arc<Counters>,
-    /// Rung when jobs change.
+    /// Incremented whenever a job changes, to wake waiting threads.
     pub(crate) jobs_changed: Arc<ChangeCounter>,
-    /// Jobs that changed since the runner looked.
+    /// The jobs that have changed since the job runner last checked.
     pub(crate) changed: Changed,
-    /// The same since the lists of jobs were brought up to date.
+    /// The jobs that have changed since the index for job listings was last updated.
     pub(crate) changed_for_lists: Changed,
     pub(crate) schedule: Mutex<Schedule>,
     pub(crate) events: Arc<Events>,
-    /// Held by whoever collects garbage or drops old versions.
+    /// Held during garbage collection and while old snapshot versions are pruned.
     pub(crate) collecting: TimedLock,
     pub(crate) reservations: Reservations,
     pub(crate) policies: PolicyCache,
     pub(crate) staged: StagedBytes,
     pub(crate) snapshots: Snapshots,
-    /// Copies of sealed files.
+    /// The cache of sealed files in this process's memory tier.
     pub(crate) copies: SealedCopies,
-    /// The same on other nodes.
+    /// Tracks which other nodes cache which sealed files.
     pub(crate) near: Near,
-    /// Of those who apply commands.
+    /// The group-commit queue, which applies the commands of concurrent callers together.
     pub(crate) committer: Turns<Proposal, Result<Reply>>,
     pub(crate) sync: GroupSync,
     pub(crate) ids: Ids,
-    /// Of this start: no other has the same.
+    /// A number that is unique to this start of the metadata server.
     pub(crate) term: u64,
-    /// How often disks were silent of whose stripes all is known since; the highest number while one is.
+    /// The number of disk stalls whose effect on the stripes has been fully checked, or `u64::MAX` while a
+    /// disk is stalled.
     pub(crate) silences_known: AtomicU64,
-    /// Old versions may be held by no snapshot.
+    /// Set when there may be old versions that no snapshot needs any more.
     pub(crate) prune: AtomicBool,
-    /// Files without a name of which a part is gone.
+    /// Unlinked files whose deletion is incomplete and must be continued.
     pub(crate) partly_deleted: Mutex<Vec<Ino>>,
-    /// When the rebuild began that is under way, and the stripes that it has been at.
+    /// The start time of the rebuild in progress, and the number of stripes that it has processed.
     pub(crate) rebuilding: Mutex<Option<(Instant, u64)>>,
-    /// Somebody asked for a pass of compaction.
+    /// Set to request a compaction pass.
     pub(crate) compact: AtomicBool,
-    /// Somebody asked for a pass of scrub.
+    /// Set to request a scrub pass.
     pub(crate) scrub: AtomicBool,
-    /// Somebody asked for a backup of the metadata.
+    /// Set to request a metadata backup.
     pub(crate) backup: AtomicBool,
-    /// What is known of the metadata.
+    /// The health of the metadata store.
     pub(crate) metadata: Arc<Watched>,
 }
 
-/// A change on its way into the tables.
+/// An operation that is waiting to be committed to the metadata store.
 pub(crate) struct Proposal {
     origin: Origin,
     op: Op,
-    /// What of the shards' index is written with it.
+    /// Changes to the shard index that are written atomically with the operation.
     index: IndexChanges,
-    /// Where the stripes are that it brings.
+    /// The placement of each new stripe that the operation refers to.
     placed: Vec<(StripeId, Placement)>,
 }
 
-/// The clock of commands.
+/// Returns the wall-clock time with which commands are stamped.
 pub(crate) fn now() -> Time {
     match SystemTime::now().duration_since(UNIX_EPOCH) {
         Ok(since) => Time { secs: since.as_secs().cast_signed(), nanos: since.subsec_nanos() },
@@ -101,18 +105,18 @@ pub(crate) fn now() -> Time {
 }
 
 impl NodeState {
-    /// Apply one command and put it in force.
+    /// Commits one operation on behalf of the server itself.
     pub(crate) fn propose(&self, op: Op) -> Result<Reply> {
         self.propose_with(Origin::default(), op, Vec::new())
     }
 
-    /// The same, with changes of the shards' index in the same batch.
+    /// Commits one operation, and writes the shard index changes `index` in the same batch.
     pub(crate) fn propose_with(&self, origin: Origin, op: Op, index: IndexChanges) -> Result<Reply> {
         self.apply(vec![Proposal { origin, op, index, placed: Vec::new() }]).pop().unwrap_or_else(no_answer)
     }
 
-    /// Apply commands in order, with those of others who wait, and answer them once other machines know of them that are to go on
-    /// when this one is gone.
+    /// Applies `group` in order, together with the commands of other waiting callers. Returns the replies
+    /// only after the changes are replicated, so that they survive a failover.
     fn apply(&self, group: Vec<Proposal>) -> Vec<Result<Reply>> {
         let count = group.len();
         let settle = |replies: Vec<Result<Reply>>| match self.db.await_far() {
@@ -123,9 +127,11 @@ impl NodeState {
         done.unwrap_or_else(|e| vec![Err(e); count])
     }
 
-    /// Put what commands changed in force with one write: that costs as much as applying one of them.
+    /// Applies `group` to the local metadata store with a single write, because a write costs about as much
+    /// as applying a command.
     fn apply_here(&self, group: Vec<Proposal>) -> Vec<Result<Reply>> {
-        // Nothing is decided by tables that a change that was given up may still alter.
+        // Refuse commands while a timed-out write is outstanding, because that write could still change the
+        // data that they read.
         if let Err(e) = self.db.check() {
             return vec![Err(e); group.len()];
         }
@@ -133,10 +139,11 @@ impl NodeState {
         let mut tables = Overlay::new(&*self.db);
         let mut index = Vec::new();
         let run = |Proposal { origin, op, index: own, placed }| {
-            // Read under the lock: later commits never have earlier times but for a clock set back.
+            // The clock is read under the commit lock, so timestamps follow commit order unless the clock is
+            // set back.
             let command = Command { now: now(), origin, op, placed };
             let reply = kos_core::apply(&tables, &command).map(|applied| {
-                // None when it is the answer to a command that was applied before.
+                // A retried command that was already applied returns its stored reply and has no changes.
                 let changed = !applied.changes.is_empty();
                 tables.absorb(applied.changes);
                 index.extend(own);
@@ -150,7 +157,7 @@ impl NodeState {
         let written =
             if changes.is_empty() { Ok(()) } else { self.db.write_by(by, db::join(changes, index)) };
         if written.is_err() {
-            // What failed may be there or not.
+            // The failed write may or may not have taken effect, so invalidate the caches.
             self.policies.forget();
             self.changed.all();
             self.changed_for_lists.all();
@@ -170,7 +177,8 @@ impl NodeState {
         ran.into_iter().map(end).collect()
     }
 
-    /// Which nodes have how many bytes of a sealed file in memory, this one first.
+    /// Returns the nodes that cache the sealed file `ino` in memory, each with its cached bytes. This
+    /// process's own cache comes first.
     pub(crate) fn holders(&self, ino: Ino) -> Vec<(NodeId, u64)> {
         let is_first = !self.stripes.tiers().nodes.is_beside();
         let own = (is_first && self.copies.has(ino)).then(|| read::inode(&*self.db, ino).ok()).flatten();
@@ -178,12 +186,14 @@ impl NodeState {
         own.into_iter().chain(self.near.holders(ino)).collect()
     }
 
-    /// Nobody asks again for what the mount of this node asked.
+    /// Deletes the replies stored for the embedded mount's retries, once that mount can no longer repeat
+    /// those requests.
     pub(crate) fn forget_answers(&self) -> Result<()> {
         self.propose(Op::ForgetSession { session: SessionId::default() }).map(drop)
     }
 
-    /// What follows from a command, before the next one.
+    /// Updates caches and wakes background work after a command has been written, before the next group is
+    /// applied.
     fn in_force(&self, op: &Op, reply: &Reply) {
         let touches = op.touches();
         self.policies.applied(touches.policies, reply);
@@ -199,7 +209,7 @@ impl NodeState {
                 lock(&self.partly_deleted).push(*ino);
             }
         }
-        // Each job was looked at by the old ones.
+        // All jobs were evaluated under the old quotas, so they must be evaluated again.
         if touches.jobs == JobChange::Quotas {
             self.share_memory();
             self.changed.all();
@@ -209,7 +219,8 @@ impl NodeState {
         }
     }
 
-    /// A command is in force that nobody waited for any more, whichever it was.
+    /// Handles a write that completed after its caller had timed out. Its commands are unknown, so policies,
+    /// memory shares and jobs are all refreshed.
     pub(crate) fn in_force_late(&self) {
         self.policies.forget();
         self.share_memory();
@@ -219,7 +230,7 @@ impl NodeState {
         self.jobs_changed.increase();
     }
 
-    /// Bound the shares of memory as the table says now.
+    /// Applies the memory-tier share limits that are currently stored in the metadata.
     pub(crate) fn share_memory(&self) {
         let tiers = self.stripes.tiers();
         match tiers.ram_usage().and_then(|(_, total)| kos_core::shares(&*self.db, total)) {
@@ -237,13 +248,15 @@ impl NodeState {
     pub(crate) fn open_batch(&self) -> Result<u64> {
         fault::at(fault::BATCH).map_err(|e| Error::io("open batch", &e))?;
         let batch = self.propose(Op::OpenBatch)?.into_batch()?;
-        // Others may have shards of these numbers, or read them: a power cut must not have them given out again.
+        // Sync the reservation before using its stripe IDs. Other nodes may store or read shards under these
+        // IDs, so a power cut must not cause them to be reused.
         self.sync()?;
         Ok(batch)
     }
 
     pub(crate) fn write_stripe(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {
-        // While the metadata takes no change, each try would leave its stripe.
+        // Fail early if the metadata store is not writable. Otherwise every retry would leave an uncommitted
+        // stripe behind.
         self.db.take_changes_again()?;
         let id = self.ids.next(|| self.open_batch())?;
         match self.stripes.write(id, policy, data) {
@@ -256,14 +269,14 @@ impl NodeState {
         Ok(self.stripes.protect(id, data, || self.ids.next(|| self.open_batch())))
     }
 
-    /// Number a stripe that a mount codes itself, and say which node is to have each shard.
+    /// Allocates an ID for a stripe that a mount encodes itself, and chooses the node for each shard.
     pub(crate) fn assign_stripe(&self, policy: Policy) -> Result<(StripeId, Vec<NodeId>)> {
         self.db.take_changes_again()?;
         let id = self.ids.next(|| self.open_batch())?;
         Ok((id, self.stripes.assign(id, policy)?))
     }
 
-    /// Free memory of a share, or without one of the whole tier, by what can move to disk.
+    /// Frees `bytes` of the memory tier by evicting data of `share`, or any data if it is `Share::NONE`.
     pub(crate) fn make_room(&self, share: Share, bytes: u64) -> Result<()> {
         eviction::make_room(&self.stripes, &self.copies, self, share, bytes)
     }
@@ -277,7 +290,7 @@ impl NodeState {
         self.commit_all(origin, vec![op]).pop().unwrap_or_else(no_answer)
     }
 
-    /// Apply changes together, each with the stripes it brings.
+    /// Commits `ops` as one group, after making each operation's new stripes durable.
     pub(crate) fn commit_all(&self, origin: Origin, ops: Vec<Op>) -> Vec<Result<Reply>> {
         let mut group = Vec::with_capacity(ops.len());
         let take = |op: Op| {
@@ -298,11 +311,12 @@ impl NodeState {
         durable.into_iter().map(end).collect()
     }
 
-    /// While the metadata takes no more, the few bytes of a commit go into a stripe at once.
+    /// Moves a commit's inline data into a stripe if the metadata store has no room for more staged writes.
+    /// Small files stay inline.
     fn place(&self, mut op: Op) -> Result<Op> {
         let Op::Commit { ino, stripes, extents, inline, size_min, .. } = &mut op else { return Ok(op) };
         let len = inline.iter().map(|(_, bytes)| bytes.len()).sum::<usize>();
-        // What is too long is refused.
+        // Oversized inline data is left as it is, because applying the command rejects it.
         if !(1..=INLINE_COMMIT_MAX).contains(&len) || self.staged.takes_more() {
             return Ok(op);
         }
@@ -325,9 +339,9 @@ impl NodeState {
         Ok(op)
     }
 
-    /// Take the stripes that a command brings, as durable as their class says.
+    /// Makes the new stripes of `op` as durable as their class requires, before the metadata refers to them.
     fn make_durable(&self, origin: Origin, op: &Op) -> Result<DurableStripes> {
-        // Applied before: its stripes are durable already.
+        // This is a retry of a command that was already applied, so its stripes are already durable.
         if origin.seq > 0 && Tables::get(&*self.db, &keys::answer(origin.session, origin.seq))?.is_some() {
             return Ok(DurableStripes::default());
         }
@@ -342,12 +356,12 @@ impl NodeState {
         Ok(durable)
     }
 
-    /// The command that brought them was answered.
+    /// Marks a command's new stripes as committed if it succeeded, or discards them if it was rejected.
     fn committed(&self, durable: &DurableStripes, reply: &Result<Reply>) {
         match reply {
             Ok(_) => self.stripes.committed(durable),
-            // The tables may hold it or not, and a restart may show it: then its bytes must be
-            // there. What they do not hold, the next start gives back.
+            // The command may have been written despite the error, and could reappear after a restart, so
+            // keep its stripes. The next start frees them if they are unreferenced.
             Err(e) if matches!(e.kind(), Kind::Io | Kind::NoSpace) => {}
             Err(_) => self.stripes.discard(durable),
         }
@@ -368,7 +382,7 @@ impl Log for NodeState {
     }
 }
 
-/// Every command has an answer.
+/// The error for a command without a reply, which should never occur.
 fn no_answer() -> Result<Reply> {
     Err(Error::new(Kind::Io, "a metadata change received no response"))
 }

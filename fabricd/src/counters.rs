@@ -1,27 +1,27 @@
-//! What a node counts from its start on.
+//! The counters that a node exports as metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Events since the start.
+/// Counts of storage events since the node started.
 #[derive(Debug, Default)]
 pub struct Counters {
     /// Stripes written.
     pub stripes_written: AtomicU64,
     /// User bytes written in stripes.
     pub bytes_written: AtomicU64,
-    /// Of these, what mounts on other machines coded and sent to the nodes themselves.
+    /// The part of `bytes_written` that remote mounts encoded and sent directly to the nodes.
     pub bytes_by_mounts: AtomicU64,
-    /// User bytes that compression left out before coding.
+    /// User bytes saved by compression, measured before erasure coding.
     pub bytes_saved: AtomicU64,
     /// User bytes read from stripes.
     pub bytes_read: AtomicU64,
-    /// Dead stripes whose bytes were freed.
+    /// Unreferenced stripes whose space was freed.
     pub stripes_freed: AtomicU64,
     /// Shards found missing or damaged.
     pub shards_bad: AtomicU64,
-    /// Shards written again.
+    /// Shards that were reconstructed and rewritten.
     pub shards_repaired: AtomicU64,
-    /// Reads that failed for want of shards.
+    /// Reads that failed because too few shards of the stripe were available.
     pub stripes_lost: AtomicU64,
     /// Shards moved to spread a stripe evenly.
     pub shards_moved: AtomicU64,
@@ -29,31 +29,31 @@ pub struct Counters {
     pub rebuild_bytes: AtomicU64,
     /// Shards that scrub has read.
     pub scrub_shards: AtomicU64,
-    /// Bytes of them that were intact.
+    /// Bytes of shards that scrub found intact.
     pub scrub_bytes: AtomicU64,
     /// Shards that scrub found damaged or missing.
     pub scrub_bad: AtomicU64,
     /// Passes of scrub over all shards.
     pub scrub_passes: AtomicU64,
-    /// Extents that compaction has joined or written anew.
+    /// Extents that compaction has merged or rewritten.
     pub compact_extents: AtomicU64,
-    /// Bytes that it has read and written.
+    /// Bytes that compaction has read and written.
     pub compact_bytes: AtomicU64,
-    /// Tries that a change of the file came before.
+    /// Compaction attempts abandoned because the file changed concurrently.
     pub compact_lost: AtomicU64,
-    /// Tries that failed because bytes are lost, or pinned to memory that is full.
+    /// Compaction attempts that failed because the data is lost, or is pinned to a full memory tier.
     pub compact_failed: AtomicU64,
-    /// Passes over all extents.
+    /// Compaction passes over all extents.
     pub compact_passes: AtomicU64,
     /// Bytes of shards moved from memory to disk to make room.
     pub spilled_bytes: AtomicU64,
     /// Bytes of shards moved back to memory.
     pub recalled_bytes: AtomicU64,
-    /// Copies made of sealed files, to be read in place.
+    /// Cached copies of sealed files that were created.
     pub copies_made: AtomicU64,
-    /// Tries to put a stripe right that failed.
+    /// Failed attempts to rebuild a stripe.
     pub rebuilds_failed: AtomicU64,
-    /// Places whose disks stopped answering.
+    /// The number of times that a shard directory's disk stalled.
     pub place_silences: AtomicU64,
 }
 

@@ -1,4 +1,7 @@
-//! A copy is made anew from the files of another one, beside what is there.
+//! The file operations of a resync, which replaces a replica with a RocksDB checkpoint of another replica.
+//!
+//! The checkpoint is downloaded next to the existing replica, and is renamed into place only when it is
+//! complete.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -10,7 +13,7 @@ use kos_types::{Error, NodeId, Result, gone};
 
 use crate::messages::DATA_BYTES;
 
-/// Those that are being made, and those that were replaced.
+/// Directory names for the replica that is being downloaded (`NEW`) and the replica that it replaces (`OLD`).
 const NEW: &str = "meta.new";
 const OLD: &str = "meta.old";
 /// Checkpoints that other machines download, one subdirectory for each machine: several may resync at once.
@@ -28,12 +31,14 @@ fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Where the tables are. What an earlier process left unfinished is gone, or in its place.
+/// Returns the path of the replica's database in `dir`, after completing or discarding a resync that a crash
+/// interrupted.
 pub(crate) fn tables(dir: &Path) -> Result<PathBuf> {
     let tables = dir.join(TABLES);
     let settle = || {
         fs::create_dir_all(dir)?;
-        // The new ones were whole when the old ones made way.
+        // The crash came between the two renames of the swap. The swap starts only after the download is
+        // complete, so finishing it is safe.
         if !tables.exists() && dir.join(OLD).exists() && dir.join(NEW).exists() {
             fs::rename(dir.join(NEW), &tables)?;
             sync(dir)?;
@@ -49,7 +54,8 @@ pub(crate) fn downloaded(dir: &Path) -> PathBuf {
     dir.join(NEW)
 }
 
-/// Tables of no known history make way for others. They stay until those are whole.
+/// Renames a database that has no replication history to `OLD`, so that an empty replica can take its place.
+/// The old database is retained until the new replica has data.
 pub(crate) fn set_aside(dir: &Path) -> Result<()> {
     let set_aside = || {
         clear(&dir.join(OLD))?;
@@ -59,7 +65,7 @@ pub(crate) fn set_aside(dir: &Path) -> Result<()> {
     set_aside().map_err(|e| failed(&e))
 }
 
-/// What those were that others have taken the place of.
+/// Deletes the previous database (`OLD`), which a newer replica has replaced.
 pub(crate) fn forget_old(dir: &Path) -> Result<()> {
     clear(&dir.join(OLD)).map_err(|e| failed(&e))
 }
@@ -68,14 +74,15 @@ fn checkpoint(dir: &Path, receiver: NodeId) -> PathBuf {
     dir.join(GIVEN).join(receiver.name())
 }
 
-/// Make room for files that others ask for.
+/// Deletes any earlier checkpoint made for `receiver`, and returns the path at which to create a new
+/// checkpoint.
 pub(crate) fn make_room_to_give(dir: &Path, receiver: NodeId) -> Result<PathBuf> {
     let given = checkpoint(dir, receiver);
     clear(&given).and_then(|()| fs::create_dir_all(dir.join(GIVEN))).map_err(|e| failed(&e))?;
     Ok(given)
 }
 
-/// The names and lengths of those files.
+/// Lists the names and sizes of the files in the checkpoint made for `receiver`.
 pub(crate) fn given(dir: &Path, receiver: NodeId) -> Result<Vec<(String, u64)>> {
     let list = || {
         let files = fs::read_dir(checkpoint(dir, receiver))?.map(|entry| {
@@ -87,7 +94,7 @@ pub(crate) fn given(dir: &Path, receiver: NodeId) -> Result<Vec<(String, u64)>> 
     list().map_err(|e| failed(&e))
 }
 
-/// Other machines say which.
+/// Rejects a file name that could lead out of its directory. The names come from other machines.
 fn is_name(name: &str) -> io::Result<&str> {
     if name.contains('/') || name.starts_with('.') {
         return Err(io::Error::new(ErrorKind::InvalidInput, "invalid name of a metadata file"));
@@ -95,7 +102,7 @@ fn is_name(name: &str) -> io::Result<&str> {
     Ok(name)
 }
 
-/// A part of one, from this byte on.
+/// Reads up to `DATA_BYTES` at offset `at` from a file of the checkpoint made for `receiver`.
 pub(crate) fn piece(dir: &Path, receiver: NodeId, name: &str, at: u64) -> Result<Vec<u8>> {
     let read = || {
         let file = File::open(checkpoint(dir, receiver).join(is_name(name)?))?;
@@ -106,7 +113,8 @@ pub(crate) fn piece(dir: &Path, receiver: NodeId, name: &str, at: u64) -> Result
     read().map_err(|e: io::Error| failed(&e))
 }
 
-/// Write files beside the tables, and sync them; `fetch` gets a part of one.
+/// Downloads `files` into the directory `NEW`, syncs them, and returns that directory. `fetch` returns the
+/// chunk of a file that starts at the given offset.
 pub(crate) fn write(
     dir: &Path,
     files: &[(String, u64)],
@@ -131,7 +139,8 @@ pub(crate) fn write(
     Ok(new)
 }
 
-/// Have the new ones take the place of the old ones, which nobody has open. With a `reason`, the old ones are set aside.
+/// Replaces the current database, which must be closed, with the downloaded replica. If a `reason` is given,
+/// the old database is set aside for rescue; otherwise it is deleted.
 pub(crate) fn exchange(dir: &Path, reason: Option<&str>) -> Result<()> {
     let exchange = || {
         if dir.join(TABLES).exists() {

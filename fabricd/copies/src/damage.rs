@@ -16,10 +16,11 @@ use crate::member::{Inner, Member};
 pub(crate) const MARK: &str = "KOSFS-RESYNC";
 /// The time between two scrubs.
 const PERIOD: Duration = Duration::from_hours(6);
-/// A scrub reads this many records, then pauses.
+/// The number of records that a scrub reads between two pauses.
 const RECORDS: usize = 4096;
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long a damaged leader waits for another replica to catch up. A replica that needs a full resync never does.
+/// How long a leader with a damaged replica waits for another replica to catch up. The wait is bounded
+/// because a replica that needs a full resync cannot get it from a damaged source.
 const CATCH_UP: Duration = Duration::from_secs(60);
 const IDLE: Duration = Duration::from_secs(1);
 

@@ -1,4 +1,5 @@
-//! What a machine does with its copy: it opens that, and changes it as whoever leads asks.
+//! The follower side of replication: opens the local replica, and handles requests from the leader and other
+//! peers.
 
 use std::fs;
 use std::path::Path;
@@ -17,9 +18,11 @@ use crate::messages::{Answer, Envelope, Message, unpack};
 use crate::summary::Report;
 use crate::{Lineage, SyncedNote, Tables, anew, offline, set_aside};
 
-/// Says since which start of the machine the copy has all that it should: a power cut may take what was in memory.
+/// The file that holds the ID of the boot in which the replica was last known to be up to date. If the boot
+/// ID has changed, a power cut may have lost changes that were only in memory.
 const SURE: &str = "sure-since";
-/// In its place where everything was on disk at the end.
+/// Written instead of the boot ID at a clean shutdown. All changes are then on disk, so a reboot loses
+/// nothing.
 const ENDED: &[u8] = b"ended\n";
 
 fn boot() -> Result<Vec<u8>> {
@@ -31,7 +34,8 @@ fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
 }
 
 impl Inner {
-    /// See what the tables have.
+    /// Loads the replica's history at startup, and determines whether the replica is up to date. A database
+    /// without a history is adopted if `begins` is set, and is otherwise replaced by an empty replica.
     pub(crate) fn open_copy(&self, raft: &Raft, begins: bool) -> Result<()> {
         let tables = self.tables()?;
         let since = fs::read(self.dir.join(SURE)).unwrap_or_default();
@@ -50,7 +54,8 @@ impl Inner {
         } else if history.last().number > 0 {
             anew::forget_old(&self.dir)?;
         }
-        // An empty replica is up to date, unless the record says that it was in sync: then it was lost.
+        // An empty replica has lost nothing, unless the cluster state lists it as in sync, in which case its
+        // data has disappeared.
         let was_in_sync = raft.record().is_some_and(|record| record.in_sync.contains(&self.own));
         let is_sure = if history.last().number == 0 { !was_in_sync } else { since == boot || since == ENDED };
         if !is_sure {
@@ -66,7 +71,8 @@ impl Inner {
         Ok(())
     }
 
-    /// End with nothing left to replay.
+    /// Flushes the database so that the next start has no log to replay. If the replica is up to date, also
+    /// records the clean shutdown.
     pub(crate) fn close(&self) -> Result<()> {
         let _nothing_changes = lock(&self.changing);
         self.tables()?.end()?;
@@ -85,7 +91,8 @@ impl Inner {
         let answer = match message {
             Message::Raft(message) => Answer::Raft(self.raft().hear(&message)?),
             Message::Ask { term, request } => {
-                // A leader that has not begun sends the highest number.
+                // `settled` is the last change that the leader may have acknowledged. A leader that is not
+                // serving yet sends `u64::MAX`, so its requests never update `followed_at`.
                 let settled = if let Request::Add { settled, .. } = request { settled } else { u64::MAX };
                 let acted = self.act(term, request, data, from)?;
                 if acted.is_ok_and(|has| has.last.number >= settled && has.last.term == term) {
@@ -131,17 +138,18 @@ impl Inner {
         Ok((answer, Vec::new()))
     }
 
-    /// Describes this replica to a machine that starts or recovers.
+    /// Builds a summary of this replica for a peer that is starting or running `kos recover`.
     pub(crate) fn summary(&self) -> Result<(Answer, Vec<u8>)> {
         let record = self.record().ok_or_else(|| {
             Error::new(Kind::NotFound, "this machine has not received the cluster state yet")
         })?;
         let (tables, last) = (self.tables()?, lock(&self.state).copy.has().last);
-        // A damaged replica must still be described.
+        // A damaged replica must still produce a summary, even if its lineage is unreadable.
         let lineage = tables
             .lineage()
             .or_else(|e| if tables.is_damaged() { Ok(Lineage::default()) } else { Err(e) })?;
-        // Listed last: an exchange sets the old replica aside before it reports the new one.
+        // List the set-aside replicas last. A resync sets the old replica aside before it publishes the new
+        // one, so this order cannot miss both.
         let items = set_aside::list(&self.dir).map_err(|e| Error::io("list set-aside data", &e))?;
         let report = Report {
             lineage,
@@ -159,12 +167,14 @@ impl Inner {
         Ok((Answer::Summary(report), site))
     }
 
-    /// The log does not reach back to what follows this change.
+    /// Records that the write-ahead log no longer contains the change that follows `after`. A replica that
+    /// ends at `after` therefore needs a resync.
     pub(crate) fn cut_log(&self, after: u64) {
         lock(&self.state).copy.cut_log(after + 2);
     }
 
-    /// Do what a leader asks of the copy; one that is made anew is taken from `source`.
+    /// Executes a request from the leader of `term` on the local replica. A resync downloads from `source`.
+    /// Returns the replica's new status, or `Replaced` if a later term has started.
     pub(crate) fn act(
         &self,
         term: u64,
@@ -202,12 +212,12 @@ impl Inner {
         }
     }
 
-    /// Write the files of another copy beside the own one; answers what that has.
+    /// Downloads the replica of `source` next to the local replica, and returns the download's history.
     fn fetch(&self, source: NodeId) -> Result<History> {
         offline::download(&self.dir, &self.options, |message| self.ask(source, message, &[], LET_GO))
     }
 
-    /// Have those take the place of the own ones.
+    /// Closes the local replica and replaces it with the downloaded replica, whose history is `new`.
     fn exchange(&self, new: &History) -> Result<()> {
         let last = lock(&self.state).copy.has().last;
         let (_, lineage) = Tables::last_change_in(&anew::downloaded(&self.dir), &self.options)?;
@@ -216,7 +226,8 @@ impl Inner {
         let old = self.tables.write().unwrap_or_else(PoisonError::into_inner).take();
         let until = Instant::now() + LET_GO;
         let mut old = old.ok_or_else(|| Error::new(Kind::Busy, "metadata: the replica is being resynced"))?;
-        // Whoever led here lets go of them soon.
+        // If this machine was the leader, its metadata server may still hold the database. Wait for it to
+        // drop its references.
         loop {
             match Arc::try_unwrap(old) {
                 Ok(tables) => {
@@ -235,7 +246,7 @@ impl Inner {
             thread::sleep(PAUSE);
         }
         let exchanged = anew::exchange(&self.dir, reason);
-        // Where that failed the old ones are there still, or the new ones.
+        // Reopen even if the swap failed, because either the old or the new database is then still complete.
         let tables = Tables::open(&anew::tables(&self.dir)?, &self.options)?;
         *self.tables.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(tables));
         exchanged

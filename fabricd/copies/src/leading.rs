@@ -1,4 +1,5 @@
-//! What a machine does from its election on: it changes its copy, and does what `kos_core`'s leader says.
+//! The leader side of replication: writes changes to the local replica, feeds events to the `Leader` state
+//! machine of `kos_core`, and carries out the resulting effects.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,7 +23,8 @@ use crate::member::{Inner, LET_GO, PAUSE, Role, State};
 /// How long a new leader serves before it considers a transfer of its leadership, in microseconds.
 const STABLE: u64 = 5_000_000;
 
-/// What a machine does while it leads: refused once its term is over, also when it leads again.
+/// A handle for writing and replicating metadata as the leader of one term. Writes and waits fail once that
+/// term has ended, even if this machine is elected again later.
 pub struct Lead(pub(crate) Arc<Inner>, pub(crate) u64);
 
 impl fmt::Debug for Lead {
@@ -32,29 +34,30 @@ impl fmt::Debug for Lead {
 }
 
 impl Lead {
-    /// The tables.
+    /// Returns the local replica's database.
     ///
     /// # Errors
-    /// `Busy` while they are made anew.
+    /// `Busy` while a resync replaces the database.
     pub fn tables(&self) -> Result<Arc<Tables>> {
         self.0.tables()
     }
 
-    /// Which machines have what.
+    /// Returns the cluster state, or `None` if this machine has not received it yet.
     #[must_use]
     pub fn record(&self) -> Option<Arc<Record>> {
         self.0.record()
     }
 
-    /// Whether the others could elect one of them now.
+    /// Whether the other machines could elect a new leader if this machine failed now.
     #[must_use]
     pub fn may_be_lost(&self) -> bool {
         self.record()
             .is_some_and(|record| record.may_lose_leader() && record.copies == self.0.raft().voters())
     }
 
-    /// Proposes that a machine gives up its replica and its vote, or may have them again. Does not wait for the commit, so the
-    /// caller repeats the call; it does nothing if the Raft state already agrees.
+    /// Proposes to mark `node` as drained, which takes away its replica and its vote, or as a regular member
+    /// again. Does not wait for the commit, so the caller must repeat the call. Does nothing if the cluster
+    /// state already agrees.
     pub fn set_drained(&self, node: NodeId, is_drained: bool) {
         use kos_core::cluster::State::{Drained, Member};
         let (from, state) = if is_drained { (Member, Drained) } else { (Drained, Member) };
@@ -68,7 +71,7 @@ impl Lead {
     /// Transfers the leadership to another machine whose replica is in sync. Does nothing if there is none.
     pub fn resign(&self) {
         let in_sync = self.record().map(|record| record.in_sync.clone()).unwrap_or_default();
-        // The next in order, so that the leadership reaches every machine if others resign too.
+        // Choose the next node ID in cyclic order, so that repeated resignations try every machine.
         let mut others = in_sync.range(self.0.own..).chain(&in_sync).filter(|node| **node != self.0.own);
         let mut state = lock(&self.0.state);
         if let Some(&next) = others.next().filter(|_| state.leader_of(self.1).is_some()) {
@@ -84,24 +87,28 @@ impl Lead {
         self.record().is_none_or(has_replica) || self.0.raft().is_voter(node)
     }
 
-    /// Change the tables: `write` does so with this very batch.
+    /// Writes `batch` to the local replica and starts replicating it. `write` performs the local write, and
+    /// must write exactly the batch that it is given.
     ///
     /// # Errors
-    /// `Io` where another machine leads; that of `write`.
+    /// `Io` if this machine is no longer the leader, or the error of `write`.
     pub fn write(&self, batch: WriteBatch, write: impl FnOnce(WriteBatch) -> Result<()>) -> Result<()> {
         self.0.write(self.1, batch, write)
     }
 
-    /// Wait until all that the tables show may be shown: other machines go on with it when this one is gone. With `on_disk` also
-    /// when all are.
+    /// Waits until all in-sync replicas have every change written so far, so that results shown to a client
+    /// survive a failover. With `on_disk`, waits until the replicas have synced the changes, which then also
+    /// survive a power cut on all machines.
     ///
     /// # Errors
-    /// `Io` where another machine leads, or may: nobody is to be shown it. `TimedOut`.
+    /// `Io` if this machine may no longer be the leader, or `TimedOut`. The caller must then not show its
+    /// results to the client.
     pub fn settle(&self, on_disk: bool, limit: Duration) -> Result<()> {
         self.0.settle(self.1, if on_disk { Awaited::Synced } else { Awaited::Replicated }, None, limit)
     }
 
-    /// [`Self::settle`] in memory, for an answer to a client's request.
+    /// Like [`Self::settle`] without `on_disk`, before replying to a client. The client's `clock` reveals
+    /// whether the leader's own clock was paused.
     ///
     /// # Errors
     /// As [`Self::settle`].
@@ -109,7 +116,8 @@ impl Lead {
         self.0.settle(self.1, Awaited::Replicated, clock, limit)
     }
 
-    /// Waits until it is certain that this machine still led when a client sent a message. Does not wait for any change.
+    /// Waits for proof that this machine was still the leader when a client sent the message stamped with
+    /// `clock`. Does not wait for replication.
     ///
     /// # Errors
     /// As [`Self::settle`].
@@ -117,8 +125,11 @@ impl Lead {
         self.0.settle(self.1, Awaited::Leadership, Some(clock), limit)
     }
 
-    /// For how long this machine can answer at once what all others have, too. A damaged replica answers nothing while another
-    /// one can take over: the client repeats its request to the next leader, and never sees the read error.
+    /// Returns the time left on the leader's lease, during which already replicated data can be served
+    /// without contacting other machines.
+    ///
+    /// Returns zero if the local replica is damaged and another replica can take over. Clients then retry
+    /// with the next leader, and never see the read error.
     #[must_use]
     pub fn answers_for(&self) -> Duration {
         if self.0.awaits_intact_replica() {
@@ -129,18 +140,18 @@ impl Lead {
     }
 }
 
-/// What an answer waits for, in addition to a valid leader lease.
+/// The condition that must hold, in addition to a valid leader lease, before a reply is sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Awaited {
     Leadership,
-    /// All replicas in sync have the changes so far.
+    /// All in-sync replicas have received the changes written so far.
     Replicated,
-    /// They have them on disk.
+    /// All in-sync replicas have synced the changes written so far to disk.
     Synced,
 }
 
 impl State {
-    /// That of a term, which may be over.
+    /// Returns the leader state machine if this machine is still the leader of `term`.
     fn leader_of(&mut self, term: u64) -> Option<&mut Leader> {
         self.leader.as_mut().filter(|leader| leader.term() == term)
     }
@@ -151,7 +162,7 @@ fn replaced() -> Error {
 }
 
 impl Inner {
-    /// Tell the leader here, if there is one, and do what it says.
+    /// Feeds `event` to the leader state machine and carries out its effects. Does nothing on a follower.
     pub(crate) fn lead(&self, event: Event) {
         self.lead_in(&mut lock(&self.state), event);
     }
@@ -169,7 +180,7 @@ impl Inner {
                 Effect::Fetch(node, after) => self.lines.send(node, Job::Fetch { term, after }),
                 Effect::Answer(id) => {
                     if let Some(wait) = state.waits.remove(&id) {
-                        // It may have given up.
+                        // The send fails harmlessly if the waiting thread has timed out.
                         _ = wait.send(());
                     }
                 }
@@ -189,10 +200,12 @@ impl Inner {
         }
     }
 
-    /// The first change of a term says what was before it.
+    /// Starts serving as the leader: writes the term's first change, which stores the history of earlier
+    /// terms, and announces the new role.
     pub(crate) fn take_lead(&self, term: u64, terms: u64, is_lossy: bool) {
         let history = lock(&self.state).copy.history().clone();
-        // A term that began on a lost replica would look newer than every intact replica, and replace it.
+        // Refuse to lead with a replica that has lost its data. The new term would make the empty replica
+        // look newest, and it would overwrite the intact replicas.
         if history.last().number == 0 && !lock(&self.state).copy.has().is_sure {
             let why = "this machine's replica is empty, and no machine with a replica answers; start those machines, or run `kos recover`";
             return self.tell(Role::Failed(why.to_owned()));
@@ -208,7 +221,8 @@ impl Inner {
             Ok(()) => self.tell(Role::Leads { term, terms, is_lossy }),
             Err(e) => {
                 kos_types::log!("kos-copies: cannot start a term as the leader: {e}");
-                // A machine that was only deposed keeps its replica in sync. Otherwise another machine must take over.
+                // If this machine is still the leader, it steps down so that another can take over. If the
+                // write failed only because it was deposed, it stays an in-sync follower.
                 let mut state = lock(&self.state);
                 if state.leader_of(term).is_some() {
                     state.copy.end();
@@ -217,11 +231,14 @@ impl Inner {
         }
     }
 
-    /// Wait until this machine takes changes, or leads no more: it may be about to hand over.
+    /// Takes the write lock and reserves `count` sequence numbers. Waits while the leader accepts no changes,
+    /// as during a leadership transfer, and fails if the term ends. Returns the lock, the replication request
+    /// and the previous sequence number.
     fn begin_change(&self, term: u64, count: u64) -> Result<(MutexGuard<'_, ()>, Request, u64)> {
         let until = Instant::now() + LET_GO;
         loop {
-            // Who makes the copy anew for the next leader has that lock, and waits for those who still use the old one.
+            // Check the term before taking `changing`. A resync for the next leader holds that lock while it
+            // waits for users of the old database, such as this thread.
             lock(&self.state).leader_of(term).ok_or_else(replaced)?;
             let one = lock(&self.changing);
             {
@@ -259,7 +276,8 @@ impl Inner {
         let mut state = lock(&self.state);
         if written.is_ok() && last == after + count {
             tables.keep(after, bytes);
-            // Another one may lead by now; then it finds this change here.
+            // The change is recorded even if a later term has started meanwhile, so that the new leader
+            // learns that this replica has it.
             _ = state.copy.next(term, &request, Some(Task::Write));
             let has = state.copy.has();
             self.lead_in(&mut state, Event::Has(self.own, Line::Changes, has));
@@ -269,7 +287,8 @@ impl Inner {
             self.lead_in(&mut state, Event::Silent(self.own, Line::Changes));
             return written;
         }
-        // Nobody knows what the copy has.
+        // The sequence number is unexpected, so the replica's contents are unknown. Withdraw from
+        // replication.
         state.copy.end();
         self.lead_in(&mut state, Event::Tick);
         drop(state);
@@ -288,7 +307,8 @@ impl Inner {
             state.last_wait += 1;
             let (id, on_disk) = (state.last_wait, awaited == Awaited::Synced);
             let shows = if awaited == Awaited::Leadership { 0 } else { state.copy.has().last.number };
-            // The leader's own work, and clients of release 0.1.0, have no other clock to compare with.
+            // Internal callers and clients of release 0.1.0 supply no client clock, so the leader uses its
+            // own.
             let (machine, sent) = clock.map_or_else(|| (0, now()), |clock| (clock.client, clock.sent));
             state.waits.insert(id, tell);
             self.lead_in(&mut state, Event::Ask(Ask { id, shows, on_disk, machine, sent }));
@@ -329,7 +349,7 @@ impl Inner {
 
     fn depose(&self, state: &mut State) {
         state.elected = None;
-        // Who waits is told so by that.
+        // Dropping the senders wakes the waiting threads with an error.
         state.waits.clear();
         if state.leader.take().is_some() {
             state.rebooted.clear();
@@ -337,7 +357,8 @@ impl Inner {
         }
     }
 
-    /// An entry is in force.
+    /// Handles a new cluster state: starts or ends this machine's leadership if the committed `entry` names a
+    /// leader, and passes the replica sets to the leader state machine.
     fn learn(&self, entry: Option<Entry>, record: &Record) {
         let mut state = lock(&self.state);
         let is_own =
@@ -356,7 +377,8 @@ impl Inner {
         let (copies, in_sync) = (record.copies.clone(), record.in_sync.clone());
         self.lead_in(&mut state, Event::Record { copies, in_sync, is_decided });
         drop(state);
-        // Where the cluster has just begun nobody knew the term before.
+        // In a newly bootstrapped cluster, the election can come before the first cluster state, which is
+        // needed to compute the term. Handle that election now.
         if entry.is_none()
             && let Some(raft) = self.raft().elected()
         {
@@ -364,7 +386,8 @@ impl Inner {
         }
     }
 
-    /// A leader looks after who has copies, and who votes.
+    /// The leader's periodic membership check: updates the sets of replicas and voters, considers a
+    /// leadership transfer, and polls the machines' versions.
     pub(crate) fn look_after(&self) {
         let Some(record) = self.record() else { return };
         let (term, since) = {
@@ -390,7 +413,8 @@ impl Inner {
             if let Err(e) = self.look_for_better(&all, &silent_for(missed)) {
                 kos_types::log!("kos-copies: {e}");
             }
-            // The method of a transfer depends on the voters, so they must not be about to change.
+            // How leadership is transferred depends on the set of voters, so transfer only if no membership
+            // change is pending.
             let is_settled = copies == record.copies && voters == current;
             let can_lead =
                 |node: &NodeId| self.lines.keeps(*node) && (current.len() == 1 || current.contains(node));

@@ -1,8 +1,17 @@
-//! Copies of the metadata on several machines. One of them leads, and changes its own; the others add the same changes, and any of
-//! them can go on when it is gone. What is to be done `kos_core::cluster` decides: here it is done, on disks and over a network.
+//! Replicates the RocksDB metadata between machines, so that a follower can take over when the leader fails.
 //!
-//! A change has the number that RocksDB gives it, as each copy is changed in the same steps. Copies made anew are files of another
-//! one.
+//! The leader writes each batch to its own replica and sends it directly to the followers; Raft only elects
+//! the leader and replicates the small cluster state. `kos_core::cluster` makes the decisions, and this crate
+//! performs the disk and network I/O.
+//!
+//! All replicas write the same batches in the same order, so a term and a RocksDB sequence number identify a
+//! change everywhere. A change is acknowledged only when every in-sync replica has it. A replica that has
+//! diverged or is too far behind is resynced from a checkpoint of another replica.
+//!
+//! - `Member` is the running replica of one machine, and `Tables` is its database.
+//! - `Lead` writes changes and awaits their replication while the machine is the leader.
+//! - `Offline`, `Summary` and `Lineage` detect and resolve rollbacks and divergence.
+//! - `set_aside` retains replaced data that may be the only copy of some files.
 
 mod anew;
 mod damage;
@@ -36,11 +45,12 @@ pub use synced::SyncedNote;
 pub use tables::Tables;
 pub use upgrade::PendingUpgrade;
 
-/// The way to other machines. Calls come from many threads, and may wait.
+/// The transport for replication messages. It is called from many threads, and may block.
 pub trait Network: Send + Sync + 'static {
-    /// Have a machine's [`Member`] [`hear`](Member::hear) a message and what comes with it; answers what that does.
+    /// Delivers `message` and its payload `data` to `Member::hear` on `node`. Returns the response and its
+    /// payload.
     ///
     /// # Errors
-    /// `TimedOut` where it does not answer within this time.
+    /// `TimedOut` if the machine does not respond within `limit`.
     fn ask(&self, node: NodeId, message: &[u8], data: &[u8], limit: Duration) -> Result<(Vec<u8>, Vec<u8>)>;
 }

@@ -1,8 +1,10 @@
-//! Tells changes that were never acknowledged from changes that a rolled-back leader lacks.
+//! Distinguishes changes that were never acknowledged, which can be dropped, from acknowledged changes that a
+//! rolled-back leader lacks.
 //!
-//! A leader that was following its predecessor moments ago has every acknowledged change. Any other leader may have been restored
-//! from a disk image, so it starts a new *lineage* with the first change of its term. If a replica has changes that the cluster
-//! lacks, they are certain to be unacknowledged only if both are of the same lineage.
+//! A leader that was following its predecessor moments ago has every acknowledged change. Any other leader
+//! may have been restored from a disk image, so it starts a new *lineage* with the first change of its term.
+//! If a replica has changes that the cluster lacks, the changes are certain to be unacknowledged only if the
+//! replica and the cluster have the same lineage.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -13,22 +15,26 @@ use serde::{Deserialize, Serialize};
 use crate::Lead;
 use crate::messages::{Answer, Message};
 
-/// The key of the lineage in the tables. Release 0.1.0 replicates it and does not read it.
+/// The database key under which the lineage is stored. Release 0.1.0 replicates this key but does not read
+/// it.
 pub(crate) const KEY: &[u8] = b"u";
 /// The reason for which a replica of another lineage is set aside.
 pub(crate) const ABANDONED: &str = "a metadata replica with changes that the cluster does not have";
-/// A new leader continues the lineage if it followed a leader this many microseconds ago. This is longer than a failover, and
-/// too short for other machines to continue without it, stop, and be restored from disk images.
+/// A new leader continues the lineage if it was a follower at most this many microseconds ago. The period is
+/// longer than a failover, but too short for the other machines to have continued, stopped and been restored
+/// from disk images.
 const FOLLOWED_WITHIN: u64 = 30_000_000;
-/// The time that a running machine has to describe its replica.
+/// The timeout for requesting a peer's replica summary.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
-/// Identifies the latest term whose leader could not prove that it had every acknowledged change. The default stands for none.
+/// Identifies the latest term whose leader could not prove that it had every acknowledged change. The default
+/// value means that there has been no such term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Lineage {
-    /// That term.
+    /// The term that started the lineage.
     pub term: u64,
-    /// The time of its start in nanoseconds. A rolled-back cluster can use a term twice.
+    /// The start time in nanoseconds since 1970. It distinguishes lineages when a rolled-back cluster uses
+    /// the same term twice.
     pub id: u64,
 }
 
@@ -49,7 +55,8 @@ impl Lineage {
         Self { term: field(0), id: field(8) }
     }
 
-    /// Whether a replica of lineage `other` that ends at `last` has changes from another leader of the term that began this lineage.
+    /// Detects a term number that was used twice: true if a replica of a different lineage (`other`) has its
+    /// `last` change in the term that started this lineage.
     #[must_use]
     pub fn reuses_term_of(self, last: At, other: Self) -> bool {
         self != Self::default() && self != other && self.term == last.term
@@ -58,7 +65,8 @@ impl Lineage {
 
 /// Whether the replica that ends at `old` may hold acknowledged changes that the history `new` lacks.
 pub(crate) fn was_abandoned((old, old_lineage): (At, Lineage), (new, lineage): (&History, Lineage)) -> bool {
-    // Release 0.1.0 starts no lineage. A much shorter history shows that such a leader lost its own replica.
+    // Leaders of release 0.1.0 do not record lineages. If such a leader has lost its replica, the only sign
+    // is a much shorter history.
     let is_unproven = old_lineage != lineage || new.last().number < old.number / 2;
     old.number > 0 && (!new.has(old) && is_unproven || lineage.reuses_term_of(old, old_lineage))
 }
@@ -66,11 +74,12 @@ pub(crate) fn was_abandoned((old, old_lineage): (At, Lineage), (new, lineage): (
 /// Whether any machine holds acknowledged changes that the leader lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Divergence {
-    /// Every machine has answered, and none does.
+    /// Every member has responded, and none holds acknowledged changes that the leader lacks.
     None,
     /// A machine has not answered.
     Unknown,
-    /// A machine may hold such changes, in its replica or in one that it has set aside.
+    /// A machine may hold acknowledged changes that the leader lacks, in its current replica or in a
+    /// set-aside replica.
     Found,
 }
 
@@ -90,7 +99,8 @@ impl Lead {
             };
             match answer {
                 Ok((Answer::Summary(report), _)) => {
-                    // Read after the answer, so that it includes all that the machine has received.
+                    // Read the leader's history after the response, so that it includes every change that the
+                    // peer has received from this leader.
                     let history = lock(&inner.state).copy.history().clone();
                     let is_abandoned = was_abandoned((report.last, report.lineage), (&history, lineage));
                     if is_abandoned || report.has_abandoned { Divergence::Found } else { Divergence::None }
@@ -100,7 +110,7 @@ impl Lead {
                 _ => Divergence::Unknown,
             }
         };
-        // Other machines have no replica, and may be switched off for good.
+        // Only full members are asked. Other machines have no replica, and may be permanently switched off.
         let members = record.there().filter(|(_, machine)| machine.state == State::Member);
         Ok(members.map(|(node, _)| judge(node)).max().unwrap_or(Divergence::None))
     }

@@ -1,5 +1,5 @@
-//! The ways to other copies: to each there is one for changes and one for syncs, which take longer. Each has a thread, and one
-//! question at a time.
+//! The leader's request queues. Each replica has one queue for changes and another for syncs, so that a slow
+//! sync does not delay changes. Each queue has its own thread, which sends one request at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -13,13 +13,13 @@ use kos_types::{Error, Kind, NodeId, Result, lock};
 use crate::member::{Inner, unexpected};
 use crate::messages::{Answer, Message};
 
-/// For a copy to add changes, and to sync them.
+/// The timeouts for a replica to append changes, and to sync them to disk.
 const CHANGES_LIMIT: Duration = Duration::from_secs(5);
 const SYNC_LIMIT: Duration = Duration::from_secs(30);
-/// For one to be made anew.
+/// The timeout for a full resync of a replica.
 const ANEW_LIMIT: Duration = Duration::from_secs(3600);
 
-/// What is to be asked.
+/// A unit of work in a replica's queue.
 #[derive(Debug)]
 pub(crate) enum Job {
     Ask {
@@ -30,7 +30,7 @@ pub(crate) enum Job {
         term: u64,
         after: At,
     },
-    /// Of this machine: it leads from now on.
+    /// Start serving as the leader of `term`. Only queued for the local machine.
     Begin {
         term: u64,
         terms: u64,
@@ -50,16 +50,16 @@ impl Job {
 
 pub(crate) struct Lines {
     inner: Weak<Inner>,
-    /// By the machine, and whether it is that for syncs.
+    /// The queues, keyed by the machine and by whether the queue is for syncs.
     all: Mutex<BTreeMap<(NodeId, bool), Sender<Job>>>,
     kept: Mutex<BTreeMap<NodeId, Kept>>,
 }
 
-/// What a machine was told to keep.
+/// The cluster files (keys and member list) that were last delivered to a machine.
 #[derive(Default)]
 struct Kept {
     bytes: Arc<Vec<u8>>,
-    /// It is being told: nothing more waits for it.
+    /// True while a delivery is queued or in progress, so that no second delivery is queued.
     is_asked: bool,
 }
 
@@ -68,7 +68,7 @@ impl Lines {
         Self { inner, all: Mutex::default(), kept: Mutex::default() }
     }
 
-    /// Whose they are.
+    /// Returns the replica that owns these queues.
     pub(crate) fn inner(&self) -> Weak<Inner> {
         self.inner.clone()
     }
@@ -84,11 +84,12 @@ impl Lines {
             }
             tell
         });
-        // Its thread lives as long as this, or could not be made: then the copy is silent.
+        // The send fails only if the queue's thread could not be started. The replica then appears
+        // unreachable.
         _ = line.send(job);
     }
 
-    /// Have these machines keep something, where they do not have it yet.
+    /// Queues the cluster files `bytes` for each of `nodes` that does not have this version yet.
     pub(crate) fn keep(&self, bytes: &[u8], nodes: &BTreeSet<NodeId>) {
         let lack: Vec<NodeId> = {
             let mut kept = lock(&self.kept);
@@ -104,18 +105,19 @@ impl Lines {
         lack.into_iter().for_each(|node| self.send(node, Job::Keep(Arc::clone(&bytes))));
     }
 
-    /// Whether these machines have what they were told last to keep.
+    /// Whether all `nodes` have acknowledged exactly this version of the cluster files.
     pub(crate) fn have_kept(&self, bytes: &[u8], nodes: &BTreeSet<NodeId>) -> bool {
         let kept = lock(&self.kept);
         nodes.iter().all(|node| kept.get(node).is_some_and(|kept| !kept.is_asked && *kept.bytes == bytes))
     }
 
-    /// Whether this machine keeps anything that it was told to.
+    /// Whether the last completed delivery of the cluster files to `node` succeeded.
     pub(crate) fn keeps(&self, node: NodeId) -> bool {
         lock(&self.kept).get(&node).is_some_and(|kept| !kept.bytes.is_empty())
     }
 
-    /// It keeps them, or has yet to be told again.
+    /// Records the result of sending the cluster files to `node`. `None` means that the delivery failed and
+    /// must be repeated.
     fn was_told(&self, node: NodeId, bytes: Option<Arc<Vec<u8>>>) {
         let mut kept = lock(&self.kept);
         let kept = kept.entry(node).or_default();
@@ -123,7 +125,7 @@ impl Lines {
         kept.bytes = bytes.unwrap_or_default();
     }
 
-    /// Ask nobody any more.
+    /// Closes all queues. Each thread exits when its queue is empty.
     pub(crate) fn end(&self) {
         lock(&self.all).clear();
     }
@@ -132,7 +134,8 @@ impl Lines {
 fn run(inner: &Weak<Inner>, node: NodeId, jobs: &Receiver<Job>) {
     for job in jobs {
         let Some(inner) = inner.upgrade() else { return };
-        // One that does not answer, or has no copy yet, is told of elsewhere.
+        // Peers that are unreachable or have no replica yet are reported elsewhere, so those errors are not
+        // logged.
         if let Err(e) = inner.go(node, job)
             && !matches!(e.kind(), Kind::TimedOut | Kind::Busy | Kind::Unsupported)
         {
@@ -142,7 +145,7 @@ fn run(inner: &Weak<Inner>, node: NodeId, jobs: &Receiver<Job>) {
 }
 
 impl Inner {
-    /// Ask, and tell the leader of the answer.
+    /// Executes `job` for `node`, and reports the result to the leader state machine.
     fn go(&self, node: NodeId, job: Job) -> Result<()> {
         let line = job.line();
         let silent = |_: &Error| self.lead(Event::Silent(node, line));
@@ -176,7 +179,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Bring another copy further; none where it hears somebody else.
+    /// Sends `request` and the changes that it names to a follower, and returns the follower's status.
+    /// Returns `None` if the follower has a newer leader, or if the local log no longer has the changes.
     fn bring(&self, node: NodeId, term: u64, mut request: Request) -> Result<Option<kos_core::cluster::Has>> {
         let (mut data, mut limit) = (Vec::new(), CHANGES_LIMIT);
         match &mut request {

@@ -1,4 +1,5 @@
-//! One machine with a copy: what it has, and its part in the record.
+//! The running replica of one machine: its database, its Raft node, and the thread that handles Raft events
+//! and timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,23 +22,26 @@ use crate::lines::Lines;
 use crate::messages::{Answer, Envelope, Message, decode, encode};
 use crate::{Network, Tables, anew};
 
-/// Between two looks at the clock.
+/// The interval between timer ticks of the replication thread.
 const TICK: Duration = Duration::from_micros(HEARTBEAT);
-/// For a process that lets go of the tables.
+/// The timeout for waits around a change of leader or a resync, such as for other threads to release the
+/// database.
 pub(crate) const LET_GO: Duration = Duration::from_secs(10);
 pub(crate) const PAUSE: Duration = Duration::from_millis(10);
 
-/// What a machine begins with.
+/// The settings with which a replica starts.
 pub struct Config {
-    /// Its number.
+    /// This machine's node ID.
     pub own: NodeId,
-    /// Where its copy is, and what belongs to that.
+    /// The directory that holds the replica's database, the Raft state and related files.
     pub dir: PathBuf,
-    /// How RocksDB opens the tables. It is to keep its log for a while.
+    /// The RocksDB options. They must retain the write-ahead log for a while, because lagging replicas catch
+    /// up from it.
     pub options: Options,
-    /// The way to other machines.
+    /// The transport to the other machines.
     pub network: Arc<dyn Network>,
-    /// The cluster begins with the tables that are there, which may be from before there was a history.
+    /// True if this machine bootstraps the cluster. Its existing database then becomes the first replica,
+    /// even if it has no replication history.
     pub begins: bool,
 }
 
@@ -47,21 +51,21 @@ impl fmt::Debug for Config {
     }
 }
 
-/// What this machine is, each time that it changes.
+/// This machine's role in replication. Each change is sent on the channel that `Member::start` returns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Role {
-    /// Programs may come: it leads, and its copy has everything.
+    /// This machine is the leader and its replica has caught up, so it can serve clients.
     Leads {
-        /// Of [`Member::lead`].
+        /// The term to pass to [`Member::lead`].
         term: u64,
-        /// Terms since that of the last change.
+        /// The number of terms that have passed since the term of the replica's last change.
         terms: u64,
-        /// What was not synced may be gone.
+        /// True if acknowledged changes that were not synced to disk may have been lost.
         is_lossy: bool,
     },
-    /// Another machine does, or will.
+    /// Another machine is the leader, or is about to be elected.
     Follows,
-    /// This process can take no part any more; another one may.
+    /// Replication has failed for the given reason, and cannot continue until the process restarts.
     Failed(String),
 }
 
@@ -73,10 +77,11 @@ pub(crate) struct State {
     pub(crate) leads_since: u64,
     /// When this replica last had everything that another leader had acknowledged.
     pub(crate) followed_at: Option<u64>,
-    /// Those who wait for an answer.
+    /// Channels that wake the threads waiting for replication, keyed by wait ID.
     pub(crate) waits: BTreeMap<u64, SyncSender<()>>,
     pub(crate) last_wait: u64,
-    /// Machines whose copies were not sure, since this one led last.
+    /// Machines whose replicas may have lost unsynced changes in a reboot. Cleared when this machine's
+    /// leadership ends.
     pub(crate) rebooted: BTreeSet<NodeId>,
 }
 
@@ -87,19 +92,19 @@ pub(crate) struct Inner {
     pub(crate) network: Arc<dyn Network>,
     raft: OnceLock<Raft>,
     pub(crate) tables: RwLock<Option<Arc<Tables>>>,
-    /// Held by whoever changes the tables, and taken before the state.
+    /// Serializes writes to the database. Must be locked before `state`.
     pub(crate) changing: Mutex<()>,
     pub(crate) state: Mutex<State>,
     pub(crate) lines: Lines,
-    /// Somebody looks for a machine that is to lead in its place.
+    /// True while a thread searches for a better-connected machine to take over the leadership.
     pub(crate) looks: AtomicBool,
-    /// The previous search found no such machine, although some machine was silent.
+    /// True if a machine was unreachable, but the previous search found no better-connected leader.
     pub(crate) found_no_better: AtomicBool,
     pub(crate) versions: Mutex<crate::upgrade::Versions>,
     roles: Mutex<Sender<Role>>,
 }
 
-/// One of the machines; it takes part until this is dropped.
+/// This machine's metadata replica. It takes part in replication and elections until it is dropped.
 pub struct Member(Arc<Inner>);
 
 impl fmt::Debug for Member {
@@ -125,10 +130,11 @@ pub(crate) fn unexpected(answer: &Answer) -> Error {
 }
 
 impl Member {
-    /// Go on with what is there. Tables from before there was a history are of use only where they begin one: see [`Self::begin`].
+    /// Opens the replica and its Raft state, and starts replication. Also returns a channel of role changes.
+    /// A database without a replication history is used only if `Config::begins` is set.
     ///
     /// # Errors
-    /// `Io`; `Unsupported` for the record of a later version.
+    /// `Io`, or `Unsupported` if the cluster state was written by a later version.
     pub fn start(config: Config) -> Result<(Self, Receiver<Role>)> {
         let Config { own, dir, options, network, begins } = config;
         let tables = Tables::open(&anew::tables(&dir)?, &options)?;
@@ -171,47 +177,50 @@ impl Member {
         Ok((Self(inner), told))
     }
 
-    /// Begin a cluster with this record and with the tables that are here.
+    /// Bootstraps a new cluster with the given initial state and this machine's database.
     ///
     /// # Errors
-    /// `Exists` where there is one already; `Io`.
+    /// `Exists` if this machine already belongs to a cluster, or `Io`.
     pub fn begin(&self, record: &Record) -> Result<()> {
         self.0.raft().begin(record)
     }
 
-    /// What all machines agree on, as far as this one knows.
+    /// Returns the latest cluster state that this machine has applied, if any.
     #[must_use]
     pub fn record(&self) -> Option<Arc<Record>> {
         self.0.raft().record()
     }
 
-    /// Who elects the leader now: more than half of these have to be there.
+    /// Returns the current Raft voters. Electing a leader requires a majority of them.
     #[must_use]
     pub fn voters(&self) -> BTreeSet<NodeId> {
         self.0.raft().voters()
     }
 
-    /// Have the record changed; answers the number of a machine that it lets in.
+    /// Proposes a change to the cluster state and waits for the commit. If the entry admits a machine,
+    /// returns that machine's node ID.
     ///
     /// # Errors
-    /// Why it changes nothing; `TimedOut`: it may be changed, or not.
+    /// The reason why the entry was rejected, or `TimedOut`, in which case the entry may still be committed.
     pub fn propose(&self, entry: &Entry, limit: Duration) -> Result<Option<NodeId>> {
         self.0.raft().propose(entry, limit)
     }
 
-    /// Do what another machine asks by its [`Network`].
+    /// Handles a message that a peer sent through its [`Network`]. Returns the encoded response and its
+    /// payload.
     ///
     /// # Errors
-    /// `NotPermitted` for one of another cluster; `Io`: that it answers with.
+    /// `NotPermitted` if the sender belongs to another cluster, or `Io`. The caller returns the error to the
+    /// sender.
     pub fn hear(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)> {
         let (answer, data) = self.0.hear(decode(message)?, data)?;
         Ok((encode(&answer)?, data))
     }
 
-    /// The tables, for whoever leads.
+    /// Returns the local replica's database.
     ///
     /// # Errors
-    /// `Busy` while they are made anew.
+    /// `Busy` while a resync replaces the database.
     pub fn tables(&self) -> Result<Arc<Tables>> {
         self.0.tables()
     }
@@ -222,24 +231,25 @@ impl Member {
         self.0.needs_resync()
     }
 
-    /// The tables to be changed, in a term in which this machine [leads](Role::Leads).
+    /// Returns the handle for writing metadata in `term`, which [`Role::Leads`] has announced.
     #[must_use]
     pub fn lead(&self, term: u64) -> Lead {
         Lead(Arc::clone(&self.0), term)
     }
 
-    /// Whether a machine is known to have been started anew, or to have lost power, since this one led last.
+    /// Whether `node` is known to have rebooted or lost power since this machine's previous leadership ended.
     #[must_use]
     pub fn has_rebooted(&self, node: NodeId) -> bool {
         lock(&self.0.state).rebooted.contains(&node)
     }
 
-    /// What a leader needs beside the tables: those with copies keep it. Who has it already is not told again.
+    /// Sends the cluster files (keys and member list), which any future leader needs, to the replicas that
+    /// lack this version. Does not wait.
     pub fn keep(&self, bytes: &[u8]) {
         self.0.lines.keep(bytes, &self.record().map(|record| record.copies.clone()).unwrap_or_default());
     }
 
-    /// The same, and wait until those in sync have it.
+    /// Sends the cluster files to the replicas, and waits up to `limit` until all in-sync replicas have them.
     pub fn keep_now(&self, bytes: &[u8], limit: Duration) {
         let until = Instant::now() + limit;
         let mut others = self.record().map(|record| record.in_sync.clone()).unwrap_or_default();
@@ -250,13 +260,13 @@ impl Member {
         }
     }
 
-    /// Whether another machine has been told that by this one: without it a copy cannot lead.
+    /// Whether this machine has delivered the cluster files to `node`. A machine cannot lead without them.
     #[must_use]
     pub fn is_kept_by(&self, node: NodeId) -> bool {
         self.0.lines.keeps(node)
     }
 
-    /// What a leader needs beside the tables, as the last one said it.
+    /// Reads the cluster files (keys and member list) that a leader last sent to this machine.
     ///
     /// # Errors
     /// `Io`.
@@ -264,7 +274,8 @@ impl Member {
         fs::read(self.0.dir.join(SITE)).map_err(|e| Error::io("read the cluster's keys and member list", &e))
     }
 
-    /// This process is about to end: have others go on without it, and one of them lead.
+    /// Prepares for shutdown: leaves the in-sync set and, on the leader, transfers the leadership. Waits up
+    /// to `limit` until the cluster no longer depends on this machine.
     pub fn part(&self, limit: Duration) {
         let until = Instant::now() + limit;
         lock(&self.0.state).copy.end();
@@ -272,7 +283,8 @@ impl Member {
             let leads = lock(&self.0.state).leader.is_some();
             let waits = |record: Arc<Record>| {
                 let is_last = record.in_sync.len() < 2;
-                // The one that is left is to vote alone.
+                // If only one other replica remains, wait until this machine has lost its vote, so that the
+                // other has a quorum alone.
                 let votes = || !record.in_sync.contains(&self.0.own) && self.voters().contains(&self.0.own);
                 is_last && votes() || !is_last && (leads || record.in_sync.contains(&self.0.own))
             };
@@ -283,7 +295,7 @@ impl Member {
         }
     }
 
-    /// End with nothing left to replay.
+    /// Flushes and closes the replica, so that the next start has no log to replay.
     ///
     /// # Errors
     /// `Io`.
@@ -294,14 +306,14 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // Whoever leads is to hear no more of it.
+        // Close the request queues, so that their threads exit and stop reporting to the leader.
         self.0.lines.end();
     }
 }
 
-/// Hear what happens to the record, and look at the clock.
+/// The replication thread: handles Raft events and timer ticks until the replica is dropped.
 fn run(inner: &Weak<Inner>, news: &Receiver<News>) {
-    // This thread extends the leader's lease.
+    // This thread renews the leader's lease, so it must not be starved on a busy machine.
     kos_types::raise_thread_priority();
     let (mut ticked, mut is_odd) = (Instant::now(), false);
     loop {
@@ -341,11 +353,11 @@ impl Inner {
     }
 
     pub(crate) fn tell(&self, role: Role) {
-        // Nobody listens when the process ends.
+        // The receiver may already be gone during shutdown.
         _ = lock(&self.roles).send(role);
     }
 
-    /// Ask another machine.
+    /// Sends a message and its payload to `node`, and waits up to `limit` for the response.
     pub(crate) fn ask(
         &self,
         node: NodeId,

@@ -1,4 +1,5 @@
-//! What machines with copies say to each other. Later versions only add to the end of an enum.
+//! The replication protocol's messages. Variants are encoded by position, so new ones must be added at the
+//! end of an enum.
 
 use kos_core::cluster::{At, Has, Request};
 use kos_types::{Error, Kind, NodeId, Result};
@@ -7,13 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::summary::Report;
 
-/// Bytes that come with one message, but for a change that is longer.
+/// The maximum payload of one message. Only a single change that is larger may exceed it.
 pub(crate) const DATA_BYTES: usize = 1 << 20;
 
-/// Before each message.
+/// A message together with the identity of its sender.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Envelope {
-    /// Of the cluster's record; zero from a machine that has none yet.
+    /// The sender's cluster ID, or zero if the sender has no cluster state yet.
     pub(crate) cluster: u64,
     pub(crate) from: NodeId,
     pub(crate) message: Message,
@@ -22,27 +23,28 @@ pub(crate) struct Envelope {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
     Raft(Vec<u8>),
-    /// The leader of this term wants that done. Changes come with it.
+    /// A request from the leader of `term`. The payload holds any changes to append.
     Ask {
         term: u64,
         request: Request,
     },
-    /// What follows this change?
+    /// Requests the changes after this position. A new leader uses it to catch up.
     Fetch(At),
-    /// Make the files of a copy, as it is now, and name them.
+    /// Asks the receiver to create a checkpoint of its replica and to list the checkpoint's files.
     Files,
-    /// A part of one comes with the answer.
+    /// Requests the chunk at offset `at` of a checkpoint file. The chunk is the payload of the response.
     Piece {
         name: String,
         at: u64,
     },
-    /// What else a leader needs comes with this.
+    /// Asks the receiver to store the payload: the cluster files (keys and member list) that it would need as
+    /// the leader.
     Keep,
-    /// Which of these machines answer you?
+    /// Asks which of these machines the receiver can reach.
     Reaches(Vec<NodeId>),
     /// Asks for the newest cluster version that the machine supports. Version 1 rejects this message as invalid.
     Version,
-    /// Describe your replica. Release 0.1.0 rejects this message.
+    /// Requests a summary of the receiver's replica. Release 0.1.0 rejects this message.
     Summary,
 }
 
@@ -50,15 +52,16 @@ pub(crate) enum Message {
 pub(crate) enum Answer {
     Raft(Vec<u8>),
     Has(Has),
-    /// Another machine leads since this term.
+    /// The request was rejected, because the receiver knows a leader of this later term.
     Replaced(u64),
-    /// Changes come with it.
+    /// The response to `Message::Fetch`: the request that the caller must apply to catch up, and the
+    /// responder's status. The payload holds the changes.
     Next(Request, Has),
     Files(Vec<(String, u64)>),
     Done,
     Reached(Vec<NodeId>),
     Version(u32),
-    /// The files that a leader needs besides the metadata come with this answer.
+    /// The response to `Message::Summary`. The payload holds the cluster files (keys and member list).
     Summary(Report),
 }
 
@@ -74,20 +77,20 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     postcard::from_bytes(bytes).map_err(failed)
 }
 
-/// Of each change in what comes with a message: its length.
+/// The size of the length prefix before each change in a payload.
 pub const HEADER_BYTES: usize = 4;
 
-/// Add a change to that.
+/// Appends a write batch, with its length prefix, to the payload `data`.
 pub fn pack(data: &mut Vec<u8>, batch: &[u8]) {
-    // Commands are bounded far below.
+    // The cast is safe, because the size of a command is limited to far less than 4 GiB.
     data.extend_from_slice(&(batch.len() as u32).to_le_bytes());
     data.extend_from_slice(batch);
 }
 
-/// The changes in it.
+/// Splits a payload into the write batches that `pack` appended.
 ///
 /// # Errors
-/// `Invalid` where the last one is cut off.
+/// `Invalid` if the last batch is truncated.
 pub fn unpack(mut data: &[u8]) -> Result<Vec<&[u8]>> {
     let mut found = Vec::new();
     while !data.is_empty() {

@@ -16,18 +16,18 @@ use crate::messages::{Answer, Envelope, Message, decode, encode};
 use crate::summary::{Report, Summary};
 use crate::{Network, SyncedNote, Tables, anew, damage, set_aside};
 
-/// The time that a peer has to describe its replica.
+/// The timeout for requesting a peer's replica summary.
 const SURVEY_LIMIT: Duration = Duration::from_secs(2);
 
-/// A machine before it starts replication.
+/// A replica that has not started replication yet, and can therefore be inspected, set aside or replaced.
 pub struct Offline<'a> {
-    /// The machine's number.
+    /// This machine's node ID.
     pub own: NodeId,
-    /// The directory of its replica.
+    /// The directory that holds the replica and the Raft state.
     pub dir: &'a Path,
     /// How RocksDB opens the replica.
     pub options: &'a Options,
-    /// Connections to its peers.
+    /// The transport to the other machines.
     pub network: &'a dyn Network,
 }
 

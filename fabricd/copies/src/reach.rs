@@ -1,4 +1,5 @@
-//! A leader that does not reach a machine has another one lead that does, and reaches as many of the others.
+//! Handles partial network partitions: if the leader cannot reach a machine, it transfers the leadership to a
+//! replica that can, provided that the replica also reaches all machines that the leader does.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -11,15 +12,15 @@ use kos_types::{Error, NodeId, Result};
 use crate::member::{Inner, unexpected};
 use crate::messages::{Answer, Message};
 
-/// For a machine to answer somebody who only wants to know whether it does.
+/// The timeout for probing whether one machine is reachable.
 const REACH_LIMIT: Duration = Duration::from_millis(500);
-/// The same for one that asks all others.
+/// The timeout for asking a peer to probe all machines.
 const REACHES_LIMIT: Duration = Duration::from_secs(2);
-/// Between two times that others are asked.
+/// The minimum time between two searches for a better-connected leader.
 const PAUSE: Duration = Duration::from_secs(2);
 
 impl Inner {
-    /// Which of these answer.
+    /// Probes `nodes` in parallel, and returns the reachable ones.
     pub(crate) fn reaches(&self, nodes: &[NodeId]) -> Vec<NodeId> {
         let answers = |node: NodeId| {
             node == self.own || self.ask(node, Message::Reaches(Vec::new()), &[], REACH_LIMIT).is_ok()
@@ -34,7 +35,8 @@ impl Inner {
         })
     }
 
-    /// Look for one that reaches more than this leader, among those that could lead: `silent` it has not heard.
+    /// Starts a background search for an in-sync replica that reaches more machines than this leader, and
+    /// transfers the leadership to it. `silent` lists the machines that the leader cannot reach.
     pub(crate) fn look_for_better(&self, all: &BTreeSet<NodeId>, silent: &BTreeSet<NodeId>) -> Result<()> {
         let in_sync = self.record().map(|record| record.in_sync.clone()).unwrap_or_default();
         let others: Vec<_> =
@@ -72,7 +74,8 @@ impl Inner {
         better.filter(|_| !may_be_returning)
     }
 
-    /// One of `others` that reaches some of the silent machines, and each that this one has heard.
+    /// Returns a machine of `others` that reaches every machine that this leader reaches, and at least one
+    /// that the leader does not.
     fn better(&self, others: &[NodeId], all: &[NodeId], silent: &[NodeId]) -> Option<NodeId> {
         let reaches = |node: NodeId| match self.ask(node, Message::Reaches(all.to_vec()), &[], REACHES_LIMIT)
         {
@@ -85,7 +88,7 @@ impl Inner {
             let (found, missed): (Vec<_>, Vec<_>) =
                 all.iter().copied().partition(|node| there.contains(node));
             let is_found: Vec<_> = found.into_iter().filter(|node| silent.contains(node)).collect();
-            // They may just have come back.
+            // Probe the unreachable machines again from here, because they may just have come back.
             !is_found.is_empty()
                 && missed.iter().all(|node| silent.contains(node))
                 && self.reaches(&is_found).is_empty()

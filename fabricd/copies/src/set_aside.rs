@@ -11,25 +11,27 @@ use std::time::UNIX_EPOCH;
 use kos_types::state_files::TABLES;
 use kos_types::whole_file;
 
-/// The kind of item that holds shards. Replicas have the kind [`TABLES`].
+/// The `KIND` in the name of a directory of set-aside shards. Set-aside replicas use [`TABLES`].
 pub const SHARDS: &str = "shards";
 const INFIX: &str = ".before-";
-/// Holds the reason. A directory without this file is never deleted: earlier releases kept such directories for good.
+/// The file that says why a directory was set aside. A directory without this file is never deleted, because
+/// earlier releases retained such directories permanently.
 const REASON: &str = "KOSFS-SET-ASIDE";
-/// Holds the time of the expiry warning.
+/// The file that holds the time at which the expiry warning was given.
 const WARNED: &str = "KOSFS-WARNED";
 const DAY: u64 = 24 * 3600;
 const RETENTION: u64 = 7 * DAY;
-/// The shortest time between the warning and a deletion for lack of space.
+/// The minimum number of seconds between the expiry warning and a deletion caused by a full disk.
 const NOTICE_WHEN_FULL: u64 = 60;
 const LOW_BYTES: u64 = 10 << 30;
-/// A node refuses shards when 64 MiB are free.
+/// A disk with less free space than this counts as full. The margin is above the 64 MiB at which a node
+/// refuses new shards.
 const FULL_BYTES: u64 = 256 << 20;
 
 /// One set-aside directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Item {
-    /// The directory.
+    /// The path of the set-aside directory.
     pub path: PathBuf,
     /// Why the data was set aside.
     pub reason: String,
@@ -41,7 +43,7 @@ pub struct Item {
 /// How much space is left on the disk that holds the items.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Space {
-    /// There is enough.
+    /// At least 5% or at least 10 GiB are free.
     Enough,
     /// Less than 5% and less than 10 GiB are free. Writes still succeed, so this only causes the warning.
     Low,
@@ -50,7 +52,7 @@ pub enum Space {
 }
 
 impl Space {
-    /// Judges a disk by its free and total bytes.
+    /// Classifies a disk by its free and total bytes.
     #[must_use]
     pub const fn of(free: u64, total: u64) -> Self {
         if free >= total / 20 || free >= LOW_BYTES {
@@ -66,7 +68,7 @@ impl Space {
 /// The next step in the expiry of an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expiry {
-    /// Nothing is due.
+    /// Leave the item as it is for now.
     Keep,
     /// Warn that the item will be deleted.
     Warn,
@@ -178,7 +180,7 @@ impl Item {
         (self.since + RETENTION).max(self.warned.map_or(0, |warned| warned + DAY))
     }
 
-    /// Decides what is due at time `now`.
+    /// Decides whether to keep the item, warn about its expiry or delete it at time `now`.
     #[must_use]
     pub fn expiry(&self, now: u64, space: Space) -> Expiry {
         let is_disk_full = space == Space::Full;
@@ -218,7 +220,7 @@ mod tests {
         assert_eq!(item.expiry(since + 5 * DAY, Space::Enough), Expiry::Keep);
         assert_eq!(item.expiry(since + 6 * DAY, Space::Enough), Expiry::Warn);
         assert_eq!(item.expiry(since, Space::Full), Expiry::Warn);
-        // The machine was off for a month, or its clock jumped.
+        // Simulate a machine that was off for a month, or whose clock jumped.
         let late = since + 30 * DAY;
         assert_eq!(item.expiry(late, Space::Enough), Expiry::Warn);
         item.mark_warned(late).expect("writes");

@@ -14,7 +14,7 @@ pub const RECOVERY_TERMS: u64 = 1024;
 /// The wire form of a [`Summary`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Report {
-    /// The cluster's record as text.
+    /// The cluster state, serialized as TOML.
     pub(crate) record: String,
     pub(crate) position: Position,
     pub(crate) last: At,
@@ -28,11 +28,11 @@ pub(crate) struct Report {
 /// The state of one machine's replica.
 #[derive(Debug, Clone)]
 pub struct Summary {
-    /// The machine.
+    /// The machine that holds the replica.
     pub node: NodeId,
-    /// The cluster's record as the machine knows it.
+    /// The cluster state as that machine knows it.
     pub record: Record,
-    /// The machine's Raft log.
+    /// The position of the machine's Raft log.
     pub position: Position,
     /// The replica's last change.
     pub last: At,
@@ -42,7 +42,8 @@ pub struct Summary {
     pub changed: Option<u64>,
     /// Part of the replica cannot be read.
     pub is_damaged: bool,
-    /// The files that a leader needs besides the metadata. Empty if the machine led last.
+    /// The cluster files (keys and member list) that the machine received from a leader. Empty if the machine
+    /// was itself the last leader.
     pub site: Vec<u8>,
 }
 
@@ -53,7 +54,7 @@ impl Summary {
         self.last.number > 0 && !self.is_damaged
     }
 
-    /// Whether the replica is usable and in sync according to its own record.
+    /// Whether the replica is usable, and is in sync according to its own machine's cluster state.
     #[must_use]
     pub fn is_in_sync(&self) -> bool {
         self.is_usable() && self.record.in_sync.contains(&self.node)

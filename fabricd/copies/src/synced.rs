@@ -1,7 +1,8 @@
-//! How far the tables' log was synced, noted beside it: what is missing before that point is damage, and what is missing
-//! behind it a power cut.
+//! A marker file that records how far the database's write-ahead log has been synced. Changes missing before
+//! that point indicate corruption, whereas changes missing after it can result from a power cut.
 //!
-//! The note itself is never synced. It says only what is stable already, so an old one is true, too.
+//! The marker itself is never synced. It only names changes that are already durable, so an outdated marker
+//! is still correct.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,10 +12,10 @@ use std::sync::Mutex;
 
 use kos_types::{Error, Result, lock};
 
-/// In the directory of the tables, which leave alone what is not theirs.
+/// The marker's file name. It is stored in the database directory, where RocksDB ignores unknown files.
 const NAME: &str = "KOSFS-SYNCED";
 
-/// The note of one copy.
+/// The open marker file that records the last durable sequence number of one database.
 #[derive(Debug)]
 pub struct SyncedNote {
     file: File,
@@ -22,7 +23,8 @@ pub struct SyncedNote {
 }
 
 impl SyncedNote {
-    /// The last change that is known to be stable; none in a state of a program that noted nothing, and in a torn note.
+    /// Reads the last sequence number known to be durable. Returns `None` if the marker is torn, or is
+    /// missing because an older version wrote the database.
     pub fn read(dir: &Path) -> Result<Option<u64>> {
         let bytes = match fs::read(dir.join(NAME)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -32,13 +34,13 @@ impl SyncedNote {
         Ok(field(0).zip(field(8)).filter(|(upto, check)| *check == !upto).map(|(upto, _)| upto))
     }
 
-    /// Begin anew: all changes up to this one are stable.
+    /// Creates or resets the marker, recording that all changes up to `upto` are durable.
     pub fn begin(dir: &Path, upto: u64) -> Result<Self> {
         let path = dir.join(NAME);
         let file = File::options().create(true).truncate(false).write(true).open(path);
         let file = file.map_err(|e| Error::io("metadata: access the record of the last sync", &e))?;
         let note = Self { file, upto: Mutex::new(upto) };
-        // A restart is no change, so the file keeps its modification time.
+        // Preserve the modification time, because it is reported as the time of the last synced change.
         let written = note.file.metadata().and_then(|about| {
             note.write(upto)?;
             note.file.set_modified(about.modified()?)
@@ -53,10 +55,10 @@ impl SyncedNote {
         Some(modified.duration_since(std::time::UNIX_EPOCH).ok()?.as_secs())
     }
 
-    /// All changes up to this one are stable.
+    /// Records that all changes up to `upto` are durable.
     pub fn reached(&self, upto: u64) {
         let mut noted = lock(&self.upto);
-        // One that cannot be written stays behind, and is true all the same.
+        // A failed write is ignored, because the older value is still a valid lower bound.
         if upto > *noted && self.write(upto).is_ok() {
             *noted = upto;
         }

@@ -1,4 +1,4 @@
-//! The tables of one copy, and which changes they have.
+//! The RocksDB database of one replica, with its replication history and access to its recent changes.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,20 +14,21 @@ use rocksdb::{DB, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions};
 use crate::messages::{DATA_BYTES, pack};
 use crate::{Lineage, SyncedNote, damage, lineage};
 
-/// Where the tables have their history: as it was when the last term in it began, and that term. Keys of the state machine begin
-/// with capital letters.
+/// The key that stores the latest term and the history of the terms before it. It cannot collide with the
+/// filesystem's keys, which start with capital letters.
 const HISTORY: &[u8] = b"h";
-/// Bytes of changes that are kept for copies which are a little behind: the log on disk is read from its beginning.
+/// How many bytes of recent changes are cached in memory for replicas that lag slightly. Reading the log on
+/// disk is slow, because it is scanned from its start.
 const RECENT_BYTES: usize = 32 << 20;
 
-/// Changes as they were written, each with the number of the one before it.
+/// A cache of the latest write batches, each with the sequence number that precedes it.
 #[derive(Default)]
 struct Recent {
     changes: VecDeque<(u64, Vec<u8>)>,
     bytes: usize,
 }
 
-/// Tables in a directory.
+/// The RocksDB database of one metadata replica.
 pub struct Tables {
     dir: PathBuf,
     db: DB,
@@ -51,7 +52,8 @@ fn decode_history(bytes: &[u8]) -> Result<(History, u64)> {
 }
 
 impl Tables {
-    /// Go on with those in `dir`, or make them.
+    /// Opens or creates the database in `dir`. Fails and marks the replica as damaged if it is corrupted or
+    /// lacks changes that were synced.
     pub(crate) fn open(dir: &Path, options: &Options) -> Result<Self> {
         let db = DB::open(options, dir).inspect_err(|e| {
             if e.kind() == ErrorKind::Corruption {
@@ -69,7 +71,8 @@ impl Tables {
             damage::mark(dir, &what);
             return Err(Error::new(Kind::Io, what));
         }
-        // What was replayed went to a table of its own, and is stable.
+        // On opening, RocksDB flushes the replayed log to a table file, so everything up to `last` is
+        // durable.
         let note = SyncedNote::begin(dir, last)?;
         Ok(Self { dir: dir.to_owned(), db, note, recent: Mutex::default(), damaged_since: OnceLock::new() })
     }
@@ -141,24 +144,25 @@ impl Tables {
         self.db.property_int_value("rocksdb.background-errors").ok().flatten().unwrap_or(0)
     }
 
-    /// RocksDB itself. Only who leads writes to it, by [`Member::write`](crate::Member::write).
+    /// Returns the RocksDB handle. Writes must go through `Lead::write`, so that they are replicated.
     #[must_use]
     pub const fn db(&self) -> &DB {
         &self.db
     }
 
-    /// Where they are.
+    /// Returns the database directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The number of the last change.
+    /// Returns the sequence number of the last change.
     pub(crate) fn last(&self) -> u64 {
         self.db.latest_sequence_number()
     }
 
-    /// Which changes they have; none of tables from before there was a history.
+    /// Returns which changes of which terms the database contains, or `None` if it has data but has never
+    /// been replicated.
     pub(crate) fn history(&self) -> Result<Option<History>> {
         let Some(bytes) =
             self.db.get(HISTORY).inspect_err(|e| self.note_error(e)).map_err(io("metadata: history"))?
@@ -169,7 +173,7 @@ impl Tables {
         Ok(Some(before.then(At { term, number: self.last() })))
     }
 
-    /// The change by which another term begins.
+    /// Builds the first batch of `term`, which stores the preceding history and any new lineage.
     pub(crate) fn term_begins(before: &History, term: u64, lineage: Option<Lineage>) -> Result<WriteBatch> {
         let text = serde_json::to_vec(&(before, term))
             .map_err(|e| Error::new(Kind::Invalid, format!("metadata: history: {e}")))?;
@@ -181,7 +185,8 @@ impl Tables {
         Ok(batch)
     }
 
-    /// Add changes behind the last one, up to this number.
+    /// Appends replicated write batches. Fails without writing unless they end exactly at sequence number
+    /// `upto`.
     pub(crate) fn add(&self, changes: &[&[u8]], upto: u64) -> Result<()> {
         let batches: Vec<_> = changes.iter().map(|change| WriteBatch::from_data(change)).collect();
         let count: u64 = batches.iter().map(|batch| batch.len() as u64).sum();
@@ -201,7 +206,8 @@ impl Tables {
         Ok(())
     }
 
-    /// This change was written behind that one.
+    /// Caches a batch that was written after sequence number `after`, evicting the oldest batches if the
+    /// cache is full.
     pub(crate) fn keep(&self, after: u64, change: Vec<u8>) {
         let Recent { changes, bytes } = &mut *lock(&self.recent);
         *bytes += change.len();
@@ -211,8 +217,9 @@ impl Tables {
         }
     }
 
-    /// Changes behind this one, as many as go with one message, none beyond `upto`; and the number of the last. None where the log
-    /// does not reach back so far.
+    /// Packs the changes after sequence number `number` into one message payload, stopping at `upto`. Returns
+    /// the payload and its last sequence number. The payload is empty if the log no longer goes back that
+    /// far.
     pub(crate) fn after(&self, number: u64, upto: u64) -> Result<(Vec<u8>, u64)> {
         let (mut data, mut last) = (Vec::new(), number);
         let mut add = |change: &[u8], data: &mut Vec<u8>| {
@@ -235,7 +242,7 @@ impl Tables {
         let Ok(log) = self.db.get_updates_since(number) else { return Ok((data, last)) };
         let mut next = number + 1;
         for change in log {
-            // Its end is where the last write is just being made.
+            // A read error marks the end of the log, where a write may be in progress.
             let Ok((first, batch)) = change else { break };
             if first != next || !add(batch.data(), &mut data) {
                 break;
@@ -245,20 +252,20 @@ impl Tables {
         Ok((data, last))
     }
 
-    /// Everything up to this change survives a power cut when this returns.
+    /// Syncs the write-ahead log, and records that the changes up to `upto` are durable.
     pub(crate) fn sync(&self, upto: u64) -> Result<()> {
         self.db.flush_wal(true).map_err(io("metadata: sync"))?;
         self.note.reached(upto);
         Ok(())
     }
 
-    /// Make their files, as they are now, in another directory of the same disk.
+    /// Creates a RocksDB checkpoint in `dir`, which should be on the same filesystem.
     pub(crate) fn copy_to(&self, dir: &Path) -> Result<()> {
         let made = Checkpoint::new(&self.db).and_then(|copy| copy.create_checkpoint(dir));
         made.map_err(io("metadata: create a checkpoint"))
     }
 
-    /// Leave nothing to replay.
+    /// Flushes the memtables, so that the next start has no log to replay.
     pub(crate) fn end(&self) -> Result<()> {
         self.db.flush().map_err(io("metadata: last flush"))?;
         self.note.reached(self.last());

@@ -1,7 +1,8 @@
-//! Raises the cluster version once every machine and every connected mount supports the next one.
+//! Raises the cluster version once every machine and every connected mount supports the next version.
 //!
-//! The leader asks the machines for their versions, because a machine that went back to version 1 does not announce that. The
-//! leader also decides whether the version may rise: `Record::apply` must stay as version 1 has it, which checks only replicas.
+//! The leader polls the machines, because a machine that was downgraded to version 1 does not announce the
+//! downgrade. The leader also makes all checks before it proposes the raise. They cannot go into
+//! `Record::apply`, which must behave as in version 1, where it checks only the machines with replicas.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -24,7 +25,7 @@ const COMMIT_LIMIT: Duration = Duration::from_secs(5);
 /// What the leader knows about the versions in its cluster.
 #[derive(Default)]
 pub(crate) struct Versions {
-    /// The machines that answered the last poll.
+    /// The newest version supported by each machine that responded to the last poll.
     machines: BTreeMap<NodeId, u32>,
     /// The version of the oldest connected mount, if any was reported.
     oldest_mount: Option<u32>,
@@ -32,7 +33,7 @@ pub(crate) struct Versions {
     is_polling: bool,
 }
 
-/// The state of a cluster whose version is older than its leader's.
+/// The progress of an upgrade in which the cluster version is still lower than the leader's binary supports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingUpgrade {
     /// Machines that do not support the next version.
@@ -41,7 +42,7 @@ pub struct PendingUpgrade {
     pub unreachable: Vec<NodeId>,
     /// True if a connected mount does not support the next version.
     pub has_older_mount: bool,
-    /// Seconds until the version rises by itself.
+    /// Seconds until the cluster version is raised automatically, if the countdown has started.
     pub seconds_left: Option<u64>,
 }
 

@@ -1,4 +1,5 @@
-//! Machines with copies in one process, real tables, and a network that can be cut.
+//! Tests replication with several replicas in one process, using real databases and a simulated network that
+//! can be partitioned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::Receiver;
@@ -65,7 +66,7 @@ impl Machine {
 
     fn start(&mut self, switch: &Arc<Switch>) {
         let mut started = None;
-        // Whoever heard it last may not be done yet, and has its tables open.
+        // A request to the previous instance may still be running and holding the database open.
         wait("its tables to be free", || {
             let config = Config {
                 own: self.node,
@@ -105,7 +106,7 @@ impl Machine {
         self.member().lead(self.leads.unwrap_or_default())
     }
 
-    /// Make a change, as a program that waits for its answer.
+    /// Writes `key` on this machine and waits for replication, as a client's request would.
     fn change(&self, key: u64) -> Result<()> {
         let mut batch = WriteBatch::default();
         batch.put(key.to_be_bytes(), b"value");
@@ -139,14 +140,14 @@ fn leader(machines: &mut [Machine], not: Option<usize>) -> usize {
         machines.iter_mut().filter(|machine| runs(machine)).for_each(Machine::look);
         found = (0..machines.len())
             .filter(|nth| Some(*nth) != not && runs(&machines[*nth]) && machines[*nth].leads.is_some())
-            // One that was cut off may not know of the next one yet.
+            // A partitioned leader may not know that it was replaced, so choose the highest term.
             .max_by_key(|nth| machines[*nth].leads);
         found.is_some()
     });
     found.expect("a leader")
 }
 
-/// Make a change, as a program that asks the next one where a machine leads no more. Answers whom it asked last.
+/// Writes `key`, retrying with the current leader until it succeeds. Returns the index of that leader.
 fn change(machines: &mut [Machine], not: Option<usize>, key: u64) -> usize {
     let mut asked = 0;
     wait("a change", || {
@@ -172,7 +173,7 @@ fn cluster(count: u16, switch: &Arc<Switch>) -> Vec<Machine> {
     machines
 }
 
-/// Wait until so many copies are in sync and equal.
+/// Waits until `count` replicas are in sync and all machines have the same keys.
 fn in_sync(machines: &mut [Machine], count: usize) {
     let leader = leader(machines, None);
     let took = wait("copies in sync", || {
@@ -218,7 +219,7 @@ fn what_was_answered_is_there_whoever_ends() {
         key += 1;
         eprintln!("round {round}: another one answered after {:?}", began.elapsed());
         if round % 3 == 0 {
-            // It does not know yet that it leads no more.
+            // The partitioned machine still believes that it is the leader.
             assert!(machines[first].change(key).is_err(), "nobody else has it");
             key += 1;
         }
@@ -349,7 +350,8 @@ fn a_leader_whose_clock_stood_still_does_not_trust_its_lease() {
     let clock = |sent| ClientClock { client: 7, sent };
     lead.confirm(clock(0), LIMIT).expect("it leads");
     lock(&switch.cut_off).insert(machines[first].node);
-    // An hour has passed on the client's clock, and almost no time on the leader's: by that one its lease is still valid.
+    // An hour has passed on the client's clock but almost no time on the leader's, so the leader's lease
+    // still appears valid to the leader.
     let (later, limit) = (clock(3_600_000_000), Duration::from_millis(500));
     assert!(lead.settle_for(Some(later), limit).is_err(), "it answers a read");
     assert!(lead.confirm(later, limit).is_err(), "it renews a session");

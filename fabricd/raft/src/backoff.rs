@@ -5,9 +5,10 @@ use std::time::Duration;
 /// After its first vote a machine starts no election for this long. It is below the shortest election timeout, so a failover on
 /// fast disks is not delayed.
 const ELECTION_FIRST: u64 = 500_000;
-/// The wait doubles at most this often, to 8 s.
+/// The maximum number of times that the election delay doubles, which caps it at 8 s.
 const ELECTION_DOUBLINGS: u32 = 4;
-/// An election counts as successful if no further term begins within this time after the wait.
+/// An election counts as successful if no further term starts within this time after the election delay has
+/// expired.
 const STABLE: u64 = 3_000_000;
 
 /// Delays this machine's next election, and doubles the delay after each election that failed.
@@ -19,7 +20,8 @@ pub(crate) struct ElectionBackoff {
 }
 
 impl ElectionBackoff {
-    /// A vote of this term has reached the disk. The wait starts now, because the other machines need as long for their votes.
+    /// Records that a vote in `term` has reached the disk. The election delay starts only now, because the
+    /// other machines need about as long to store their votes.
     pub(crate) fn voted(&mut self, now: u64, term: u64) {
         if self.term.replace(term).is_some_and(|before| before != term) {
             let has_failed = now < self.until + STABLE;
@@ -33,7 +35,8 @@ impl ElectionBackoff {
     }
 }
 
-/// The time limit for calls to one machine. It is short while the machine answers quickly, so that a lost packet is soon replaced.
+/// An adaptive timeout for calls to one machine. It is short while the machine responds quickly, so that a
+/// lost request is soon retried.
 #[derive(Debug)]
 pub(crate) struct CallLimit {
     least: Duration,
@@ -50,7 +53,7 @@ impl CallLimit {
         self.current
     }
 
-    /// A call has ended after this time, with or without an answer.
+    /// Adapts the timeout to the duration of a finished call, whether the call succeeded or not.
     pub(crate) fn ended(&mut self, after: Duration) {
         self.current = (2 * after).max(self.current * 3 / 4).clamp(self.least, self.most);
     }

@@ -1,4 +1,5 @@
-//! Time that goes on while the machine sleeps: tokio's does not, and a leader would take an old lease for a new one.
+//! A clock for Raft that keeps counting while the machine is suspended (`CLOCK_BOOTTIME`). Tokio's clock
+//! stops, so a resumed leader would mistake an expired lease for a valid one.
 
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
@@ -9,15 +10,15 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::network::DISK_LIMIT;
 
-/// Microseconds since the machine's start.
+/// Returns the microseconds since boot, including time spent suspended.
 #[must_use]
 pub fn now() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
-    // Neither is negative.
+    // Neither field of the boot time can be negative.
     time.tv_sec.unsigned_abs() * 1_000_000 + time.tv_nsec.unsigned_abs() / 1000
 }
 
-/// A time of [`now`].
+/// An instant on the boot clock that [`now`] reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(pub(crate) Duration);
 
@@ -63,7 +64,7 @@ impl Sub for Moment {
     }
 }
 
-/// Tokio's runtime with that time.
+/// Tokio's runtime, adapted so that openraft uses the boot clock.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
@@ -96,7 +97,8 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::sleep(moment - Moment::now())
     }
 
-    /// openraft uses this to abandon calls to other machines after a fixed time. [`crate::network`] chooses those limits instead.
+    /// openraft uses this timeout to abandon calls to peers, too early for slow machines. It is extended
+    /// here, and [`crate::network`] applies its own timeouts instead.
     fn timeout<R, F: Future<Output = R> + OptionalSend>(time: Duration, future: F) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(time.max(DISK_LIMIT), future)
     }

@@ -25,10 +25,10 @@ fn read_if_exists(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// The contents of both files.
+/// The contents of `raft.json` and of its draft, as found on disk.
 struct Found {
     current: Option<Vec<u8>>,
-    /// Only a draft that replaces `current`.
+    /// The draft, if it is complete and supersedes `current`.
     draft: Option<Vec<u8>>,
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn read(dir: &Path) -> io::Result<Option<Vec<u8>>> {
     Found::in_dir(dir).map(|found| found.draft.or(found.current))
 }
 
-/// The only writer of a directory's file.
+/// Writes `raft.json`. There must be only one writer for each directory.
 pub(crate) struct Writer {
     dir: PathBuf,
     /// The last write succeeded, so no draft is left and `raft.json` has a checksum.
@@ -83,7 +83,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Puts a leftover draft in force, or removes it. Returns whether a reader would accept the next draft.
+    /// Renames a valid leftover draft to `raft.json`, or deletes an invalid one. Returns whether readers
+    /// would accept the next draft, which requires that `raft.json` has a checksum.
     fn resolve_draft(&self, dir: &File) -> io::Result<bool> {
         let (found, path) = (Found::in_dir(&self.dir)?, self.dir.join(DRAFT));
         if path.exists() {

@@ -1,7 +1,11 @@
-//! Keeps the cluster's [`Record`] on several machines, by Raft. What follows from it is decided elsewhere: this tells which entries
-//! are in force, whether this machine leads, and when most voters have heard it.
+//! Replicates the cluster state ([`Record`]) with Raft, using the openraft library, and elects the leader.
 //!
-//! Messages between machines are JSON, as openraft adds fields to them.
+//! `Raft` is one machine's Raft node, with a blocking API. It reaches its peers through `Links`, and emits
+//! `News` when an entry is applied, when the leadership changes, and when a quorum acknowledges the leader.
+//! Other crates decide what to do about these events.
+//!
+//! The whole Raft state is one small file, `raft.json`. Votes and entries are on disk before they are
+//! acknowledged. Messages are encoded as JSON, because new versions of openraft add fields to them.
 
 mod backoff;
 mod checksum;
@@ -29,26 +33,27 @@ pub use position::Position;
 pub use raft::Raft;
 pub use state::kept;
 
-/// The way to other machines. Calls come from many threads, and may wait.
+/// The transport for Raft messages. It is called from many threads, and may block.
 pub trait Links: Send + Sync + 'static {
-    /// Have the [`Raft`] of a machine [`hear`](Raft::hear) a message; answers what that does.
+    /// Delivers `message` to `Raft::hear` on `node`, and returns the response.
     ///
     /// # Errors
-    /// `TimedOut` where it does not answer within this time.
+    /// `TimedOut` if the machine does not respond within `limit`.
     fn ask(&self, node: NodeId, message: Vec<u8>, limit: Duration) -> Result<Vec<u8>>;
 }
 
-/// What happens, in its order.
+/// An event that the Raft node reports to its owner, in order of occurrence.
 #[derive(Debug, Clone)]
 pub enum News {
-    /// An entry is in force, or was refused: the record is this since. Without an entry it was learned as a whole.
+    /// A committed entry was applied or rejected, and this is the resulting cluster state. The entry is
+    /// `None` if the state came whole, from a snapshot or the bootstrap.
     Record(Option<Entry>, Arc<Record>),
-    /// This machine leads in a term as Raft counts them. It may not know all entries yet that are in force.
+    /// This machine was elected in the given Raft term. It may not have applied all committed entries yet.
     Elected(u64),
-    /// It leads no more.
+    /// This machine is no longer the leader.
     Deposed,
-    /// Most voters have answered what it sent them at this time of [`now`].
+    /// A quorum has acknowledged a message that this leader sent at the given time, on the clock of [`now`].
     Heard(u64),
-    /// Raft has failed, and this process can take no part any more.
+    /// Raft has failed for the given reason, and cannot continue until the process restarts.
     Failed(String),
 }

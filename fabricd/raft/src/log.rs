@@ -1,5 +1,5 @@
-//! What Raft must not forget: votes, entries, and the record up to which they were applied. It is one small file, written whole and
-//! synced before anybody is answered.
+//! Raft's persistent state: the vote, the log entries, and a snapshot of the applied cluster state. All of it
+//! is one small file, which is rewritten and synced before a vote or an entry is acknowledged.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -23,7 +23,7 @@ use crate::clock::now;
 use crate::file::{self, Writer};
 use crate::messages::{LogEntry, LogId, SnapshotMeta, Types, Vote};
 
-/// What is in it.
+/// The contents of `raft.json`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Kept {
     vote: Option<Vote>,
@@ -32,10 +32,10 @@ pub(crate) struct Kept {
     /// The machine starts no election until its log has an entry of this term (see [`crate::replay`]).
     #[serde(skip)]
     awaited_term: u64,
-    /// The last entry that is there no more.
+    /// The last entry that was purged from the log.
     purged: Option<LogId>,
     pub(crate) entries: BTreeMap<u64, LogEntry>,
-    /// The record, and the last entry in it.
+    /// The latest snapshot: its log position and membership, and the cluster state as text.
     pub(crate) record: Option<(SnapshotMeta, String)>,
 }
 
@@ -45,13 +45,14 @@ impl Kept {
     }
 }
 
-/// The file.
+/// The Raft log store: the persistent state in memory, and the writer that saves it to `raft.json`.
 #[derive(Clone)]
 pub(crate) struct Log {
     kept: Arc<Mutex<Kept>>,
-    /// Counts the changes of `kept`, under its lock.
+    /// Counts modifications of `kept`. Incremented only while `kept` is locked.
     changes: Arc<AtomicU64>,
-    /// Locked before `kept`; `None` once the log is closed. The number is that of the last change written.
+    /// The file writer (`None` once the log is closed), and the value of `changes` at the last write. Must be
+    /// locked before `kept`.
     writer: Arc<Mutex<(Option<Writer>, u64)>>,
     /// The vote and the last entry on disk.
     durable: Arc<Mutex<(Option<Vote>, Option<LogId>)>>,
@@ -65,7 +66,8 @@ fn parse(bytes: &[u8]) -> Result<Kept, String> {
     serde_json::from_slice(bytes).map_err(|e| e.to_string())
 }
 
-/// The file is not replaced by an empty one, because a machine that forgets its vote could vote twice in one term.
+/// Builds the error for a damaged `raft.json`. Starting with an empty state instead would be unsafe, because
+/// a machine that forgets its vote could vote twice in one term.
 fn damaged(dir: &Path, why: &str) -> io::Error {
     let path = dir.join(RECORD);
     let advice = "remove this machine with `kos forget` on another machine, then join it again";
@@ -84,7 +86,8 @@ impl Log {
             kept: Arc::new(Mutex::new(kept)),
             changes: Arc::new(AtomicU64::new(1)),
             writer: Arc::new(Mutex::new((Some(Writer::new(dir)), 0))),
-            // A killed process may have left a draft that was never synced.
+            // Nothing counts as durable yet, because the state may have been read from a draft that a killed
+            // process never synced.
             durable: Arc::default(),
             backoff: Arc::default(),
         }
@@ -128,7 +131,7 @@ impl Log {
         durable_vote == Some(vote) && entry <= durable_entry && entry.is_none_or(is_logged)
     }
 
-    /// The same, where the disk may take long.
+    /// Runs `write` on a blocking thread, so that a slow disk does not stall the async runtime.
     async fn save(&self) -> io::Result<()> {
         let own = self.clone();
         spawn_blocking(move || own.write()).await.map_err(io::Error::other)?
@@ -142,7 +145,8 @@ impl Log {
         act(kept.last().map_or(0, |last| last.leader_id.term) >= kept.awaited_term);
     }
 
-    /// Have a later write bring what is applied: until then it is applied again.
+    /// Saves the state in the background. If the process dies first, the entries are simply applied again at
+    /// the next start.
     pub(crate) fn save_soon(&self) {
         let own = self.clone();
         spawn_blocking(move || {
@@ -155,13 +159,14 @@ impl Log {
     }
 }
 
-/// Whether a machine takes part, or listens, with what is in this directory.
+/// Whether `dir` contains Raft state, even an empty state that is waiting for a leader.
 #[must_use]
 pub fn is_there(dir: &Path) -> bool {
     dir.join(RECORD).exists()
 }
 
-/// Have a machine that takes no part now begin to listen, as one that knows of no cluster.
+/// Resets the Raft state in `dir`, so that the machine starts without a cluster and waits for a leader to
+/// contact it. Raft must not be running.
 ///
 /// # Errors
 /// `Io`.
@@ -203,7 +208,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        // It is written with whatever comes next: without, whoever leads says it.
+        // The commit index is only saved with the next write. If it is lost, the leader sends it again.
         self.change(|kept| kept.committed = committed);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! What Raft keeps, and what machines say to each other about that.
+//! The types of Raft log entries, and the messages that Raft nodes exchange.
 
 use std::fmt;
 
@@ -10,11 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::Runtime;
 
-/// In the log, each as its own text: those who know no later versions stop there.
+/// The payload of a Raft log entry. The content is opaque text, so an older version can store any entry, and
+/// stops only when it has to apply one that it cannot parse.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Change {
-    /// The whole record, as it begins.
+    /// The complete initial state of a new cluster.
     Begin(String),
     Entry(String),
 }
@@ -37,11 +38,12 @@ impl Change {
     }
 }
 
-/// What became of it: the number of a machine that was let in, or why it changed nothing.
+/// The result of applying an entry: the node ID of the machine that it admitted, if any, or the reason why it
+/// was rejected.
 pub(crate) type Outcome = std::result::Result<Option<NodeId>, (Kind, String)>;
 
 openraft::declare_raft_types!(
-    /// Which of openraft's types are used. In a term there is one leader at most.
+    /// The type configuration for openraft. `leader_id_std` allows at most one leader per term.
     pub(crate) Types:
         D = Change,
         R = Outcome,
@@ -58,7 +60,7 @@ pub(crate) type Membership = openraft::alias::StoredMembershipOf<Types>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<Types, String>;
 
-/// What one machine says to another.
+/// A request from one Raft node to another.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Message {
@@ -71,18 +73,18 @@ pub(crate) enum Message {
         record: String,
     },
     Transfer(TransferLeaderRequest<Types>),
-    /// To whoever leads.
+    /// A proposal that a follower forwards to the leader.
     Propose(Change),
-    /// It votes alone from now on.
+    /// Tells the receiver, which has just become the only voter, to start an election.
     Elect,
 }
 
-/// The answer to a proposal.
+/// The response to a proposal.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Proposed {
     Done(Outcome),
-    /// Somebody else leads.
+    /// The receiver is not the leader or did not commit in time, so the caller should retry.
     Elsewhere,
 }
 

@@ -1,4 +1,5 @@
-//! Raft's messages to other machines: each waits in a thread of its own, as the ways there do.
+//! Adapts the blocking transport to openraft's async network traits. Each call runs on its own blocking
+//! thread.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex};
@@ -21,7 +22,8 @@ use crate::backoff::{CallLimit, ElectionBackoff};
 use crate::clock::now;
 use crate::messages::{Message, Snapshot, Types, Vote, decode, encode};
 
-/// For a call that waits for the other machine's disk. A late vote still counts, unless its election was abandoned.
+/// The timeout for calls that wait for the peer's disk. It can be long, because a late vote still counts
+/// unless its election was abandoned.
 pub(crate) const DISK_LIMIT: Duration = Duration::from_secs(8);
 
 #[derive(Clone)]
@@ -30,7 +32,7 @@ pub(crate) struct Network {
     pub(crate) backoff: Arc<Mutex<ElectionBackoff>>,
 }
 
-/// The way to one machine.
+/// The client through which openraft calls one peer.
 pub(crate) struct Way {
     network: Network,
     node: NodeId,
@@ -42,7 +44,7 @@ impl RaftNetworkFactory<Types> for Network {
 
     async fn new_client(&mut self, node: u64, _about: &EmptyNode) -> Way {
         let append_limit = CallLimit::new(Duration::from_micros(HEARTBEAT), Duration::from_micros(SILENCE));
-        // Numbers of machines are as large.
+        // The cast is lossless, because Raft IDs are made from 16-bit node IDs.
         Way { network: self.clone(), node: NodeId(node as u16), append_limit }
     }
 }

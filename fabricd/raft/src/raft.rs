@@ -1,4 +1,5 @@
-//! One machine's part in keeping the record.
+//! One machine's Raft node: a blocking wrapper around openraft for proposals, membership changes and
+//! leadership transfers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,22 +28,25 @@ use crate::messages::{Change, Message, Proposed, Snapshot, Types, decode, encode
 use crate::network::{DISK_LIMIT, Network};
 use crate::state::{Shared, State, read};
 
-/// An election begins after a time from here to [`SILENCE`].
+/// The minimum election timeout in milliseconds. The maximum is [`SILENCE`].
 const ELECTION_MIN: u64 = 600;
-/// A leader that is heard, but hears nobody, makes way.
+/// openraft's quorum-loss probe interval in milliseconds. It lets followers replace a leader whose messages
+/// arrive, but which receives no responses.
 const PROBE: u64 = 2000;
-/// Entries that are kept for those who lack them.
+/// The number of log entries retained after a snapshot, so that lagging followers can catch up from the log.
 const ENTRIES_KEPT: u64 = 1000;
-/// For what another machine asks.
+/// The timeout for a forwarded proposal or a membership change.
 const ANSWER_LIMIT: Duration = Duration::from_secs(3);
-/// Between two tries to find who leads.
+/// The delay before retrying a proposal that reached no leader.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The same for one that has just been elected.
+/// A short wait, used when a newly elected leader retries a proposal and when a follower awaits openraft's
+/// reply to a heartbeat.
 const SOON: Duration = Duration::from_millis(5);
 
 pub(crate) type Core = openraft::Raft<Types, State>;
 
-/// Ends with this, and without a word to others: they miss it.
+/// A running Raft node. Dropping it stops the node without notifying its peers, which find out through their
+/// timeouts.
 pub struct Raft {
     own: NodeId,
     runtime: Option<Runtime>,
@@ -51,9 +55,10 @@ pub struct Raft {
     record: Shared,
     network: Network,
     news: Sender<News>,
-    /// In microseconds of [`now`]: before, it elects nobody, as it may just have heard a leader.
+    /// The node refuses to vote until this time (microseconds of [`now`]), because it may have renewed a
+    /// leader's lease just before it restarted.
     silent_until: u64,
-    /// Who votes is being changed.
+    /// True while a membership change is in progress.
     is_changing: Arc<AtomicBool>,
 }
 
@@ -88,10 +93,11 @@ fn config() -> Result<Config> {
 }
 
 impl Raft {
-    /// Go on with what is in `dir`, or begin to listen there. What happens is told by `news`.
+    /// Starts Raft from the state in `dir`. Without stored state, the node waits for a leader to contact it.
+    /// Events are sent to `news`.
     ///
     /// # Errors
-    /// `Io`; `Unsupported` for a record of a later version.
+    /// `Io`, or `Unsupported` if the cluster state was written by a later version.
     pub fn start(dir: &Path, own: NodeId, links: Arc<dyn crate::Links>, news: Sender<News>) -> Result<Self> {
         let log = Log::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
         let record = Shared::default();
@@ -115,16 +121,16 @@ impl Raft {
         self.runtime.as_ref().expect("it is there until the end")
     }
 
-    /// The record as far as this machine knows it.
+    /// Returns the latest cluster state that this machine has applied, if any.
     #[must_use]
     pub fn record(&self) -> Option<Arc<Record>> {
         read(&self.record).clone()
     }
 
-    /// Begin a cluster with this record, in which this machine votes alone.
+    /// Bootstraps a cluster with the given initial state and this machine as the only voter.
     ///
     /// # Errors
-    /// `Exists` where there is one already; `Io`.
+    /// `Exists` if this node already belongs to a cluster, or `Io`.
     pub fn begin(&self, record: &Record) -> Result<()> {
         let (core, change) = (self.core(), Change::begin(record)?);
         let begin = async {
@@ -135,10 +141,11 @@ impl Raft {
         self.have_changed(change, ANSWER_LIMIT).map(drop)
     }
 
-    /// Have whoever leads put an entry in force; answers the number of a machine that it lets in.
+    /// Proposes `entry` through the current leader and waits for the commit. If the entry admits a machine,
+    /// returns that machine's node ID.
     ///
     /// # Errors
-    /// Why it changes nothing; `TimedOut`: it may be in force, or not.
+    /// The reason why the entry was rejected, or `TimedOut`, in which case the entry may still be committed.
     pub fn propose(&self, entry: &Entry, limit: Duration) -> Result<Option<NodeId>> {
         self.have_changed(Change::entry(entry)?, limit)
     }
@@ -152,7 +159,7 @@ impl Raft {
                 Some(leader) if leader == u64::from(self.own.0) => self.change(change.clone(), left),
                 Some(leader) => {
                     let message = encode(&Message::Propose(change.clone()))?;
-                    // The same again does no harm.
+                    // A failed call is retried, which is safe because applying an entry twice is harmless.
                     let asked =
                         self.network.links.ask(NodeId(leader as u16), message, left.min(ANSWER_LIMIT));
                     asked.and_then(|answer| decode(&answer)).unwrap_or(Proposed::Elsewhere)
@@ -184,15 +191,17 @@ impl Raft {
         }
     }
 
-    /// The same of this machine alone, and without waiting for it: what comes of it is told as any other entry.
+    /// Proposes `entry` in the background if this machine is the leader. The entry is never forwarded, and
+    /// its result arrives as an ordinary event.
     ///
     /// # Errors
-    /// Never, as far as is known.
+    /// If the entry cannot be serialized, which is not expected to happen.
     pub fn propose_here(&self, entry: &Entry) -> Result<()> {
         let (core, change) = (self.core(), Change::entry(entry)?);
         let term = self.elected();
         self.runtime().spawn(async move {
-            // Until it was heard a new leader takes none. Who leads no more is told so.
+            // A new leader rejects proposals until a quorum has acknowledged it, so retry while the term
+            // lasts. A loss of leadership is reported as an event.
             while term.is_some() && leads(&core.metrics().borrow_watched()) == term {
                 match core.client_write(change.clone()).await {
                     Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
@@ -205,7 +214,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Have these vote, and all of those learn of the record. Only who leads can, and it finishes what another one has begun.
+    /// Starts the next membership change towards having `voters` vote and the rest of `all` as learners. Call
+    /// it repeatedly on the leader. It also completes a change that a previous leader left unfinished.
     pub fn have_vote(&self, voters: &BTreeSet<NodeId>, all: &BTreeSet<NodeId>) {
         let numbers = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|node| u64::from(node.0)).collect();
         let (voters, all): (BTreeSet<u64>, BTreeSet<u64>) = (numbers(voters), numbers(all));
@@ -227,13 +237,14 @@ impl Raft {
         }
         let is_changing = Arc::clone(&self.is_changing);
         self.runtime().spawn(async move {
-            // It is looked at again soon.
+            // A failure is ignored, because the next periodic call tries again.
             _ = timeout(ANSWER_LIMIT, core.change_membership(change, true)).await;
             is_changing.store(false, Ordering::SeqCst);
         });
     }
 
-    /// Who votes, as far as this machine knows: until a change of that is finished those who did before, as they are needed.
+    /// Returns the voters known to this machine. During a membership change these are the old voters, because
+    /// their quorum is still required.
     #[must_use]
     pub fn voters(&self) -> BTreeSet<NodeId> {
         voter_sets(&self.core()).into_iter().take(1).flatten().map(|node| NodeId(node as u16)).collect()
@@ -248,7 +259,7 @@ impl Raft {
         voters.any(|voter| voter == u64::from(node.0))
     }
 
-    /// Whether nobody else votes, or is about to.
+    /// Whether this machine is the only voter, also counting any membership change in progress.
     #[must_use]
     pub fn votes_alone(&self) -> bool {
         votes_alone(&self.core(), self.own)
@@ -260,13 +271,14 @@ impl Raft {
         self.core().metrics().borrow_watched().current_term
     }
 
-    /// The same, where this machine leads in it.
+    /// Returns the current Raft term if this machine is its leader.
     #[must_use]
     pub fn elected(&self) -> Option<u64> {
         leads(&self.core().metrics().borrow_watched())
     }
 
-    /// When each machine answered this one last that leads, by [`now`].
+    /// On the leader, returns the time of each machine's last acknowledged heartbeat, on the clock of
+    /// [`now`].
     #[must_use]
     pub fn heard(&self) -> BTreeMap<NodeId, u64> {
         let metrics = self.core().metrics().borrow_watched().clone();
@@ -274,22 +286,23 @@ impl Raft {
         heard.filter_map(|(node, at)| Some((NodeId(node as u16), at?.0.as_micros() as u64))).collect()
     }
 
-    /// Ask the voters at once whether they hear this leader.
+    /// Sends a heartbeat immediately, so that a quorum confirms this machine's leadership.
     pub fn confirm(&self) {
         let core = self.core();
         self.runtime().spawn(async move {
-            // A process that cannot is told so.
+            // This fails only if Raft has stopped, which is reported as an event.
             _ = core.trigger().heartbeat().await;
         });
     }
 
-    /// Have this machine lead anew, in another term, unless another one is elected meanwhile.
+    /// Restarts openraft to end the current term. This machine then leads a new term, unless another machine
+    /// is elected first.
     fn begin_anew(&self) {
         let (own, network, news) = (self.own, self.network.clone(), self.news.clone());
         let (kept, core) = ((self.log.clone(), Arc::clone(&self.record)), Arc::clone(&self.core));
         self.runtime().spawn(async move {
             let before = lock(&core).clone();
-            // One that has failed has said so.
+            // An error means that openraft had already failed, which was reported as an event.
             _ = before.shutdown().await;
             match open(own, network, kept, news.clone()).await {
                 Ok(next) => *lock(&core) = next,
@@ -298,7 +311,8 @@ impl Raft {
         });
     }
 
-    /// Have another machine lead, soon; or this one, in another term.
+    /// Starts transferring the leadership to `to` in the background. If `to` is this machine, forces a new
+    /// term instead.
     pub fn hand_over(&self, to: NodeId) {
         if to == self.own {
             return self.begin_anew();
@@ -311,7 +325,7 @@ impl Raft {
             }
             let next = BTreeSet::from([node]);
             let have_vote = async {
-                // Another change may be under way.
+                // Retry, because another membership change may be in progress.
                 while members(&core).0 != next {
                     _ = core.change_membership(next.clone(), true).await;
                     tokio::time::sleep(PAUSE).await;
@@ -329,12 +343,12 @@ impl Raft {
         });
     }
 
-    /// Do what another machine's says by [`crate::Links`], and answer that.
+    /// Handles a message that a peer sent through [`crate::Links`], and returns the encoded response.
     ///
     /// # Errors
-    /// `Busy` while this one elects nobody; `Invalid` for what it does not understand; `Io`.
+    /// `Busy` for a vote request just after startup, `Invalid` for a message that cannot be decoded, or `Io`.
     pub fn hear(&self, message: &[u8]) -> Result<Vec<u8>> {
-        // The calling thread serves a connection that carries heartbeats.
+        // This thread handles heartbeats, so it must not be starved on a busy machine.
         kos_types::raise_thread_priority();
         let (core, message) = (self.core(), decode::<Message>(message)?);
         let is_vote = matches!(message, Message::Vote(_) | Message::PreVote(_));
@@ -365,7 +379,7 @@ impl Raft {
 
 impl Drop for Raft {
     fn drop(&mut self) {
-        // What still waits for other machines may take its time.
+        // Do not wait for tasks that are still blocked in calls to peers.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
@@ -389,7 +403,8 @@ async fn append(core: &Core, log: &Log, request: AppendEntriesRequest<Types>) ->
         if let Ok(answer) = timeout(SOON, &mut answer).await {
             return said(answer);
         }
-        // Requests are handled in order, and a heartbeat is refused only in favour of a higher vote.
+        // openraft handles requests in order, and rejects a heartbeat only for a higher vote. An unchanged
+        // vote therefore proves that the heartbeat was accepted.
         if core.with_raft_state(move |state| *state.vote_ref() == vote).await.map_err(failed)? {
             return encode(&AppendEntriesResponse::<Types>::Success);
         }
@@ -397,7 +412,7 @@ async fn append(core: &Core, log: &Log, request: AppendEntriesRequest<Types>) ->
     said(answer.await)
 }
 
-/// Begin, or go on, with what is kept.
+/// Starts openraft from the persistent state, along with the tasks that report events and enable elections.
 async fn open(
     own: NodeId,
     network: Network,
@@ -412,26 +427,28 @@ async fn open(
     Ok(core)
 }
 
-/// The term in which it leads.
+/// Returns the current term if `metrics` show this node as its elected leader.
 fn leads(metrics: &RaftMetrics<Types>) -> Option<u64> {
     (metrics.state.is_leader() && metrics.vote.is_committed()).then_some(metrics.current_term)
 }
 
-/// Who votes, and all that there are.
+/// Returns the voters, and all members including learners.
 fn members(core: &Core) -> (BTreeSet<u64>, BTreeSet<u64>) {
     let membership = core.metrics().borrow_watched().membership_config.clone();
     (membership.voter_ids().collect(), membership.nodes().map(|(node, _)| *node).collect())
 }
 
-/// One, or while voters are changed the old and the new one: then it takes most of each.
+/// Returns the set of voters or, during joint consensus, the old and the new set. A quorum needs a majority
+/// of each set.
 fn voter_sets(core: &Core) -> Vec<BTreeSet<u64>> {
     core.metrics().borrow_watched().membership_config.membership().get_joint_config().clone()
 }
 
-/// Begin to elect once nobody can have been heard before the start; at once where nobody else votes.
+/// Enables elections once any leader lease that this node renewed before its restart has expired. A sole
+/// voter elects itself immediately.
 async fn wake(core: Core, own: NodeId, log: Log) {
     if votes_alone(&core, own) {
-        // It may just have been told that others vote: then they refuse.
+        // If the node has just learned of other voters, they refuse this election, which is harmless.
         _ = core.trigger().elect(false).await;
     } else {
         tokio::time::sleep(Duration::from_micros(SILENCE)).await;
@@ -443,7 +460,7 @@ fn votes_alone(core: &Core, own: NodeId) -> bool {
     members(core).0 == BTreeSet::from([u64::from(own.0)])
 }
 
-/// Tell whether this machine leads, and when it was heard.
+/// Watches openraft's metrics, and reports leadership changes, quorum acknowledgements and failure as events.
 async fn tell(core: Core, news: Sender<News>) {
     let mut metrics = core.metrics();
     let (mut leads, mut heard) = (None, None);
@@ -468,7 +485,8 @@ async fn tell(core: Core, news: Sender<News>) {
         }
         if metrics.changed().await.is_err() {
             let how = metrics.borrow_watched().running_state.clone();
-            // After a panic it says that all is well. Nobody listens when the process ends.
+            // After a panic `running_state` is still `Ok`, so anything but `Stopped` is a failure. The
+            // receiver may already be gone during shutdown.
             _ = news.send(match how {
                 Err(Fatal::Stopped) => News::Deposed,
                 other => News::Failed(format!("{other:?}")),

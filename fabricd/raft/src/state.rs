@@ -1,4 +1,4 @@
-//! The record as its entries make it.
+//! The Raft state machine, which builds the cluster state by applying committed entries.
 
 use std::io;
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::News;
 use crate::log::Log;
 use crate::messages::{Change, LogId, Membership, Outcome, Snapshot, SnapshotMeta, Types};
 
-/// What everybody of this process may read of it.
+/// The latest applied cluster state, shared with the other threads of the process.
 pub(crate) type Shared = Arc<RwLock<Option<Arc<Record>>>>;
 
 #[derive(Clone)]
@@ -27,7 +27,7 @@ pub(crate) struct State {
     news: Sender<News>,
 }
 
-/// The record, once there is one.
+/// Locks the cluster state for reading. It is `None` until the cluster's first entry has been applied.
 pub(crate) fn read(record: &Shared) -> RwLockReadGuard<'_, Option<Arc<Record>>> {
     record.read().expect("nothing panics under this lock")
 }
@@ -36,10 +36,11 @@ fn failed(e: Error) -> io::Error {
     io::Error::other(e)
 }
 
-/// The record as a machine has it in `dir`, with all entries: some may not have been in force yet.
+/// Reads the cluster state from `dir` without starting Raft. Applies all logged entries, including any that
+/// were never committed.
 ///
 /// # Errors
-/// `Io`; `Unsupported` for the record of a later version.
+/// `Io`, or `Unsupported` if the state was written by a later version.
 pub fn kept(dir: &Path) -> Result<Option<Record>> {
     let log = Log::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
     let (kept, entries) = log.change(|kept| (kept.record.clone(), kept.entries.clone()));
@@ -50,7 +51,7 @@ pub fn kept(dir: &Path) -> Result<Option<Record>> {
         let EntryPayload::Normal(change) = entry.payload else { continue };
         match change {
             Change::Begin(text) => record = Some(Record::of_text(&text)?),
-            // One that was refused changes nothing.
+            // The outcome is ignored, because a rejected entry leaves the state unchanged.
             Change::Entry(text) => {
                 record.as_mut().map(|record| Ok(record.apply(Entry::of_text(&text)?))).transpose()?;
             }
@@ -70,7 +71,7 @@ impl State {
 
     fn learn(&mut self, meta: &SnapshotMeta, text: &str) -> Result<()> {
         (self.applied, self.membership) = (meta.last_log_id, meta.last_membership.clone());
-        // Before its first entry there is none.
+        // A snapshot from before the cluster's first entry has no cluster state.
         if !text.is_empty() {
             self.show(None, Record::of_text(text)?);
         }
@@ -80,11 +81,12 @@ impl State {
     fn show(&self, entry: Option<Entry>, record: Record) {
         let record = Arc::new(record);
         *self.record.write().expect("nothing panics under this lock") = Some(Arc::clone(&record));
-        // Nobody listens when the process ends.
+        // The receiver may already be gone during shutdown.
         _ = self.news.send(News::Record(entry, record));
     }
 
-    /// An error is of this machine: it must not go on without an entry that it cannot read.
+    /// Applies one committed entry. A rejected entry is a normal `Outcome`. An error means that this machine
+    /// cannot read the entry, and must stop rather than skip it.
     fn change(&self, change: &Change) -> Result<Outcome> {
         let entry = match change {
             Change::Begin(text) => {

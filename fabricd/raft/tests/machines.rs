@@ -1,4 +1,4 @@
-//! Several machines of one process, which a network connects that can be cut.
+//! Tests Raft with several nodes in one process, on a simulated network that can be partitioned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, channel};
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 const AGAIN: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Who can be reached.
+/// The simulated network: the running nodes, and which of them are cut off.
 #[derive(Default)]
 struct Switch {
     machines: Mutex<BTreeMap<NodeId, Weak<Raft>>>,
@@ -97,13 +97,13 @@ fn about() -> About {
     About { speaks: 1, ..About::default() }
 }
 
-/// The place of the machine that leads, other than this one.
+/// Waits for a leader other than the machine at index `not`, and returns its index.
 fn leader(machines: &mut [Machine], not: Option<usize>) -> usize {
     let mut found = None;
     wait("a leader", || {
         machines.iter_mut().for_each(Machine::look);
         let leading = (0..machines.len()).filter(|nth| Some(*nth) != not && machines[*nth].leads.is_some());
-        // One that was cut off may not know of the next one yet.
+        // A partitioned leader may not know that it was replaced, so choose the highest term.
         found = leading.max_by_key(|nth| machines[*nth].leads);
         found.is_some()
     });
@@ -115,7 +115,7 @@ fn token(machine: &Machine, hash: &str) -> Result<Option<NodeId>> {
     machine.raft().propose(&Entry::Token { hash: hash.to_owned(), token }, LIMIT)
 }
 
-/// So many machines, of which these vote.
+/// Starts a cluster of `count` machines, all of them voters.
 fn cluster(count: u16, switch: &Arc<Switch>) -> Vec<Machine> {
     let mut machines: Vec<_> = (1..=count).map(|number| Machine::new(number, switch)).collect();
     machines[0].raft().begin(&Record::new(7, NodeId::FIRST, "key".to_owned(), about())).expect("begins");
@@ -140,7 +140,7 @@ fn assert_equal(machines: &mut [Machine]) {
 fn each_machine_may_be_cut_off_and_the_others_go_on() {
     let switch = Arc::default();
     let mut machines = cluster(3, &switch);
-    // Whoever is asked has the one that leads do it.
+    // Any machine accepts a proposal, and forwards it to the leader.
     for (number, machine) in machines.iter().enumerate() {
         assert_eq!(token(machine, &format!("by {number}")), Ok(None));
     }
@@ -187,7 +187,7 @@ fn what_was_agreed_on_outlives_the_end_of_all() {
         assert!(machine.raft().record().is_some(), "it is read before anybody answers");
     }
     leader(&mut machines, None);
-    // The last entries are in force again once a leader has been heard.
+    // The last entries are applied again once a leader reports them as committed.
     wait("the same record", || machines.iter().all(|machine| machine.raft().record() == before));
 }
 
@@ -198,7 +198,7 @@ fn one_that_is_named_leads_next() {
         let mut machines = cluster(count, &switch);
         let first = leader(&mut machines, None);
         if count == 2 {
-            // Of two machines one votes.
+            // In a two-machine cluster, the leader is the only voter.
             let (own, all) = (BTreeSet::from([machines[first].node]), machines.iter().map(|one| one.node));
             let all = all.collect();
             wait("one to vote", || {
@@ -210,7 +210,7 @@ fn one_that_is_named_leads_next() {
         let began = Instant::now();
         let mut asked = None::<Instant>;
         wait("it to lead", || {
-            // It may come to nothing, or a third one be elected: whoever leads then asks again.
+            // The transfer may fail or a third machine may win, so ask the current leader again.
             let leading = leader(&mut machines, None);
             if leading != next && asked.is_none_or(|asked| asked.elapsed() > AGAIN) {
                 machines[leading].raft().hand_over(machines[next].node);
@@ -245,14 +245,15 @@ fn a_change_of_voters_that_was_left_half_done_is_finished() {
         machines[first].raft().have_vote(&own, &all);
         machines[first].raft().votes_alone()
     });
-    // The first of its two steps is written down, and its process ends before the others have heard of it.
+    // The leader logs the first step of the joint consensus, and stops before the other machines receive it.
     lock(&switch.cut_off).extend(&own);
     wait("the first step", || {
         machines[first].raft().have_vote(&all, &all);
         !machines[first].raft().votes_alone()
     });
     assert_eq!(machines[first].raft().voters(), own, "it is still needed");
-    // Entries are written in order, and this one waits in vain for the others.
+    // Entries are written in order, so waiting for this later proposal to time out lets the first step reach
+    // the disk.
     let token = Token { ends: 1, joins: 1, mounts: false, guest: None };
     let entry = Entry::Token { hash: "behind".to_owned(), token };
     assert!(machines[first].raft().propose(&entry, AGAIN).is_err());

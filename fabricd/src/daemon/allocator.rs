@@ -1,44 +1,47 @@
-//! Memory that the process has freed and the allocator keeps: it goes back to the machine when nobody reads or writes.
-//! Kept while there is work, because pages that come and go cost more than the copies made in them.
+//! Returns freed heap memory to the operating system while no file data is being read or written. Under load
+//! the memory is retained, because faulting pages in again costs more than copying data into them.
 
-/// Looks without work between two pauses: what metadata alone takes is given back at a later one.
+/// The number of idle polls between two trims. Trims repeat, so that memory freed by metadata-only work is
+/// returned too.
 const QUIET: u32 = 5;
 
-/// The allocator's arenas. It makes eight for each core, a thread keeps to one, and `malloc_trim` does not give back what lies free at
-/// the end of any but the first: some megabytes in each. With fewer, threads share what one of them has freed.
+/// The maximum number of malloc arenas. By default glibc creates eight per core, and `malloc_trim` cannot
+/// release the free space at the top of any but the main arena, which wastes a few megabytes in each. With
+/// fewer arenas, threads reuse each other's freed memory.
 const ARENAS_MAX: i32 = 8;
 
-/// Have the allocator use few arenas. Called before there are threads.
+/// Limits the number of malloc arenas. Must be called before any thread is started.
 pub(crate) fn bound_arenas() {
     #[expect(unsafe_code, reason = "no safe wrapper of mallopt")]
-    // SAFETY: it sets a number that the allocator reads when a thread needs an arena. Where it does not know the option, it
-    // uses more.
+    // SAFETY: `mallopt` only sets a limit that the allocator reads when a thread needs an arena. An allocator
+    // that does not know the option just uses more arenas.
     let _ = unsafe { libc::mallopt(libc::M_ARENA_MAX, ARENAS_MAX) };
 }
 
-/// Watches for a pause.
+/// Detects idle periods, and trims the heap during them.
 #[derive(Debug, Default)]
 pub(crate) struct AllocatorTrim {
-    /// Work done at the last look.
+    /// The value of the activity counter at the last poll.
     seen: u64,
-    /// Looks since it last changed.
+    /// The number of idle polls since the last activity or trim.
     quiet: u32,
 }
 
 impl AllocatorTrim {
-    /// Look once: `work` is another number whenever something was done. Whether there is a pause.
+    /// Records one poll of the activity counter `work`, and returns whether the heap should be trimmed now.
     fn pauses(&mut self, work: u64) -> bool {
         self.quiet = if work == self.seen { self.quiet % QUIET + 1 } else { 0 };
         self.seen = work;
         self.quiet == QUIET
     }
 
-    /// The same, and give back what is free when one does.
+    /// Polls the activity counter `work`, and trims the heap if the counter has not changed for `QUIET`
+    /// polls.
     pub(crate) fn look(&mut self, work: u64) {
         if self.pauses(work) {
             #[expect(unsafe_code, reason = "no safe wrapper of malloc_trim")]
-            // SAFETY: it takes the allocator's own locks and touches free memory only. Whether there was any does
-            // not matter.
+            // SAFETY: `malloc_trim` takes the allocator's own locks and touches only free memory. Its result
+            // only says whether anything was released.
             let _ = unsafe { libc::malloc_trim(0) };
         }
     }

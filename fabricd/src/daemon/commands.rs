@@ -15,30 +15,30 @@ scrub    start verifying all shards; sys/events reports the result
 backup   start a backup of the metadata; sys/events reports the result
 ";
 
-/// Of machines with GPUs, by N of /dev/nvidia<N>.
+/// The help text for the GPU commands, in which N is the number in `/dev/nvidia<N>`.
 const GPU_HELP: &str = "\
 drain-gpu N    evict all files from GPU N's memory and load no more, for example before a reset
 undrain-gpu N  load files into GPU N again
 ";
 
-/// What reading that of an agent answers.
+/// The help text returned by reading an agent's `ctl` file.
 pub(crate) const AGENT_HELP: &str = "\
 drain    start no new jobs on this worker; running jobs continue
 undrain  start jobs on this worker again
 ";
 
-/// Of nodes whose data may go to others.
+/// The help text for nodes that can be drained.
 const DRAIN_HELP: &str = "\
 drain    place no new jobs or data here, and move the data away; status shows when the node can be removed
 undrain  place jobs and data on this node again
 ";
 
-/// What reading the file of a node answers, whose data may go to others where it `drains`.
+/// Returns the help text of a node's `ctl` file. The drain commands are listed only if `drains` is set.
 pub(crate) fn help(drains: bool) -> String {
     [if drains { DRAIN_HELP } else { "" }, HELP, GPU_HELP].concat()
 }
 
-/// `drain-gpu N` or `undrain-gpu N`, if a line is one of them.
+/// Executes `line` if it is `drain-gpu N` or `undrain-gpu N`. Returns `None` for any other command.
 fn of_gpu(line: &str, drain: impl FnOnce(u32, bool) -> Result<()>) -> Option<Result<()>> {
     let (order, gpu) = line.split_once(' ')?;
     let drains = match order {
@@ -51,7 +51,8 @@ fn of_gpu(line: &str, drain: impl FnOnce(u32, bool) -> Result<()>) -> Option<Res
     Some(gpu.trim().parse().map_err(wrong).and_then(|minor| drain(minor, drains)))
 }
 
-/// Run the lines of one write to the file of the first node, which has this state. `sync` makes the whole mount stable.
+/// Executes the commands written to the `ctl` file of the daemon's own node, whose data directory is `state`.
+/// `sync` makes all of the mount's writes durable.
 pub(crate) fn run(
     (node, workers, state): (&Node, &Workers, &Path),
     bytes: &[u8],
@@ -69,7 +70,7 @@ pub(crate) fn run(
     })
 }
 
-/// Have all nodes of this machine drained, and those who run its jobs.
+/// Drains or undrains all nodes and workers of this machine.
 fn drain_machine(node: &Node, workers: &Workers, drains: bool) -> Result<()> {
     let ids = node.here();
     let names = ids.iter().map(|id| id.name()).chain(workers.expected().iter().cloned()).chain([host()]);
@@ -79,7 +80,7 @@ fn drain_machine(node: &Node, workers: &Workers, drains: bool) -> Result<()> {
     ids.into_iter().try_for_each(|id| node.drain(id, drains))
 }
 
-/// A command that is for the whole filesystem.
+/// Executes a command that applies to the whole filesystem rather than to one node.
 fn of_all(node: &Node, line: &str, sync: &dyn Fn() -> Result<()>) -> Result<()> {
     match line {
         "sync" => sync(),
@@ -100,7 +101,7 @@ fn of_all(node: &Node, line: &str, sync: &dyn Fn() -> Result<()>) -> Result<()> 
     }
 }
 
-/// Run the lines of one write to the file of the agent `name`.
+/// Executes the commands written to the `ctl` file of the agent `name`.
 pub(crate) fn run_agent(node: &Node, workers: &Workers, name: &str, bytes: &[u8]) -> Result<()> {
     each_line(node, bytes, |line| match line {
         "drain" => workers.drain(name, true),
@@ -109,7 +110,7 @@ pub(crate) fn run_agent(node: &Node, workers: &Workers, name: &str, bytes: &[u8]
     })
 }
 
-/// Run the lines of one write to the file of another node.
+/// Executes the commands written to the `ctl` file of the storage node `id`.
 pub(crate) fn run_other(
     (node, workers): (&Node, &Workers),
     id: NodeId,
@@ -117,11 +118,12 @@ pub(crate) fn run_other(
     sync: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     let drain = |drains| {
-        // The first machine's agent is called as that is, until it runs nothing.
+        // On the machine that started the cluster, the agent keeps the host name as its name until it is
+        // idle, so drain that name too.
         let first = node.others().into_iter().find(|other| other.id == id && id == NodeId::FIRST);
         let host =
             first.map(|first| first.host).filter(|host| !host.is_empty() && NodeId::of_name(host).is_none());
-        // The list of workers outlives a restart.
+        // The drain is recorded in the worker list, because that list survives a restart.
         host.into_iter().chain([id.name()]).try_for_each(|name| workers.drain(&name, drains))?;
         node.drain(id, drains)
     };
@@ -137,14 +139,14 @@ fn unknown() -> Error {
     Error::new(Kind::Invalid, "unknown command; read this file for the list of commands")
 }
 
-/// Do one after the other, up to the first that fails.
+/// Executes each non-empty line and logs it as an event. Stops at the first failure.
 fn each_line(node: &Node, bytes: &[u8], act: impl Fn(&str) -> Result<()>) -> Result<()> {
     let text = String::from_utf8_lossy(bytes);
     for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let done = act(line);
         match &done {
             Ok(()) => node.events().add("ctl", line),
-            // Only here can whoever wrote it read the reason.
+            // The writer receives only an errno, so the reason goes into the event log.
             Err(e) => node.events().add("refused", &format!("ctl: {line:?}: {e}")),
         }
         done?;

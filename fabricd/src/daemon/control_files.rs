@@ -1,4 +1,8 @@
-//! What the daemon shows of itself: the status file and the control tree.
+//! Generates the daemon's status report and the control files under `/kos/sys`, `/kos/nodes` and
+//! `/kos/sched`.
+//!
+//! `View::control` lists the files. Each has a closure that renders its text from the live server state when
+//! it is read, and writable files also have a write handler. The submodule `upgrade` provides `sys/upgrade`.
 
 mod upgrade;
 
@@ -15,7 +19,7 @@ use kos_core::cluster::Record;
 use kos_core::settings::{check_policy, check_snapshots};
 use kos_fuse::{ControlFile, WriteControl, jobs_table};
 use kos_kernels::gpu_memory;
-/// The machine's name, for the node's directory.
+/// Returns this machine's host name, which names its directory under `/kos/nodes`.
 pub(crate) use kos_rpc::own_host as host;
 use kos_rpc::{MachinePart, Token, rack};
 use kos_types::{Error, Fabric, Kind, NodeId, Result, SpaceUsage, limits};
@@ -24,29 +28,30 @@ use super::finish::Finish;
 use super::settings::Setting;
 use super::{commands, figure_files};
 
-/// What a healthy node says.
+/// The content of `sys/health` when nothing is wrong.
 const OK: &str = "ok\n";
-/// With less free than a large stripe, writes may find no room.
+/// The pool is reported as full below this many free bytes, because a maximum-size stripe may no longer fit.
 const FULL_BYTES: u64 = limits::STRIPE_BYTES_MAX as u64;
 
-/// The daemon as its users see it.
+/// The parts of the daemon from which the status report and the control files are generated.
 pub(crate) struct View {
     pub(crate) node: Arc<Node>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) workers: Arc<Workers>,
-    /// The directory that stands for the node.
+    /// The node's primary data directory.
     pub(crate) state: PathBuf,
     pub(crate) mount: String,
     pub(crate) source: String,
-    /// The number of this machine among others, which it leads.
+    /// This machine's node ID if it is the elected leader of a Raft cluster.
     pub(crate) leads: Option<NodeId>,
-    /// By which it knows their record.
+    /// The leader's replication handle, which provides the cluster state.
     pub(crate) lead: Option<Lead>,
-    /// Where it is a first node instead.
+    /// The state of the migration to Raft, on a node that does not use Raft yet.
     pub(crate) finish: Option<Finish>,
 }
 
-/// Said while nothing else is wrong: how a stripe is coded is its owner's choice.
+/// Returns a warning about stripes that would not survive the loss of one data directory. It appears only
+/// when redundancy is otherwise full, because the erasure code is the file owner's choice.
 fn exposed(redundancy: Redundancy) -> Option<String> {
     let count = redundancy.exposed;
     (count > 0 && redundancy.is_full()).then(|| {
@@ -58,18 +63,18 @@ fn exposed(redundancy: Redundancy) -> Option<String> {
     })
 }
 
-/// In one word.
+/// Summarizes a list of problems as `ok` or `degraded`.
 const fn health(troubles: &[String]) -> &'static str {
     if troubles.is_empty() { "ok" } else { "degraded" }
 }
 
-/// The numbers of nodes, for people; none when there are none.
+/// Formats node IDs as a comma-separated list, or returns `None` if there are none.
 fn numbers(nodes: impl Iterator<Item = NodeId>) -> Option<String> {
     let found: Vec<_> = nodes.map(|id| id.0.to_string()).collect();
     (!found.is_empty()).then(|| found.join(", "))
 }
 
-/// How far those are that are to go.
+/// Returns status lines for the nodes that are still draining, and for the nodes that can be removed.
 fn drained(nodes: &[(NodeId, bool)]) -> impl Iterator<Item = String> {
     let which = |goes| numbers(nodes.iter().filter(|(_, may_go)| *may_go == goes).map(|(id, _)| *id));
     let moving =
@@ -78,7 +83,7 @@ fn drained(nodes: &[(NodeId, bool)]) -> impl Iterator<Item = String> {
     moving.into_iter().chain(empty)
 }
 
-/// The state of the first node, and whether it may go where it is drained.
+/// Returns the state of the daemon's own node and, if it is draining, whether it can be removed yet.
 fn own_state(drained: &[(NodeId, bool)]) -> (&'static str, Option<bool>) {
     let own = drained.iter().find(|(id, _)| *id == NodeId::FIRST);
     own.map_or(("up", None), |(_, may_go)| ("draining", Some(*may_go)))
@@ -88,7 +93,7 @@ fn may_go_line(may_go: bool) -> String {
     format!("may_go {}\n", if may_go { "yes" } else { "no" })
 }
 
-/// How a machine's copy of the metadata is, if it has one.
+/// Returns whether the metadata replica of `node` is in sync or behind, or `None` if it has no replica.
 fn copy_of(record: &Record, node: NodeId) -> Option<&'static str> {
     let is_behind = record.copies.contains(&node).then_some("behind");
     record.in_sync.contains(&node).then_some("in sync").or(is_behind)
@@ -99,7 +104,7 @@ fn silent_mount(who: &Who) -> String {
     format!("the mount {}{host} does not answer", who.dir)
 }
 
-/// That of another process.
+/// Builds the status entry for a mount that another process serves.
 fn mount_status(who: Who, state: &'static str) -> MountStatus {
     let host = who.addr.map(|addr| addr.ip().to_string());
     MountStatus { dir: who.dir, source: who.source, pid: host.is_none().then_some(who.pid), host, state }
@@ -110,7 +115,7 @@ impl View {
         self.lead.as_ref()?.record()
     }
 
-    /// The other nodes. One that is away has the name that its machine had when it was here last.
+    /// Lists the storage nodes. For a node that is down, the host name and rack come from the cluster state.
     fn others(&self) -> Vec<Other> {
         let (mut others, record) = (self.node.others(), self.record());
         for other in others.iter_mut().filter(|other| other.host.is_empty()) {
@@ -121,7 +126,8 @@ impl View {
         others
     }
 
-    /// What people are to know of the cluster, and may have to type.
+    /// Returns notices for the administrator: lagging replicas, a pending upgrade, join tokens and set-aside
+    /// data.
     fn cluster_remarks(&self) -> Vec<String> {
         let Some(record) = self.record() else {
             let set_aside = kos_copies::set_aside::describe(&self.state);
@@ -169,7 +175,7 @@ impl View {
             copy: None,
             away: None,
         };
-        // Where it leads them it is one of those.
+        // An elected leader's node is already listed among the storage nodes.
         let own = Some(own).filter(|_| self.leads.is_none());
         let nodes_up = usize::from(own.is_some()) + others.iter().filter(|other| other.answers).count();
         let nodes = own.into_iter().chain(others.iter().map(other)).collect();
@@ -200,7 +206,7 @@ impl View {
         }
     }
 
-    /// Which disks are to go and have something still.
+    /// Returns a status line for each disk that is still draining.
     fn leaving(&self) -> Vec<String> {
         let disks = self.node.disks().into_iter().filter(|disk| disk.state == "draining");
         disks.map(|disk| format!("{} is draining: its data is moving to the other disks", disk.dir)).collect()
@@ -212,16 +218,16 @@ impl View {
         Ok(Space { bytes_total, bytes_free, ram_bytes_total, ram_bytes_used })
     }
 
-    /// The daemon's own first.
+    /// Lists all mounts, starting with the daemon's embedded mount.
     fn mounts(&self, pid: u32) -> Vec<MountStatus> {
         let (dir, source) = (self.mount.clone(), self.source.clone());
         let own = MountStatus { dir, source, pid: Some(pid), host: None, state: "mounted" };
         let others = self.sessions.others().into_iter().map(|who| mount_status(who, "mounted"));
-        // Where it leads others it has none of its own.
+        // An elected leader has no embedded mount.
         Some(own).filter(|_| self.leads.is_none()).into_iter().chain(others).collect()
     }
 
-    /// Which other nodes do not answer, and what to do.
+    /// Returns a message that names the unreachable nodes and says what to do, if there are any.
     fn away(&self) -> Option<String> {
         let others = self.node.others();
         let away = numbers(others.iter().filter(|one| !one.answers && !one.may_go).map(|one| one.id))?;
@@ -229,7 +235,7 @@ impl View {
         Some(format!("no answer from node {away}: {what}"))
     }
 
-    /// The same of their disks.
+    /// Returns a message that names the nodes with a stalled disk, if there are any.
     fn hung(&self) -> Option<String> {
         let hung = numbers(self.node.others().iter().filter(|one| one.hangs).map(|one| one.id))?;
         Some(format!(
@@ -243,7 +249,7 @@ impl View {
         if why.is_empty() { OK.to_owned() } else { format!("degraded: {}\n", why.join("; ")) }
     }
 
-    /// Why it is not well.
+    /// Lists the problems that make the health `degraded`.
     fn troubles(&self) -> Vec<String> {
         let (silent, redundancy) = (self.node.places_silent(), self.node.redundancy());
         let failed = self.node.places_failed().saturating_sub(silent);
@@ -296,12 +302,14 @@ impl View {
         why
     }
 
-    /// Make stable what this mount wrote, by `sync`, and what others have buffered.
+    /// Flushes the buffered writes of the other mounts, then calls `sync` to make those and the calling
+    /// mount's writes durable.
     fn sync_all(&self, sync: &dyn Fn() -> Result<()>) -> Result<()> {
         self.sessions.flush_all().and_then(|()| sync())
     }
 
-    /// Where programs on this machine find GPU memory, in a line; nothing where nobody holds any.
+    /// Returns the line that tells local programs where to reach the GPU memory process, or an empty string
+    /// if there is no such process.
     fn gpu_memory(&self) -> String {
         gpu_memory::line(&self.state)
     }
@@ -363,7 +371,7 @@ impl View {
         format!("id 1\nhost {}\nstate {state}\npid {pid}\nhealth {health}\n{may_go}", host())
     }
 
-    /// What is known of another node, which keeps shards and may run jobs.
+    /// Renders the `status` file of the storage node `id`.
     fn other_status(&self, id: NodeId) -> String {
         let Some(other) = self.others().into_iter().find(|other| other.id == id) else {
             return String::new();
@@ -402,15 +410,15 @@ impl View {
         text
     }
 
-    /// The GPUs of another node's machine, where that runs jobs.
+    /// Renders the `gpus` file of the storage node `id`. GPUs are known only if its machine runs an agent.
     fn other_gpus(&self, id: NodeId) -> String {
         let name = id.name();
-        // How they are used one of an earlier build does not say.
+        // Errors are ignored, because a node that runs an older version does not report GPU usage.
         let now = self.workers.about(&name).and_then(|_| self.node.describe(id, MachinePart::Gpus).ok());
         machine::gpus(&self.workers, |worker| worker == name, &now.unwrap_or_default())
     }
 
-    /// Those of another node, in a directory of this name.
+    /// Returns the control files of the storage node `id`, under `nodes/<dir>`.
     fn other_files(self: &Arc<Self>, id: NodeId, dir: &str) -> [ControlFile; 6] {
         let file = |name: &str, make: Box<dyn Fn(&Self) -> String + Send + Sync>| {
             let view = Arc::clone(self);
@@ -439,8 +447,8 @@ impl View {
         ]
     }
 
-    /// Names of the directories of each node: where all machines are alike, each has that of its host, too, if no other one is
-    /// called so.
+    /// Returns the directory names under `/kos/nodes`. In a Raft cluster, each node also appears under its
+    /// host name if that name is unique.
     fn directories(&self) -> Vec<(NodeId, String)> {
         let (others, is_alike) = (self.others(), self.leads.is_some());
         let named = others.iter().filter(|one| is_alike && !one.host.is_empty());
@@ -472,12 +480,12 @@ impl View {
         text
     }
 
-    /// Has an upgrade finished.
+    /// Returns the write handler of `sys/upgrade`, which finalizes an upgrade.
     fn finishes(self: &Arc<Self>) -> WriteControl {
         let view = Arc::clone(self);
         WriteControl::Commands(Box::new(move |bytes: &[u8], _: &dyn Fn() -> Result<()>| {
             match bytes.trim_ascii() {
-                // Who replaces the text cuts the old one first.
+                // Opening the file with `O_TRUNC` arrives as an empty write.
                 b"" => Ok(()),
                 b"finish" => view.finish_upgrade(),
                 _ => Err(Error::new(Kind::Invalid, "sys/upgrade accepts only the word finish")),
@@ -485,7 +493,7 @@ impl View {
         }))
     }
 
-    /// How jobs are scheduled, and which wait.
+    /// Returns the scheduler's control files, under `/kos/sched`.
     fn sched_files(self: &Arc<Self>) -> [ControlFile; 6] {
         let file = |name: &str, make: fn(&Node) -> String, write| {
             let view = Arc::clone(self);
@@ -518,7 +526,7 @@ impl View {
         ]
     }
 
-    /// Those of an agent that has a part of the machine.
+    /// Returns the control files of an agent that uses only a slice of the machine.
     fn agent_files(self: &Arc<Self>, name: &str) -> [ControlFile; 2] {
         let path = |file: &str| format!("nodes/{name}/{file}");
         let (view, of) = (Arc::clone(self), name.to_owned());
@@ -540,7 +548,7 @@ impl View {
         ]
     }
 
-    /// The files below the mount's root.
+    /// Returns all control files, with paths relative to the mount's root.
     pub(crate) fn control(self: &Arc<Self>) -> Vec<ControlFile> {
         let file = |path: String, make: fn(&Self) -> String| {
             let view = Arc::clone(self);
@@ -606,7 +614,7 @@ impl View {
         files.extend(self.directories().into_iter().flat_map(|(id, dir)| self.other_files(id, &dir)));
         files.extend(self.sched_files());
         files.extend(figure_files::all(&self.node, &self.workers));
-        // One that has all of the machine is described by its node's.
+        // An agent that uses the whole machine needs no directory, because its node's files describe it.
         let agents = self.workers.expected().iter().filter(|name| **name != host());
         files.extend(agents.flat_map(|name| self.agent_files(name)));
         files.push(file("bin/srun".into(), |_| include_str!("../jobs/srun.sh").to_owned()));

@@ -1,4 +1,4 @@
-//! The control files with figures for people who look.
+//! The control files for monitoring: metrics history, slow calls, memory and cache usage, and job listings.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! `fabricd --from-backup`: has a state go on from a backup of its metadata, for `kos up` and `kos recover`.
+//! `fabricd --from-backup`: restores a data directory's metadata from a backup, on behalf of `kos up` and
+//! `kos recover`.
 
 use std::io::{self, Write as _};
 use std::path::PathBuf;
@@ -7,7 +8,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use fabricd::Bereft;
 
-/// Makes this of the program.
+/// The command-line argument that selects this mode of `fabricd`.
 pub(crate) const MODE: &str = "--from-backup";
 
 /// Puts the newest backup in the place of metadata that is gone.
@@ -28,7 +29,7 @@ pub(crate) struct Args {
 }
 
 fn say(line: &str) {
-    // A reader that has gone away is no reason to stop.
+    // A closed stdout must not abort the restore.
     let _unheard = writeln!(io::stdout(), "{line}");
 }
 
@@ -47,7 +48,7 @@ pub(crate) fn run(args: &Args) -> ExitCode {
         Bereft::of(&args.state).and_then(restore)
     };
     let Err(e) = done else { return ExitCode::SUCCESS };
-    // `kos` says it as its own.
+    // Print the message without a prefix, because `kos` reports it as its own error.
     let _unheard = writeln!(io::stderr(), "{}", e.step());
     ExitCode::FAILURE
 }

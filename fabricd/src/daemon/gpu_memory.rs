@@ -1,5 +1,5 @@
-//! `fabricd gpu-memory`: the process that holds GPU memory for programs, and one that starts it again when it is killed. Both
-//! outlive the daemon and its upgrades.
+//! `fabricd gpu-memory`: the process that holds files in GPU memory for programs, and the supervisor that
+//! restarts it if it is killed. Both keep running across restarts and upgrades of the daemon.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::process::CommandExt as _;
@@ -16,10 +16,10 @@ use kos_types::{Error, Kind, Result};
 
 use super::process::{raise_files, watch_signals};
 
-/// Makes of the program a holder.
+/// The command-line argument that selects this mode of `fabricd`.
 pub(crate) const MODE: &str = "gpu-memory";
 const KEPT: &str = "--kept";
-/// Before one that was killed is started again.
+/// The delay before a killed GPU memory process is restarted.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// The holder of GPU memory of a node.
@@ -37,22 +37,23 @@ pub(crate) struct Args {
     kept: bool,
 }
 
-/// Hold memory until a signal comes.
+/// Runs the supervisor or, with `--kept`, the GPU memory process itself, until a signal arrives.
 ///
 /// # Errors
-/// Why it did not start.
+/// If the process cannot start.
 pub(crate) fn run(args: &Args) -> Result<()> {
     let failed = |e: io::Error| Error::io("GPU memory", &e);
     if args.kept { hold(args, failed) } else { keep().map_err(failed) }
 }
 
-/// What a killed one held is loaded again when somebody takes it.
+/// Runs the GPU memory process, and restarts it whenever it is killed. The files that it held are reloaded on
+/// demand.
 fn keep() -> io::Result<()> {
     loop {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("fabricd").args(std::env::args_os().skip(1)).arg(KEPT).stdin(Stdio::null());
         let ended = command.status()?;
-        // It has said why it cannot begin, or was told to end.
+        // An exit code means that the child was asked to stop, or has reported why it cannot start.
         if ended.code().is_some() {
             return Ok(());
         }
@@ -66,7 +67,7 @@ fn hold(args: &Args, failed: impl Fn(io::Error) -> Error) -> Result<()> {
     let (ends, ended) = mpsc::channel();
     watch_signals(ends)?;
     let listener = match listen(&socket(&args.state).map_err(&failed)?) {
-        // Two of `kos` may have started one each.
+        // Another instance is already running, because two `kos` commands may each have started one.
         Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(()),
         listener => listener.map_err(&failed)?,
     };
@@ -76,7 +77,7 @@ fn hold(args: &Args, failed: impl Fn(io::Error) -> Error) -> Result<()> {
         return Err(Error::new(Kind::Unsupported, "GPU memory: no usable GPU was found"));
     }
     listener.serve(gpus, args.tier_gpu).map_err(&failed)?;
-    // The thread of the signals lives as long as this.
+    // Wait for a signal. The channel cannot close, because the signal thread never exits first.
     _ = ended.recv();
     listener.close().map_err(&failed)
 }

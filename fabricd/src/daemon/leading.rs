@@ -1,4 +1,5 @@
-//! While this machine leads the others of its cluster: the node that has the metadata, whoever mounts it, and who runs its jobs.
+//! Starts and stops what a machine runs while it is the cluster's leader: the metadata server, the listener
+//! for mounts, and the job runner. This is the daemon's part of a failover.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,36 +23,37 @@ use super::process::raise_files;
 use super::published::{RUN, Run, publish};
 use super::socket::SocketHost;
 
-/// What a state directory has for its node to prove itself with.
+/// The files that hold a node's own TLS certificate and key.
 const OWN: [&str; 2] = ["cert.pem", "key.pem"];
 const CERTIFICATES: &str = "tls";
-/// From so many copies on all of them elect the leader.
+/// With at least this many replicas, every replica is a voter.
 const VOTERS: usize = 3;
-/// For each of what has to be done before another machine leads.
+/// The timeout for each step that the leader performs before it steps down.
 const PART_LIMIT: Duration = Duration::from_secs(1);
-/// For this machine's mount to go on where a daemon has left it.
+/// How long the leader waits for the local mount process to take over the mount of the former standalone
+/// daemon.
 const MOUNT_LIMIT: Duration = Duration::from_secs(15);
-/// Between two looks at what belongs to the metadata.
+/// The interval at which the leader expires sessions, and publishes its status and the cluster files.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// From its election on, until another machine is elected.
+/// The services that this machine runs as the leader, from its election until it steps down.
 pub(super) struct Leading {
     pub(super) term: u64,
     dir: PathBuf,
     view: Arc<View>,
     server: Option<Server>,
     runner: Option<Runner>,
-    /// Another machine joined: the next node here gives it shards.
+    /// Set when the member list changes. The metadata server must then restart to use the new set of nodes.
     is_old: Arc<AtomicBool>,
     began: Instant,
     looked: Instant,
-    /// When that was changed.
+    /// The modification times of the cluster files when they were last published.
     stamps: Vec<Option<SystemTime>>,
-    /// Who was to have a copy then.
+    /// The machines that were assigned a replica when the cluster files were last published.
     copies: BTreeSet<NodeId>,
-    /// As it began with them.
+    /// The member list with which the metadata server was started.
     cluster: Cluster,
-    /// The last leader, and its mounts that may still come.
+    /// The previous leader, and the sessions of its local mounts, which may still reconnect.
     before: Option<(NodeId, Vec<SessionId>)>,
 }
 
@@ -59,18 +61,19 @@ fn failed(e: &io::Error) -> Error {
     Error::io("cannot load the cluster's files to become the leader", e)
 }
 
-/// What a machine leads with.
+/// The local resources that a machine needs in order to act as the leader.
 #[derive(Clone, Copy)]
 pub(super) struct Here<'a> {
     pub(super) state: &'a Path,
     pub(super) mount: &'a Path,
     pub(super) own: &'a Member,
     pub(super) copy: &'a Arc<Copy>,
-    /// The node of this machine.
+    /// This machine's shard store.
     pub(super) store: &'a ShardStore,
 }
 
-/// Take what the last leader had beside the metadata. This machine proves itself with what it has.
+/// Installs the cluster files (keys and member list) from the previous leader into `dir`, with this machine's
+/// own TLS identity. Returns the updated member list.
 fn take_files(here: Here<'_>, dir: &Path) -> io::Result<Cluster> {
     let Here { state, own, copy, store, .. } = here;
     if let Ok(kept) = copy.kept() {
@@ -79,7 +82,8 @@ fn take_files(here: Here<'_>, dir: &Path) -> io::Result<Cluster> {
             _ => site::unpack(&kept, dir)?,
         }
     }
-    // Opening the authority would otherwise create a new one, which no other machine trusts.
+    // Fail if the certificate authority is missing. Opening it would create a new authority, which no other
+    // machine trusts.
     if !Authority::is_of(dir) {
         return Err(io::Error::other("this machine has not yet received the cluster's keys from a leader"));
     }
@@ -91,7 +95,7 @@ fn take_files(here: Here<'_>, dir: &Path) -> io::Result<Cluster> {
     cluster.members.retain(|member| member.id != own.id);
     for member in &mut cluster.members {
         member.state = None;
-        // It may have moved since the last leader knew it.
+        // The member's address may have changed since the previous leader recorded it.
         member.addr = store.address(NodeId(member.id)).unwrap_or(member.addr);
     }
     cluster.members.push(own.clone());
@@ -99,20 +103,23 @@ fn take_files(here: Here<'_>, dir: &Path) -> io::Result<Cluster> {
     cluster.listen = Some(own.addr);
     cluster.has_all = true;
     cluster.write(dir)?;
-    // From now on the newest are here, until another machine says otherwise.
+    // Delete the received bundle. The unpacked files are now authoritative, until a later leader sends a new
+    // bundle.
     gone(fs::remove_file(dir.join(site::SITE)))?;
     Ok(cluster)
 }
 
 impl Leading {
-    /// Begin with the copy in this machine's state directory.
+    /// Takes over as the leader: opens the metadata server on the local replica, starts accepting mounts, and
+    /// starts the job runner.
     ///
     /// # Errors
     /// `Io`.
     pub(super) fn begin(here: Here<'_>, begins: Begins, predecessor: &mut Predecessor) -> Result<Self> {
         let Here { state, mount, own, copy, store } = here;
         let (began, dir) = (Instant::now(), state.join(site::COPY));
-        // A machine that was the last leader itself has no such file, and all events.
+        // Inherit the previous leader's event log. If this machine was that leader, it has no bundle of
+        // cluster files and already has all events.
         let events = copy.kept().map_or_else(|_| Ok(String::new()), |kept| site::events(&kept))?;
         let cluster = take_files(here, &dir).map_err(|e| failed(&e))?;
         let options = Options {
@@ -167,7 +174,7 @@ impl Leading {
         view.sessions.listening();
         let before = end_mounts(before, &view.sessions, |node| silent.is_some() || copy.has_rebooted(node));
         let sessions = Arc::clone(&view.sessions);
-        // What runs wrote through a mount, of this machine too.
+        // Every job writes through a separate mount process, even on this machine, so flush all mounts.
         let flush = Box::new(move |_, _| sessions.flush_all());
         let sessions = Arc::clone(&view.sessions);
         let has_lost = Box::new(move |node, time| sessions.has_lost(node, time));
@@ -196,7 +203,8 @@ impl Leading {
         Ok(leading)
     }
 
-    /// Say which other machines have copies, once they could lead, and vote where those do that have one.
+    /// Logs an event for each replica that has become ready to take over: it is in sync, has the cluster
+    /// files, and is a voter if the cluster is large enough. `known` holds the replicas already announced.
     pub(super) fn name_copies(&self, copy: &Copy, known: &mut BTreeSet<NodeId>) {
         let (Some(record), voters) = (copy.record(), copy.voters()) else { return };
         let is_ready =
@@ -212,7 +220,8 @@ impl Leading {
         known.extend(now);
     }
 
-    /// Look after those who use it. Answers whether it is to begin anew.
+    /// Performs the leader's periodic work on sessions, status and cluster files. Returns true if the
+    /// metadata server must restart because the member list has changed.
     pub(super) fn look(&mut self, copy: &Copy) -> bool {
         self.await_mount();
         self.before = end_mounts(self.before.take(), &self.view.sessions, |node| copy.has_rebooted(node));
@@ -223,7 +232,7 @@ impl Leading {
         self.view.node.note_lagging_replicas();
         if self.looked.elapsed() >= PERIOD || now != self.stamps || *copies != self.copies {
             (self.looked, self.stamps, self.copies) = (Instant::now(), now, copies.clone());
-            // One was forgotten, or says that it has moved.
+            // Detect a member that was removed or has announced a new address.
             let is_other = |now: Cluster| now.members != self.cluster.members;
             if Cluster::of(&self.dir).is_ok_and(is_other) {
                 self.is_old.store(true, Ordering::SeqCst);
@@ -235,7 +244,8 @@ impl Leading {
         self.is_old.load(Ordering::SeqCst)
     }
 
-    /// Let others have leases and locks once this machine's mount has gone on with those of the daemon before, or does not.
+    /// Resumes granting leases and locks once the local mount has reclaimed those of the former standalone
+    /// daemon, or after `MOUNT_LIMIT`.
     fn await_mount(&self) {
         if !self.view.sessions.is_resuming() {
             return;
@@ -251,7 +261,8 @@ impl Leading {
         }
     }
 
-    /// Tell `kos` how it is, and those with copies what belongs to the metadata.
+    /// Writes the status file for `kos`, sends the cluster files to the replicas, and updates the members in
+    /// the cluster state.
     fn tell(&self, copy: &Copy) -> Result<()> {
         let beside = self.view.sessions.beside().into_iter().map(|session| format!(" {}", session.0));
         let own = self.view.leads.map_or(0, |own| own.0);
@@ -265,12 +276,13 @@ impl Leading {
         tell_record(copy, &self.dir, &said.collect())
     }
 
-    /// What the next leader needs in addition to the metadata.
+    /// Bundles the cluster files and recent events, which the next leader needs in addition to the metadata.
     fn pack(&self) -> io::Result<Vec<u8>> {
         site::pack_with_events(&self.dir, self.view.node.events().for_replicas())
     }
 
-    /// This process is about to end: have the next leader wait for nobody who is gone, and know what this one was told.
+    /// Prepares for shutdown. Lets departing mounts close their sessions, so that the next leader does not
+    /// wait for them, and sends the latest cluster files to the replicas.
     pub(super) fn part(&self, copy: &Copy) {
         self.view.sessions.await_leaving(PART_LIMIT);
         match self.pack() {
@@ -279,17 +291,19 @@ impl Leading {
         }
     }
 
-    /// Another machine was elected: no mount answers this one any more.
+    /// Stops waiting for responses from mounts, which no longer answer this machine because its term has
+    /// ended.
     pub(super) fn give_up(&self) {
         self.view.sessions.give_up();
     }
 
-    /// Make way: whoever waits for an answer asks the next leader.
+    /// Stops the leader's services. Clients retry their pending requests with the next leader.
     ///
     /// # Errors
-    /// `Busy` when somebody does not let go of it.
+    /// `Busy` if a thread does not release the metadata server in time.
     pub(super) fn end(mut self) -> Result<()> {
-        // In this order: who looks for the leader is not sent here.
+        // Remove the marker files first, so that clients searching for the leader are no longer directed
+        // here.
         let left = [LEADS, RUN].into_iter().try_for_each(|name| gone(fs::remove_file(self.dir.join(name))));
         drop(self.runner.take());
         let stopped = self.server.take().map_or(Ok(()), Server::stop);
@@ -301,7 +315,8 @@ impl Leading {
     }
 }
 
-/// Wait no longer for the mounts of the last leader, if its machine is gone. Answers what is still waited for.
+/// Stops waiting for the previous leader's local mounts if its machine is down or has rebooted. Returns the
+/// mounts that are still awaited.
 fn end_mounts(
     before: Option<(NodeId, Vec<SessionId>)>,
     sessions: &Sessions,
@@ -315,18 +330,18 @@ fn end_mounts(
     None
 }
 
-/// When something changed that belongs to the metadata, and is kept beside it.
+/// Returns the modification times of the cluster files in `dir`, for detecting changes.
 fn stamps(dir: &Path) -> Vec<Option<SystemTime>> {
     let changed = |name: &&str| fs::metadata(dir.join(name)).and_then(|about| about.modified()).ok();
     site::CHANGES.iter().map(changed).collect()
 }
 
-/// Said of a machine whose process ended while it led.
+/// Removes the leader marker file that a process leaves behind if it dies while it is the leader.
 pub(super) fn forget(state: &Path) -> Result<()> {
     gone(fs::remove_file(state.join(site::COPY).join(LEADS))).map_err(|e| failed(&e))
 }
 
-/// Refused where the state is no cluster's.
+/// Builds this machine's entry for the member list. Fails if its certificate has no node ID.
 pub(super) fn own(identity: Option<NodeId>, addr: SocketAddr, state: &Path) -> Result<Member> {
     let node = identity
         .ok_or_else(|| Error::new(Kind::Invalid, "this machine's certificate is not a node certificate"))?;

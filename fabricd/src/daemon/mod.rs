@@ -1,4 +1,12 @@
-//! The daemon: an embedded node and its mount, from its start to its end.
+//! The modes of the `fabricd` executable. This file runs a standalone daemon: a metadata server with an
+//! embedded mount.
+//!
+//! `run` opens the server, mounts the filesystem, starts the socket, agents and job runner, and serves until
+//! it is stopped. Shutdown stops jobs first, then mounts, then the server, so that buffered writes reach the
+//! disk. `run.json` is removed only after a clean shutdown.
+//!
+//! `store` runs a cluster node, which uses `leading` while it is the leader. `agent` runs jobs,
+//! `control_files` generates the status files, and `rescue` and `go_back` are offline recovery tools.
 
 pub(crate) mod agent;
 mod allocator;
@@ -44,21 +52,24 @@ use self::socket::SocketHost;
 use self::supervised::Supervised;
 use super::{Args, agents};
 
-/// Told by `kos up --accept-loss`: go on without what is lost of damaged metadata.
+/// The marker file that `kos up --accept-loss` creates. It allows a start with damaged metadata, without the
+/// lost changes.
 const ACCEPT_LOSS: &str = "accept-loss";
-/// Connections that fit in there, of eight busy mounts; each of more takes two.
+/// The number of client connections that fit within `FILES_MIN` descriptors, enough for eight busy mounts.
+/// Each further connection needs two more descriptors.
 const CONNECTIONS_MIN: usize = 64;
-/// For threads that are on their way out.
+/// How long shutdown waits for exiting threads to release the metadata server.
 const LET_GO: Duration = Duration::from_secs(10);
-/// For agents to begin before anybody is told of the mount: far more than they take.
+/// How long startup waits for the agents to register before it announces the mount. They normally need far
+/// less.
 const AGENTS_BEGIN: Duration = Duration::from_millis(500);
-/// Requests served at once.
+/// The maximum number of threads that serve FUSE requests.
 const THREADS_MAX: usize = 8;
 
-/// Mount a node and serve it until something ends it.
+/// Opens the node, mounts it, and serves until a signal or an unmount.
 ///
 /// # Errors
-/// Why it did not start, or what its end could not save.
+/// If startup fails, or if data could not be saved at shutdown.
 pub(crate) fn run(args: &Args) -> Result<()> {
     let began = Instant::now();
     allocator::bound_arenas();
@@ -93,7 +104,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         lead: None,
         finish: Some(Finish::new(state, args.no_jobs)?),
     });
-    // They begin meanwhile.
+    // Start the agents now, so that they initialize while the filesystem is being mounted.
     let keeper = agent::keep(&agents, args.agents > 0, (state, &args.state, &dir))?;
     let mounted = mount(args, &view, &mut supervised, ends.clone())?;
     let door = SocketHost {
@@ -110,12 +121,13 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     view.sessions.resumes(resumes);
     let server = listen(&socket, remote, files, door);
     view.sessions.listening();
-    // It may need what other mounts hold, who come back only now.
+    // This step may need leases that other mounts hold, and those mounts can reconnect only now that the
+    // socket is listening.
     mounted.forget_leases_before();
     view.sessions.resumes(false);
     let (flush, sessions) = (mounted.flusher(), Arc::clone(&view.sessions));
     let flush = Box::new(move |uid, is_far: bool| {
-        // What ran on another machine wrote through its mount.
+        // A job on another machine wrote through that machine's mount, so flush the other mounts too.
         if is_far { sessions.flush_all().and_then(|()| flush(uid)) } else { flush(uid) }
     });
     let sessions = Arc::clone(&view.sessions);
@@ -123,7 +135,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let runner = node.run_jobs(RunnerOptions { began, workers, mount: dir, flush, has_lost });
     let was_gone = mounted.was_gone();
     let served = match &runner {
-        // Nobody asks, and one that fails at its end is not to be started for ever.
+        // The inherited mount is already gone, so go straight to shutdown. Otherwise a daemon that fails
+        // during shutdown would be restarted forever.
         Ok(_) if was_gone => Ok(End::Unmounted),
         Ok(_) => {
             view.workers.await_expected(AGENTS_BEGIN);
@@ -135,9 +148,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         supervised::hand_over(&mounted, &view);
     }
     let ending = Progress::begin("end");
-    // Before the mount goes: jobs stand in it.
+    // Stop the jobs before unmounting, because they use the mount.
     ending.waits_for("jobs to stop");
-    // First who would start agents again.
+    // Stop the agent supervisor first, or it would restart the agents.
     drop(keeper);
     drop(runner);
     let (served, unmounted) = unmount(&view, mounted, server, served, &ending);
@@ -154,27 +167,29 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     served?;
     unmounted?;
     closed?;
-    // Its absence says that the end was clean.
+    // Remove `run.json` last, because its absence indicates a clean shutdown.
     take_back(state, was_gone)?;
     events.add("stop", &format!("{} is unmounted, all data is on disk", args.mount.display()));
     Ok(())
 }
 
-/// What is done when a node joins one that `was_alone` on its machine, or was not.
+/// Returns the callback for a node joining, which restarts the daemon. `was_alone` is true if there were no
+/// other machines at startup.
 fn on_join(view: &View, was_alone: bool, ends: Sender<End>) -> Box<dyn Fn() + Send + Sync> {
     let (events, state) = (Arc::clone(view.node.events()), view.state.clone());
     Box::new(move || {
         events.add("joined", "a new node joined and receives shards after the daemon restarts");
-        // No earlier program has had this cluster.
+        // The cluster is new, so no older version needs to be supported and it can migrate to Raft
+        // immediately.
         if was_alone && let Err(e) = finish::note(&state) {
             events.add("cluster", &format!("{e}; run `kos upgrade --finish`"));
         }
-        // Nobody listens when this one ends anyway.
+        // The receiver is gone only if the daemon is already stopping.
         _ = ends.send(End::HandOver);
     })
 }
 
-/// The mount of this process; `ends` is told when somebody else unmounts it.
+/// Creates the daemon's embedded mount. An unmount by another process is reported on `ends`.
 fn mount(args: &Args, view: &Arc<View>, supervised: &mut Supervised, ends: Sender<End>) -> Result<Mounted> {
     let failed = |e| Error::io("mount: files for GPUs", &e);
     let wanted_on_gpus =
@@ -185,7 +200,8 @@ fn mount(args: &Args, view: &Arc<View>, supervised: &mut Supervised, ends: Sende
         threads: if view.node.others().is_empty() {
             std::thread::available_parallelism().map_or(4, |n| n.get().clamp(2, THREADS_MAX))
         } else {
-            // They wait for other machines, which take many changes as fast as one.
+            // In a cluster the threads mostly wait for replication, which handles a group of changes as fast
+            // as one, so more threads help.
             THREADS_MAX
         },
         flags: MountFlags::empty(),
@@ -203,7 +219,7 @@ fn mount(args: &Args, view: &Arc<View>, supervised: &mut Supervised, ends: Sende
     let supervisor = supervised.link.as_deref().map(|link| (link, kept));
     let mounted =
         kos_fuse::mount(sessions.embed(), &options, supervisor, view.control(), lease, move || {
-            // Nobody listens any more when the daemon itself unmounts.
+            // The receiver may already be gone if the daemon itself unmounts.
             let _ = ends.send(End::Unmounted);
         })?;
     sessions.set_local(Some(local(&mounted)));
@@ -211,7 +227,7 @@ fn mount(args: &Args, view: &Arc<View>, supervised: &mut Supervised, ends: Sende
     Ok(mounted)
 }
 
-/// The port for other machines, where the cluster's file says one.
+/// Binds the TCP port for other machines. On failure, logs an event and returns `None`.
 fn entrance(addr: SocketAddr, events: &Events) -> Option<Entrance> {
     let listener = TcpListener::bind(addr).inspect_err(|e| {
         let what = format!(
@@ -223,8 +239,8 @@ fn entrance(addr: SocketAddr, events: &Events) -> Option<Entrance> {
     listener.ok().map(Entrance::Port)
 }
 
-/// Let other mounts in, those of other machines too where there is a way for them. The node holds the lock
-/// of the state, so a socket that is there is a dead daemon's.
+/// Starts serving mounts and agents on the Unix socket and, if `remote` is given, over the network. This
+/// process holds the data directory's lock, so an existing socket file must be left over from a dead daemon.
 fn listen(
     socket: &Path,
     remote: Option<(Entrance, Remote)>,
@@ -239,7 +255,8 @@ fn listen(
         .ok()
 }
 
-/// End other mounts and then this one. Answers how serving ended, and whether all that programs wrote is in the node.
+/// Disconnects the other mounts, then ends the embedded mount. Returns the result of serving, and the result
+/// of flushing the embedded mount's writes.
 fn unmount(
     view: &View,
     mounted: Mounted,
@@ -247,7 +264,7 @@ fn unmount(
     served: Result<End>,
     ending: &Progress,
 ) -> (Result<End>, Result<()>) {
-    // What others have buffered comes in, then nothing more that would have to be flushed.
+    // Have the other mounts flush their buffered writes and stop buffering new ones.
     ending.waits_for("requests of other mounts");
     if let Err(e) = view.sessions.retire() {
         view.node.events().add("lost", &format!("other mounts may lose their buffered writes: {e}"));
@@ -256,7 +273,7 @@ fn unmount(
     view.sessions.let_go();
     let served = served.and_then(|end| stopped.map(|()| end));
     view.sessions.set_local(None);
-    // Also when serving failed: what programs wrote is kept.
+    // Flush even if serving failed, so that applications do not lose their writes.
     ending.waits_for("buffered writes to be flushed, and the unmount");
     let unmounted = match &served {
         Ok(End::Unmounted) => mounted.finish(),
@@ -265,7 +282,7 @@ fn unmount(
     (served, unmounted)
 }
 
-/// The node with the metadata that is there.
+/// Opens the metadata server on the data directories, and logs progress if that is slow.
 fn open(args: &Args, state: &Path, cluster: Cluster, resumes: bool) -> Result<Node> {
     let starting = Progress::begin("start");
     starting.waits_for(format!(
@@ -282,13 +299,14 @@ fn open(args: &Args, state: &Path, cluster: Cluster, resumes: bool) -> Result<No
     };
     let node = Node::open(&options)?;
     if options.accepts_loss {
-        // Said of this damage, and of no other.
+        // The consent covers only this damage, so remove the marker before any later start.
         std::fs::remove_file(&accepted).map_err(|e| Error::io(ACCEPT_LOSS, &e))?;
     }
     Ok(node)
 }
 
-/// The node, once the last thread of the mount has let go of it.
+/// Waits until all other threads have dropped their references to the metadata server, and takes ownership of
+/// it.
 fn alone(mut node: Arc<Node>) -> Result<Node> {
     let until = Instant::now() + LET_GO;
     loop {
@@ -301,7 +319,7 @@ fn alone(mut node: Arc<Node>) -> Result<Node> {
     }
 }
 
-/// What the mount of this process does when there are others.
+/// Returns the callbacks with which the session manager flushes the embedded mount on behalf of other mounts.
 fn local(mounted: &Mounted) -> Local {
     let (recall, flush) = (mounted.recall(), mounted.recall());
     Local { write_back: Box::new(move || recall.flush_and_expire()), flush: Box::new(move || flush.flush()) }

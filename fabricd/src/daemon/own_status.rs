@@ -1,4 +1,5 @@
-//! What one of several machines tells `kos` of itself, also while nobody leads: its disks, and who elects the leader.
+//! Publishes a cluster node's local status for `kos`: its disks, and the replicas and voters that it knows.
+//! This status is available even without a leader.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,10 +13,10 @@ use serde::Serialize;
 
 use super::published::publish;
 
-/// Between two looks whether it has changed.
+/// The interval between checks for a change of status.
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// STATE/status.json.
+/// The contents of `status.json` in a cluster node's data directory.
 #[derive(PartialEq, Serialize)]
 struct Status {
     disks: Vec<DiskStatus>,
@@ -24,7 +25,7 @@ struct Status {
     set_aside: Vec<String>,
 }
 
-/// A machine that votes, or has a copy of the metadata.
+/// The status of a machine that is a voter or holds a metadata replica.
 #[derive(PartialEq, Serialize)]
 struct Copy {
     id: u16,
@@ -53,7 +54,8 @@ fn status(state: &Path, store: &ShardStore, member: &Member) -> Status {
     }
 }
 
-/// Keep it up to date in a state directory while `run` does: by a thread of its own, as the disk may hang.
+/// Calls `run`, and keeps `status.json` in `state` up to date until it returns. A separate thread writes the
+/// file, because the disk may hang.
 pub(super) fn tell<T>(state: &Path, store: &ShardStore, member: &Member, run: impl FnOnce() -> T) -> T {
     let (runs, ended) = mpsc::channel::<()>();
     let keep = move || {

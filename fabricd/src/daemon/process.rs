@@ -1,4 +1,4 @@
-//! What each kind of daemon asks of the kernel as a process: open files, and to hear of its end.
+//! Process setup shared by the modes of `fabricd`: the open-file limit and signal handling.
 
 use std::sync::mpsc::Sender;
 
@@ -6,20 +6,21 @@ use kos_types::{Error, Kind, Result};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-/// Open files: RocksDB's tables and the segments read, of disk and memory, have bounds that leave
-/// room below it. A shard that cannot be opened would be taken for a damaged one.
+/// The lowest open-file limit with which the daemon starts. The limits on open RocksDB tables and shard
+/// segments add up to less. Running out must be avoided, because a shard that cannot be opened is treated as
+/// damaged.
 pub(super) const FILES_MIN: u64 = 1024;
 
-/// What ends the daemon.
+/// The reason why the daemon stops serving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
     Signal,
     Unmounted,
-    /// Nothing ends but this process: the next one goes on.
+    /// Only this process exits, and a new process takes over its work.
     HandOver,
 }
 
-/// As many open files as the machine lets this process have; answers how many.
+/// Raises the soft open-file limit to the hard limit, and returns it. Fails if it is below `FILES_MIN`.
 pub(super) fn raise_files() -> Result<usize> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
@@ -36,7 +37,7 @@ pub(super) fn raise_files() -> Result<usize> {
     Ok(limit.maximum.map_or(usize::MAX, |max| max as usize))
 }
 
-/// Have `ends` told of each signal that ends this process.
+/// Starts a thread that reports SIGTERM, SIGINT and SIGHUP on `ends`. SIGHUP requests a restart.
 pub(super) fn watch_signals(ends: Sender<End>) -> Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP]).map_err(|e| Error::io("signals", &e))?;
     let watch = move || {

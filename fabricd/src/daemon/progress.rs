@@ -1,14 +1,14 @@
-//! What a start or an end waits for, said again and again while it takes long: this is how somebody finds out which of its
-//! waits it is.
+//! Periodically logs the step that a slow startup or shutdown is waiting for, so that an administrator can
+//! see where it is stuck.
 
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// Between two lines.
+/// The interval between progress messages.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Watches a start or an end; over when dropped.
+/// Logs the progress of a startup or shutdown until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Progress {
     stages: Option<Sender<String>>,
@@ -16,7 +16,8 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Begin to watch `what`. Without a thread for it that goes on all the same.
+    /// Starts logging the progress of the operation named `what`. If the thread cannot be started, the
+    /// operation proceeds without progress messages.
     pub(crate) fn begin(what: &'static str) -> Self {
         Self::watch(what, PERIOD, |line| kos_types::log!("fabricd: {line}"))
     }
@@ -45,10 +46,10 @@ impl Progress {
         Self { stages: Some(stages), thread }
     }
 
-    /// From now on it waits for this.
+    /// Sets the step that progress messages name from now on.
     pub(crate) fn waits_for(&self, stage: impl Into<String>) {
         if let Some(stages) = &self.stages {
-            // Nobody listens when there was no thread.
+            // The send fails only if the progress thread could not be started.
             let _ = stages.send(stage.into());
         }
     }

@@ -8,9 +8,9 @@ use clap::Parser;
 use fabricd::{Counts, Wanted};
 use kos_types::Kind;
 
-/// Makes this of the program.
+/// The command-line argument that selects this mode of `fabricd`.
 pub(crate) const MODE: &str = "--rescue";
-/// Some files are not whole.
+/// The exit code if some files are damaged or lost.
 const NOT_WHOLE: u8 = 4;
 
 /// Copies files out of state directories of which no node runs.
@@ -35,7 +35,7 @@ pub(crate) struct Args {
 }
 
 fn say(line: &str) {
-    // A reader that has gone away is no reason to stop.
+    // A closed stdout must not abort the rescue.
     let _unheard = writeln!(io::stdout(), "{line}");
 }
 

@@ -1,4 +1,5 @@
-//! While the daemon serves: it tells of its mount and of how it is, until something ends it.
+//! The main loop of a standalone daemon, which publishes its status and does periodic housekeeping until it
+//! is stopped.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -16,11 +17,11 @@ use super::process::End;
 use super::published::{RUN, Run, publish};
 use super::supervised::Supervised;
 
-/// Time between two status files.
+/// The interval between updates of `status.json`.
 const STATUS_PERIOD: Duration = Duration::from_secs(1);
-/// What is waited for a status file, while signals wait for it.
+/// The timeout for writing `status.json`. The main loop handles no signals during that write.
 const STATUS_LIMIT: Duration = Duration::from_secs(5);
-/// Tell of the mount until something ends it.
+/// Announces the mount in `run.json`, then runs the main loop. Returns the reason for stopping.
 pub(super) fn serve(
     view: &View,
     args: &Args,
@@ -30,7 +31,8 @@ pub(super) fn serve(
     let (state, mount) = (&*view.state, &*args.mount);
     publish(&state.join("status.json"), &view.status())?;
     let events = view.node.events();
-    // Before anybody is told of the mount, who may look for it there.
+    // Log the event before publishing `run.json`, because a program that waits for the mount may then expect
+    // the event.
     events.add("mount", &format!("{} is mounted", mount.display()));
     let started = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let (pid, outlives) = (std::process::id(), supervised.may_hand_over());
@@ -56,7 +58,7 @@ pub(super) fn serve(
                     "fabricd: ignoring SIGHUP: no supervisor can keep the mount alive during a restart"
                 );
             }
-            // Another machine may have joined.
+            // The restart may be due to a machine joining, so check whether to migrate to Raft.
             Ok(End::HandOver) => return Ok(goes_on_alike(view, args, supervised).unwrap_or(End::HandOver)),
             Ok(end) => return Ok(end),
             Err(RecvTimeoutError::Timeout) => {
@@ -90,7 +92,8 @@ pub(super) fn serve(
                 if let Err(e) = view.sessions.expire(Instant::now()) {
                     kos_types::log!("fabricd: cannot close expired sessions: {e}; retrying");
                 }
-                // One that gets old says to `kos status` that something hangs.
+                // The file is rewritten even if nothing changed, because `kos status` takes a stale file as a
+                // sign of a hang.
                 let (path, status) = (state.join("status.json"), view.status());
                 let ask =
                     || disk.writes.ask(move || publish(&path, &status), drop)?.wait_for(STATUS_LIMIT)?;
@@ -105,7 +108,7 @@ pub(super) fn serve(
     }
 }
 
-/// How this daemon ends, if its machine is to go on as one of several that are alike.
+/// If the node should migrate to Raft now, returns how the daemon must stop for the migration.
 fn goes_on_alike(view: &View, args: &Args, supervised: &Supervised) -> Option<End> {
     let may_be = rustix::process::geteuid().is_root()
         && args.agents == 0
@@ -115,11 +118,13 @@ fn goes_on_alike(view: &View, args: &Args, supervised: &Supervised) -> Option<En
         kos_types::log!("fabricd: cannot check whether all machines are upgraded: {e}; retrying");
         false
     });
-    // Nobody uses the mount of one beside another node, which goes on with the metadata.
+    // A `--no-jobs` daemon can simply stop: its mount is unused, and the storage node on the same machine
+    // takes over the metadata.
     is_time.then_some(if args.no_jobs { End::Signal } else { End::HandOver })
 }
 
-/// Tell of the mount no more, unless the daemon before came so far.
+/// Removes `run.json`. If the mount `was_gone` at startup, the previous daemon may already have removed the
+/// file.
 pub(super) fn take_back(state: &Path, was_gone: bool) -> Result<()> {
     match std::fs::remove_file(state.join(RUN)) {
         Err(e) if was_gone && e.kind() == std::io::ErrorKind::NotFound => Ok(()),

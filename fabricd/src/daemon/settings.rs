@@ -6,11 +6,11 @@ use fabricd::Node;
 use kos_fuse::{Edit, WriteControl};
 use kos_types::{Error, Kind, Result, lock, utf8_text};
 
-/// One settings file.
+/// The functions that read, validate and store one settings file, such as `sched/policy`.
 pub(super) struct Setting {
-    /// The kind of the event that says why a text was refused.
+    /// The event kind under which rejected writes to this file are logged.
     pub(super) name: &'static str,
-    /// The text in force, as it was written.
+    /// Returns the current text exactly as the user wrote it.
     pub(super) stored: fn(&Node) -> Result<String>,
     pub(super) check_start: fn(&str) -> Result<()>,
     pub(super) set: fn(&Node, &str) -> Result<()>,
@@ -31,7 +31,7 @@ impl Setting {
         if let (true, Err(e)) = (edit.only_checks, str::from_utf8(bytes))
             && e.error_len().is_none()
         {
-            // The next write completes this character.
+            // The text ends in the middle of a UTF-8 character, which the next write will complete.
             bytes = &bytes[..e.valid_up_to()];
         }
         let new = utf8_text(bytes)

@@ -1,4 +1,5 @@
-//! What a client of STATE/kos.sock finds: the sessions of the node, its workers' table, and the control files.
+//! Connects the RPC server to the daemon: opens sessions for mounts, accepts agents, and serves the control
+//! files.
 
 use std::sync::Arc;
 

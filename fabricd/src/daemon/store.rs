@@ -1,4 +1,5 @@
-//! `fabricd --store`: a node that keeps shards for a cluster, and mounts nothing.
+//! `fabricd --store`: a cluster node. It stores shards and a metadata replica, acts as the leader when
+//! elected, and mounts nothing.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -22,7 +23,7 @@ use super::predecessor::Predecessor;
 use super::process::{End, raise_files, watch_signals};
 use super::{allocator, own_status};
 
-/// Between looks at whether the first node is to be here.
+/// The delay between retries, and the polling interval of a node that does not use Raft yet.
 const PERIOD: Duration = Duration::from_millis(500);
 
 /// A node that keeps shards for a cluster.
@@ -43,10 +44,10 @@ pub(crate) struct Args {
     tier_ram: u64,
 }
 
-/// Keep shards until a signal comes.
+/// Runs the node until a signal arrives.
 ///
 /// # Errors
-/// Why it did not start, or what its end could not save.
+/// If startup fails, or if data could not be saved at shutdown.
 pub(crate) fn run(args: Args) -> Result<()> {
     allocator::bound_arenas();
     let first = args.state.first().ok_or_else(|| Error::new(Kind::Invalid, "no data directory was given"))?;
@@ -65,14 +66,14 @@ pub(crate) fn run(args: Args) -> Result<()> {
         accepts_loss: false,
         cluster: Cluster::default(),
     })?;
-    // Who can connect finds all that it has.
+    // Listen only after the store is open, so that every client finds all its shards.
     let listener = TcpListener::bind(args.listen)
         .map_err(|e| Error::io(&format!("cannot listen at {}", args.listen), &e))?;
     store.serve(listener, &identity)?;
     let (addr, state) = (args.listen, first);
     let own = identity.node().map(|node| Member { id: node.0, addr, state: Some(state.clone()) });
     let mut here = own.map(|own| FirstHere::new(own, args.tier_ram / 2));
-    // The thread of the signals lives as long as this.
+    // The channel cannot close, because the signal thread never exits first.
     let end = loop {
         match ended.recv_timeout(PERIOD) {
             Err(RecvTimeoutError::Timeout) if store.is_met() || is_recorded(&state) => {
@@ -86,7 +87,7 @@ pub(crate) fn run(args: Args) -> Result<()> {
         }
     };
     if let Some(here) = here {
-        // Where a record begins there is no first node to wait for.
+        // During the migration to Raft, there is no old-protocol leader to wait for.
         if end != Ok(End::Unmounted) {
             store.part(here.node());
         }
@@ -94,25 +95,27 @@ pub(crate) fn run(args: Args) -> Result<()> {
     }
     match end {
         Ok(End::HandOver) => store.hand_over(),
-        // From now on it has a part in the cluster's record.
+        // Restart as a member of the Raft cluster.
         Ok(End::Unmounted) if is_recorded(&state) => store.hand_over().and_then(|()| begin_anew()),
         Ok(End::Unmounted) => store.hand_over().and_then(|()| listen(&state)).and_then(|()| begin_anew()),
         _ => store.close(),
     }
 }
 
-/// For others to go on without this machine.
+/// How long shutdown waits for the cluster to stop depending on this machine.
 const PART_LIMIT: Duration = Duration::from_secs(4);
-/// For a process that was killed to let go of all that it had.
+/// How long startup waits for a killed predecessor to release its locks and its port.
 const FREE_LIMIT: Duration = Duration::from_secs(5);
-/// A process with a damaged replica runs at least this long, which limits restarts while no other machine answers.
+/// The minimum uptime before the process restarts to resync a damaged replica. It limits the restart rate
+/// while no peer is reachable.
 const RESYNC_DELAY: Duration = Duration::from_secs(5);
 /// An elected machine that fails this often to start serving lets another machine lead.
 const TAKEOVER_ATTEMPTS: u64 = 3;
-/// Between looks at what this machine is.
+/// The interval at which the main loop polls for role changes.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// The same with a copy of the metadata, in a cluster that keeps a record.
+/// Runs a node of a Raft cluster: the shard store, the metadata replica and, when elected, the leader's
+/// services. `first` is the primary data directory.
 fn run_with_record(args: Args, first: &Path) -> Result<()> {
     FailureTimeout::load(first)?;
     let identity = Identity::of(first)?;
@@ -146,7 +149,7 @@ fn run_with_record(args: Args, first: &Path) -> Result<()> {
             stay(here, (&roles, &ended))
         })
     })?;
-    // Only `stay` itself ends this way, to restart the process.
+    // This process has no mount. `stay` returns `End::Unmounted` only to request a restart.
     let restarts = end == End::Unmounted;
     let is_left = store.is_left() || restarts;
     store.leave_copies();
@@ -164,7 +167,7 @@ fn run_with_record(args: Args, first: &Path) -> Result<()> {
     stopped.and_then(|()| begin_anew())
 }
 
-/// Have the same process begin again.
+/// Re-executes this program with the same arguments and PID. Returns only on failure.
 fn begin_anew() -> Result<()> {
     let mut words = std::env::args_os();
     let program = words.next().unwrap_or_default();
@@ -173,14 +176,14 @@ fn begin_anew() -> Result<()> {
     Err(Error::io("cannot restart the daemon", &Command::new(own).arg0(program).args(words).exec()))
 }
 
-/// The same port at all addresses of this machine.
+/// Returns the wildcard address with the same address family and port as `addr`.
 fn at_all(addr: SocketAddr) -> SocketAddr {
     let any: IpAddr =
         if addr.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     SocketAddr::new(any, addr.port())
 }
 
-/// Open what a process may still have that was killed just before.
+/// Retries `open` for up to `FREE_LIMIT`, because a process that was just killed may still hold the resource.
 fn once_free<T>(open: impl Fn() -> Result<T>) -> Result<T> {
     let began = Instant::now();
     loop {
@@ -191,7 +194,8 @@ fn once_free<T>(open: impl Fn() -> Result<T>) -> Result<T> {
     }
 }
 
-/// Lead, and follow, until a signal comes.
+/// The node's main loop, which drives failover: starts the leader's services when this machine is elected,
+/// and stops them when it is deposed. Returns on a signal, or when the process must restart.
 fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Result<End> {
     let Here { own, copy, store, .. } = here;
     let (mut leads, mut begins, mut known) = (None::<Leading>, None::<Begins>, BTreeSet::new());
@@ -200,7 +204,7 @@ fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Re
     let end = loop {
         match ended.recv_timeout(LOOK) {
             Err(RecvTimeoutError::Timeout) => {}
-            // The thread of the signals lives as long as this.
+            // The channel cannot close, because the signal thread never exits first.
             end => break end.unwrap_or(End::Signal),
         }
         if store.is_left() {

@@ -29,10 +29,11 @@ pub(crate) struct Server {
     pub(crate) node: NodeId,
     pub(crate) member: Arc<Member>,
     pub(crate) workload: Arc<Workload>,
-    /// The term in which the member believes that it leads.
+    /// The term in which this replica believes that it is the leader.
     pub(crate) term: Mutex<Option<u64>>,
     pub(crate) is_stopped: AtomicBool,
-    /// Keeps a read from seeing a write that the member has not numbered yet, which `settle` would not wait for.
+    /// Serializes reads and writes. Otherwise a read could see a write that replication has not registered
+    /// yet, and `settle` would not wait for that write.
     pub(crate) access: Mutex<()>,
 }
 
@@ -58,7 +59,8 @@ impl Server {
         while !self.is_stopped.load(Ordering::SeqCst) && !self.workload.is_finished.load(Ordering::SeqCst) {
             let term = *lock(&self.term);
             if let Some(term) = term {
-                // A failed operation promises nothing. If all operations fail, the cluster does not heal, which is checked.
+                // Errors are ignored, because a failed operation guarantees nothing. A separate check catches
+                // a cluster in which all operations fail.
                 if read_in != Some(term) || rng.one_in(10) {
                     read_in = self.read(term, rng.one_in(4)).is_ok().then_some(term);
                 } else if self.write(term, rng.one_in(8)).is_err() {

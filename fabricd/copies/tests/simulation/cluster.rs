@@ -17,7 +17,7 @@ use crate::oracle::{Invariant, Oracle, Outcome, Stats, Violation};
 use crate::process::Process;
 use crate::schedule::{Stop, Target};
 
-/// The limit for anything that must happen. A healthy run needs a few seconds.
+/// The timeout for every wait that must succeed. A healthy run needs only a few seconds.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(25);
 
@@ -29,7 +29,7 @@ pub(crate) struct Cluster {
     pub(crate) processes: BTreeMap<NodeId, Process>,
     /// The machine that started the cluster, and an image of its disk from the time when it was the only voter.
     pub(crate) founder: Option<(NodeId, Disk)>,
-    /// The limit for the cluster to heal.
+    /// How long the cluster may take to become healthy again.
     pub(crate) deadline: Duration,
     switch: Arc<Switch>,
     workload: Arc<Workload>,
@@ -63,7 +63,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a cluster with one machine, takes the founder's image, and lets the other machines join.
+    /// Bootstraps a cluster on `node`, saves an image of that machine's disk, and lets the other machines
+    /// join.
     pub(crate) fn found(&mut self, node: NodeId, record: &Record) -> Outcome {
         self.start_machine(node)?;
         self.server(node).member.begin(record).map_err(|e| self.failure(node, &e))?;

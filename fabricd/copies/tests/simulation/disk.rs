@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::client::keys;
 
-/// The file in which a member notes the boot since which its replica is complete.
+/// The file in which a replica stores the boot ID under which it is up to date.
 const BOOT_NOTE: &str = "sure-since";
 /// RocksDB writes its log in blocks. Each fragment has a header: a checksum, a length and a type.
 const BLOCK_BYTES: usize = 32 << 10;
@@ -21,7 +21,7 @@ const HEADER_BYTES: usize = 7;
 const FULL: u8 = 1;
 const FIRST: u8 = 2;
 
-/// The buffers are small, so that a short run flushes and compacts.
+/// RocksDB options with small buffers, so that even a short run flushes and compacts.
 pub(crate) fn options() -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
@@ -64,14 +64,14 @@ impl Disk {
         }
     }
 
-    /// Drops all but `spared` of the changes that the member has not noted as synced.
+    /// Simulates a power cut: drops the unsynced changes, except for the first `spared`.
     pub(crate) fn cut_power(&self, spared: u64) {
         let synced = SyncedNote::read(&self.tables()).expect("reads the note").expect("the note is intact");
         self.truncate_logs(synced + spared);
         self.reboot();
     }
 
-    /// Drops the whole write-ahead log and the note of the last sync, like a disk that ignores `fsync`.
+    /// Drops the whole write-ahead log and the sync marker, like a disk that ignores `fsync`.
     pub(crate) fn forget_synced(&self) {
         self.truncate_logs(0);
         fs::remove_file(self.tables().join("KOSFS-SYNCED")).expect("removes the note");
@@ -123,7 +123,8 @@ fn first_batch_after(log: &[u8], last: u64) -> Option<usize> {
         }
         let (&[.., low, high, kind], rest) = log.get(offset..)?.split_first_chunk::<HEADER_BYTES>()?;
         let length = usize::from(u16::from_le_bytes([low, high]));
-        // A batch whose sequence number crosses a block boundary is spared.
+        // A batch whose sequence number is split across two blocks is not parsed, so the log is never
+        // truncated there.
         if matches!(kind, FULL | FIRST) && length >= 8 && u64::from_le_bytes(*rest.first_chunk()?) > last {
             return Some(offset);
         }
@@ -137,7 +138,8 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
         let entry = entry?;
         let (from, to) = (entry.path(), to.join(entry.file_name()));
         match if from.is_dir() { copy(&from, &to) } else { fs::copy(from, to).map(drop) } {
-            // Raft's last write can outlive its member, and renames a temporary file.
+            // A file can vanish during the copy, because Raft's last write may rename its temporary file
+            // after the replica has stopped.
             Err(e) if e.kind() == ErrorKind::NotFound => {}
             copied => copied?,
         }

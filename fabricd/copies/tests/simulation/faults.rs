@@ -159,7 +159,8 @@ impl Cluster {
         let record = kept_record(&self.disks[&node].path()).expect("reads the Raft log");
         let mut record = record.expect("the machine has joined");
         record.leader = record.leader.map(|(term, _)| (term + RECOVERY_TERMS, node));
-        // The daemon does this on each machine that finds a successor of its cluster.
+        // Clear every Raft log, as the daemon does on a machine that learns that a recovery has replaced its
+        // cluster.
         self.disks.values().for_each(|disk| forget_record(&disk.path()).expect("clears the Raft log"));
         self.found(node, &record.without_others(record.id + 1, node))?;
         Ok(abandoned)

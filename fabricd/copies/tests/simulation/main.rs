@@ -1,5 +1,8 @@
-//! A fault simulation of the shipped replication driver: real members, Raft and RocksDB, on a simulated network and with
-//! emulated crashes. A seed chooses the faults. The clock and the threads are real, so a seed does not repeat their timing, and
+//! A fault simulation of the production replication code: real replicas, Raft and RocksDB, on a simulated
+//! network and with emulated crashes.
+//!
+//! `schedule` derives the faults from a seed, `faults` injects them, `client` runs the workload, and `oracle`
+//! checks the invariants. The clock and the threads are real, so a seed does not reproduce the timing, and
 //! every check must hold under any scheduling.
 
 mod client;
@@ -18,7 +21,7 @@ use cluster::Cluster;
 use oracle::{Outcome, Stats};
 use schedule::{Round, Schedule};
 
-/// The seeds of `make test`, which run in parallel. `KOS_SEEDS` asks for more.
+/// The number of seeds that run by default, in parallel. Set `KOS_SEEDS` to run more.
 const SEEDS: u64 = 4;
 
 fn simulate(seed: u64) -> Outcome<Stats> {
@@ -35,7 +38,8 @@ fn seeded_faults_violate_no_invariant() {
     println!("{:?}", rng::sum_of_seeds(SEEDS, simulate, Stats::add));
 }
 
-/// The machine clears its Raft log and receives it again in parts. The first part names the machine as the only voter.
+/// A restored founder clears its Raft log and receives it again in batches. The first batch names the founder
+/// as the only voter, which must not make it elect itself.
 #[test]
 fn restored_founder_does_not_lead_while_it_replays_the_raft_log() {
     let run = || {

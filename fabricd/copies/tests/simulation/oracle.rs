@@ -18,7 +18,7 @@ pub(crate) enum Invariant {
     DivergedReplicaIsSetAside,
     /// After the faults end, the cluster serves requests and all replicas become equal and in sync.
     ClusterHeals,
-    /// A member starts and stops without an error, does not fail, and returns only values that were written.
+    /// A replica starts, runs and stops without an error, and returns only values that were written.
     MembersWork,
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct Operation {
     node: NodeId,
     term: u64,
     started: u64,
-    /// The latest term that had answered when the operation started.
+    /// The highest term whose leader had answered a client when this operation started.
     newest_term: u64,
 }
 

@@ -1,4 +1,5 @@
-//! Planted faults that the driver cannot survive. Each test shows that the simulation reports the violation.
+//! Tests of the simulation itself. Each injects a fault that replication cannot survive, and checks that the
+//! violation is reported.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,10 +14,12 @@ use crate::faults::PATIENCE;
 use crate::oracle::{Invariant, Outcome};
 use crate::schedule::{Stop, Target};
 
-/// A fault does no harm if it hits at the wrong moment, for example during an election, so a test may plant it again.
+/// How often a test tries its fault. A fault can be harmless if it hits at the wrong moment, for example
+/// during an election.
 const ATTEMPTS: usize = 20;
 
-/// The positions of two variants in the driver's messages and answers. They are part of the protocol and never change.
+/// The wire indexes of the Raft and replication variants, in both messages and responses. They are part of
+/// the protocol and never change.
 const RAFT: u32 = 0;
 const REPLICATION: u32 = 1;
 
@@ -24,7 +27,7 @@ const REPLICATION: u32 = 1;
 pub(crate) struct Forger {
     leader: NodeId,
     forges_heartbeats: bool,
-    /// What each follower is said to have.
+    /// The forged status of each follower.
     claimed: BTreeMap<NodeId, Has>,
 }
 

@@ -1,4 +1,4 @@
-//! One run of a member, from its start to its stop. This file stands in for the daemon around the member.
+//! A simulated process that runs one replica from start to stop, in place of the daemon.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,7 +28,7 @@ pub(crate) struct Process {
     monitor: JoinHandle<Receiver<Role>>,
 }
 
-/// Compares the machine with its peers before it starts, with the decisions that the daemon uses.
+/// Checks for a rollback or a damaged replica before the start, by the same rules as the daemon.
 fn prepare(replica: &Offline<'_>) -> Result<()> {
     let Some(record) = kept_record(replica.dir)? else { return Ok(()) };
     let (peers, position) = (replica.survey(&record), Position::read(replica.dir)?);
@@ -82,8 +82,9 @@ impl Process {
         Ok(Self { server, port, clients, monitor })
     }
 
-    /// Stops the process, and waits until it has closed its replica. Threads cannot be killed, so a crash cuts the network at
-    /// once and then drops the member without a hand-over or a flush.
+    /// Stops the process, and waits until it has closed its replica. Threads cannot be killed, so a crash is
+    /// emulated by cutting the network and then dropping the replica without a leadership transfer or a
+    /// flush.
     pub(crate) fn stop(self, is_graceful: bool) -> Result<()> {
         let Self { server, port, clients, monitor } = self;
         if is_graceful {
@@ -102,7 +103,7 @@ impl Process {
         } else {
             drop(member);
         }
-        // The channel closes when the last thread of the driver has ended.
+        // The channel closes when the last replication thread has exited.
         loop {
             match roles.recv_timeout(DEADLINE) {
                 Ok(role) => _ = record_role(&workload, node, role),
@@ -115,7 +116,7 @@ impl Process {
     }
 }
 
-/// Waits until no request from another machine uses the member.
+/// Waits until no request from a peer holds a reference to the replica, and takes ownership of it.
 fn unshare(mut member: Arc<Member>) -> Result<Member> {
     let until = Instant::now() + DEADLINE;
     while Instant::now() < until {
@@ -128,7 +129,8 @@ fn unshare(mut member: Arc<Member>) -> Result<Member> {
     Err(Error::new(Kind::Busy, "a request from another machine does not return"))
 }
 
-/// Follows the member's role, and samples its lease.
+/// Reports the replica's role changes to the oracle, and also each moment at which it is seen holding a valid
+/// leader lease.
 fn monitor(server: &Server, roles: Receiver<Role>) -> Receiver<Role> {
     while !server.is_stopped.load(Ordering::SeqCst) {
         if let Ok(role) = roles.recv_timeout(POLL) {
@@ -143,7 +145,7 @@ fn monitor(server: &Server, roles: Receiver<Role>) -> Receiver<Role> {
     roles
 }
 
-/// Tells the oracle about a role, and returns the term if the member leads.
+/// Reports a role change to the oracle, and returns the term if the replica is now the leader.
 fn record_role(workload: &Workload, node: NodeId, role: Role) -> Option<u64> {
     let mut oracle = lock(&workload.oracle);
     match role {

@@ -8,7 +8,7 @@ use crate::rng::Rng;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Target {
     Leader,
-    /// The index wraps around.
+    /// The follower with this index, modulo the number of running followers.
     Follower(usize),
 }
 
@@ -91,7 +91,8 @@ fn disaster(kind: u64, rng: &mut Rng) -> Round {
     }
 }
 
-/// A duration may be shorter or longer than the election timeout, and than the time after which a replica is out of sync.
+/// Generates a round of two or three overlapping faults. Their durations range from below to above the
+/// timeouts for elections and for dropping a replica from the in-sync set.
 fn overlap(rng: &mut Rng) -> Round {
     let count = rng.within(2..4);
     Round::Overlap((0..count).map(|_| (fault(rng), Duration::from_millis(rng.within(0..2600)))).collect())

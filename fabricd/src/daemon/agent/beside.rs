@@ -1,5 +1,8 @@
-//! An agent beside its daemon, which goes on for as long as the mount may: whatever becomes of the daemon, nobody else begins
-//! what it runs. In a cluster another machine may take the daemon's place: there it has a lease, as all others.
+//! Support for an agent on the same machine as its daemon.
+//!
+//! On a standalone node, no other machine can restart the agent's tasks, so they keep running without a
+//! daemon for as long as the mount exists. In a cluster another machine may become the leader, so the agent
+//! needs a lease like any other agent.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -9,7 +12,7 @@ use kos_rpc::{Cluster, site};
 use kos_types::{Error, Kind, Result};
 use rustix::io::Errno;
 
-/// Between two questions to a mount without a daemon.
+/// The interval between probes of the mount while the daemon is down.
 const PERIOD: Duration = Duration::from_secs(5);
 
 pub(super) struct Beside {
@@ -20,10 +23,10 @@ pub(super) struct Beside {
 }
 
 impl Beside {
-    /// The daemon that listens there.
+    /// Describes the local daemon that listens on `socket` and serves `mount`.
     pub(super) fn new(socket: &Path, mount: PathBuf) -> Self {
         let state = socket.parent().map_or_else(PathBuf::new, Path::to_owned);
-        // At first the mount may be yet to come.
+        // Delay the first probe, because the daemon may not have mounted yet.
         Self { state, mount, question: None, asked: Some(Instant::now()) }
     }
 
@@ -31,18 +34,19 @@ impl Beside {
         &self.state
     }
 
-    /// Whether no other machine could lead. The file has one before that is given anything to lead by.
+    /// Whether no other machine could become the leader. The cluster file is a safe test, because it lists a
+    /// machine before that machine receives what it needs to lead.
     pub(super) fn is_alone(&self) -> bool {
         let cluster = Cluster::of(&self.state);
         cluster.is_ok_and(|cluster| cluster.members.iter().all(|member| member.state.is_some()))
             && !self.state.join(site::JOINED).exists()
     }
 
-    /// While no daemon answers, see whether the mount is there for the next one. Until that comes it says nothing, or that it is
-    /// gone.
+    /// While the daemon is down, checks without blocking that the mount still exists. A mount that is waiting
+    /// for the next daemon leaves the probe unanswered.
     ///
     /// # Errors
-    /// `Stale` when it is gone, and with it the files of all that runs.
+    /// `Stale` if the mount is gone, which means that running tasks have lost their files.
     pub(super) fn look_at_mount(&mut self, is_away: bool) -> Result<()> {
         let failed = |e| Error::io("agent: cannot check the mount", &e);
         if !is_away {

@@ -1,4 +1,4 @@
-//! What an agent may use of its machine.
+//! Discovers the cores, memory, disks and GPUs that an agent offers to the scheduler.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,7 +10,7 @@ use fabricd::{gpus, machine};
 use kos_types::{Error, Result};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// The `number`th of `of` parts of a machine, from 0.
+/// One of several equal slices of a machine: slice `number`, counted from 0, out of `of` slices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Part {
     number: usize,
@@ -30,7 +30,8 @@ impl FromStr for Part {
 }
 
 impl Part {
-    /// Its share. Where there are fewer than parts, several have the same one if they must have `any`.
+    /// Returns this slice's share of `all`. If the share would be empty and `any` is set, returns one item
+    /// that another slice also uses.
     fn share<T: Clone>(self, all: &[T], any: bool) -> Vec<T> {
         let share = &all[all.len() * self.number / self.of..all.len() * (self.number + 1) / self.of];
         match all.get(self.number % all.len().max(1)) {
@@ -40,7 +41,8 @@ impl Part {
     }
 }
 
-/// Keep to a part of the cores that this process may use, if it is to, and find out what else there is.
+/// Returns the agent's resources. With a `part`, returns only that slice of the machine, and pins the process
+/// to the slice's cores.
 pub(super) fn take(part: Option<Part>) -> Result<Machine> {
     let Some(part) = part else { return Ok(whole()) };
     let failed = |e: rustix::io::Errno| Error::io("cores", &e.into());
@@ -54,13 +56,14 @@ pub(super) fn take(part: Option<Part>) -> Result<Machine> {
     Ok(Machine { cores, mem_bytes, disks: disks(), gpus: part.share(&gpus::find(), false) })
 }
 
-/// All of it. Two jobs run at once on a single core too.
+/// Returns the resources of the whole machine. Reports at least two cores, so that even a single-core machine
+/// runs two jobs at once.
 fn whole() -> Machine {
     let cores = std::thread::available_parallelism().map_or(2, |cores| cores.get().max(2));
     Machine { cores: (0..cores).collect(), mem_bytes: memory(), disks: disks(), gpus: gpus::find() }
 }
 
-/// What can be said of any machine.
+/// Returns the labels that every worker has: its host name and CPU architecture.
 pub(super) fn labels() -> BTreeMap<String, String> {
     let uname = rustix::system::uname();
     let text = |name: &std::ffi::CStr| name.to_string_lossy().into_owned();

@@ -1,5 +1,6 @@
-//! An agent that nobody keeps: on a machine that joined it stays by itself, also when something was wrong. Why it runs no jobs
-//! it leaves in the state, for `kos status`.
+//! Support for an agent that reaches the leader over the network. Such an agent has no supervisor, so it
+//! restarts itself after an error. While it cannot run jobs, it records the reason in the data directory for
+//! `kos status`.
 
 use std::env;
 use std::fs;
@@ -19,18 +20,18 @@ use signal_hook::iterator::Signals;
 use super::News;
 use super::mount_probe::MountProbe;
 
-/// One that ends sooner than this is not started at once again.
+/// The minimum time between two starts of the agent, which prevents a fast restart loop.
 const SHORT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(50);
-/// Between looks at a mount that does not answer.
+/// The interval between probes of a mount that is not responding.
 const PAUSE: Duration = Duration::from_secs(1);
-/// What the kernel adds to the path of a program that another one has replaced.
+/// The suffix that Linux adds to the target of `/proc/self/exe` once the executable has been replaced.
 const REPLACED: &[u8] = b" (deleted)";
 
-/// Work in a session of its own until a signal says to end. After an error the process begins anew, by which `kos` ends it:
-/// all that it ran has ended by then.
+/// Runs `work` in a new process session until SIGTERM. After an error, by which time all tasks have stopped,
+/// the agent re-executes itself. It thus keeps the PID that `kos` uses to stop it.
 pub(super) fn stay(state: &Path, work: impl FnOnce() -> Result<()>) -> Result<()> {
-    // It fails for one that began anew, which has it already.
+    // `setsid` fails harmlessly after a re-exec, because the process already leads its session.
     _ = rustix::process::setsid();
     let mut signals = Signals::new([SIGTERM]).map_err(|e| Error::io("signals", &e))?;
     let began = Instant::now();
@@ -40,7 +41,7 @@ pub(super) fn stay(state: &Path, work: impl FnOnce() -> Result<()>) -> Result<()
     };
     kos_types::log!("fabricd: agent: {why}; restarting the agent");
     rests(state, &why);
-    // Also one that came while that went wrong.
+    // A SIGTERM cancels the restart, even if it arrived while `work` was failing.
     while signals.pending().next().is_none() {
         if began.elapsed() >= SHORT {
             return Err(begin_anew());
@@ -51,7 +52,8 @@ pub(super) fn stay(state: &Path, work: impl FnOnce() -> Result<()>) -> Result<()
     Ok(())
 }
 
-/// As the program that is installed now: the leader may be of that build.
+/// Re-executes the agent, preferring a newly installed binary because the leader may already run that
+/// version. Returns only on failure.
 fn begin_anew() -> Error {
     let exec = |program: &Path| Command::new(program).arg0("fabricd").args(env::args_os().skip(1)).exec();
     if let Some(program) = installed() {
@@ -66,7 +68,8 @@ fn installed() -> Option<PathBuf> {
     Some(PathBuf::from(std::ffi::OsStr::from_bytes(replaced))).filter(|program| program.is_file())
 }
 
-/// Wait until jobs find their files. Answers whether a signal came instead.
+/// Waits until the mount responds, so that jobs can access their files. Returns true if a signal interrupted
+/// the wait.
 pub(super) fn await_mount(state: &Path, mount: &mut MountProbe, heard: &Receiver<News>) -> bool {
     let mut is_told = false;
     loop {
@@ -85,14 +88,14 @@ pub(super) fn await_mount(state: &Path, mount: &mut MountProbe, heard: &Receiver
     }
 }
 
-/// Leave word why no jobs run here.
+/// Records for `kos status` why this machine cannot run jobs.
 fn rests(state: &Path, why: &Error) {
     if let Err(e) = fs::write(state.join(NO_JOBS), format!("{}\n", why.step())) {
         kos_types::log!("fabricd: agent: {NO_JOBS}: {e}");
     }
 }
 
-/// They do, or are not meant to.
+/// Deletes the recorded reason for running no jobs, because the agent works again or was stopped on purpose.
 pub(super) fn runs(state: &Path) {
     if let Err(e) = gone(fs::remove_file(state.join(NO_JOBS))) {
         kos_types::log!("fabricd: agent: {NO_JOBS}: {e}");

@@ -1,4 +1,5 @@
-//! Keeps the agents beside the daemon alive: one of each name runs, whichever daemon has started it.
+//! Supervises the daemon's local agents: keeps one agent of each name running, including agents started by an
+//! earlier daemon.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -13,10 +14,10 @@ use fabricd::agent_lock;
 use kos_rpc::site;
 use kos_types::{Error, Result};
 
-/// One that ends sooner than this, and did so before, is not started at once again.
+/// If an agent exits within this time twice in a row, its next restart is delayed by the same time.
 const SHORT: Duration = Duration::from_secs(1);
 
-/// While it lives an agent that ends is started again.
+/// A guard for agent supervision. Agents that exit are restarted until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Keeper(Arc<AtomicBool>);
 
@@ -26,10 +27,11 @@ impl Drop for Keeper {
     }
 }
 
-/// Have an agent of each name beside the daemon with this state. Several have equal parts of the machine, `is_shared` says.
+/// Starts a supervising thread for each agent in `names`. With `is_shared`, the agents divide the machine
+/// into equal slices. Jobs cannot see the directories in `hidden`.
 ///
 /// # Errors
-/// `Io` when there are no threads for that.
+/// `Io` if a thread cannot be started.
 pub(crate) fn keep(
     names: &[String],
     is_shared: bool,
@@ -50,7 +52,7 @@ pub(crate) fn keep(
         args.extend(if is_shared {
             ["--part".into(), format!("{number}/{}", names.len()).into()]
         } else {
-            // As the daemon's node has it.
+            // An agent that has the whole machine gets the node's name as a label.
             ["--label".into(), format!("node={name}").into()]
         });
         for dir in hidden {
@@ -60,7 +62,7 @@ pub(crate) fn keep(
         let keep = move || {
             let mut pause = Duration::ZERO;
             loop {
-                // One that an earlier daemon has started goes on.
+                // An agent that an earlier daemon started may still be running. Wait until it exits.
                 if let Err(e) = agent_lock::await_end(&state, &name) {
                     return kos_types::log!("fabricd: agent {name}: {e}; this agent will not be restarted");
                 }
@@ -86,7 +88,8 @@ pub(crate) fn keep(
     Ok(Keeper(is_over))
 }
 
-/// This program, in a group of its own: it outlives the daemon.
+/// Builds the command that runs this executable as an agent, in its own process group so that it outlives the
+/// daemon.
 fn start(args: &[OsString]) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("fabricd").args(args).stdin(Stdio::null()).process_group(0);

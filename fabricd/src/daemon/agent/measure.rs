@@ -1,4 +1,4 @@
-//! The thread of an agent that looks at what its jobs use.
+//! The agent's thread that samples the resource usage of running jobs.
 
 use std::thread;
 use std::time::Duration;
@@ -7,18 +7,21 @@ use kos_kernels::{Attempts, InUse};
 use kos_types::{Error, Result};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Between two looks; and among very many processes, at most this part of a core goes into them.
+/// The minimum interval between samples. With many processes the interval grows, so that sampling uses at
+/// most 1/`PART` of a core.
 const PERIOD: Duration = Duration::from_secs(2);
 const PART: u32 = 200;
-/// Jobs that are told of.
+/// The maximum number of jobs in one usage report.
 const JOBS_MAX: usize = 4096;
 
-/// This thread's time on a processor: the wait for one is longest when jobs are busy.
+/// Returns this thread's CPU time. Wall-clock time would overstate the cost of sampling when jobs keep the
+/// CPUs busy.
 fn worked() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
-/// `tell` is given each look while anything runs, and answers whether to go on.
+/// Starts the sampling thread. It passes each non-empty sample to `tell`, and stops when `tell` returns
+/// false.
 pub(super) fn start(
     attempts: Attempts,
     tell: impl Fn(Vec<(u64, InUse)>) -> bool + Send + 'static,

@@ -1,8 +1,13 @@
-//! `fabricd --agent`: a worker as a process of its own. It knows where the daemon is and where its mount is, runs what it is
-//! told through a launcher, and holds what it runs by a lease.
+//! `fabricd --agent`: the process that runs jobs on a machine. It connects to the leader, starts the assigned
+//! tasks through a launcher process, and reports their results. One event loop (`Agent::work`) handles all
+//! messages.
 //!
-//! The launcher enforces the lease, so that it is kept also when this process is stopped. Whenever something is wrong
-//! here, the process ends: then all that it runs has ended too, and whoever keeps it starts it again.
+//! In a cluster, tasks run only while the agent holds a lease from the leader. The launcher enforces the
+//! lease, so that it also holds if the agent itself is suspended. On any error the agent stops all its tasks
+//! and exits, and is then restarted.
+//!
+//! `beside` and `far` cover agents with a local and a remote daemon, `mount_probe` and `output` check the
+//! mount that jobs write to, and `services` proxies connections to service instances.
 
 mod beside;
 mod discover;
@@ -39,17 +44,19 @@ use discover::Part;
 use mount_probe::MountProbe;
 use services::Services;
 
-/// Between tries to be let in.
+/// The initial delay between attempts to connect to a local daemon.
 const PAUSE: Duration = Duration::from_millis(20);
-/// The same on another machine, and after a while.
+/// The delay between attempts to connect to a remote leader, and the maximum delay for a local daemon.
 const PAUSE_LONG: Duration = Duration::from_millis(200);
-/// For a daemon to greet.
+/// The timeout for the connection handshake.
 const GREETED: Duration = Duration::from_secs(1);
-/// On another machine a daemon that does not answer for so long is looked for anew: it may be elsewhere.
+/// If a remote leader does not respond within this time, the agent reconnects, because another machine may
+/// have taken over.
 const ANSWERED: Duration = Duration::from_secs(2);
-/// Before and after a job, for the mount to answer.
+/// How long the agent waits for the mount to answer a probe, before and after a job.
 const MOUNT_LIMIT: Duration = Duration::from_secs(1);
-/// Attempts stay frozen this long without a leader. Then they end, because they may hold resources outside kosfs that their reruns need.
+/// How long attempts stay frozen after the lease has expired. They are then killed, because they may hold
+/// resources outside kosfs that their reruns need.
 const LAPSED_MAX: Duration = Duration::from_secs(20);
 
 /// A worker for the jobs of a node.
@@ -86,7 +93,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// The state of a machine that joined the node's.
+    /// Returns the data directory if the agent connects to a cluster over the network.
     fn far(&self) -> Option<PathBuf> {
         self.state.clone().filter(|_| self.cluster.is_some())
     }
@@ -97,31 +104,32 @@ fn label(text: &str) -> std::result::Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// What the agent's thread hears.
+/// An input to the agent's event loop.
 enum News {
     Told(Answer),
-    /// The connection has ended.
+    /// The connection to the leader has closed.
     Closed,
     Launcher(Event),
     /// An attempt has ended, and its output is committed or known to be lost.
     Verified(Ended),
     Signal,
-    /// A copy of a service is otherwise than it was.
+    /// The health of a local service instance has changed.
     Serving,
-    /// What jobs use now.
+    /// A new sample of the resource usage of each running job.
     InUse(Vec<(u64, InUse)>),
 }
 
-/// The connection, and when it was asked for.
+/// The agent's connection to the leader. `asked` is the time of the connection attempt, from which the first
+/// lease is measured.
 struct Link {
     line: Arc<Line>,
     asked: Duration,
-    /// Since when an answer is to come.
+    /// When the outstanding registration or renewal was sent, if there is one.
     waits: Option<Instant>,
-    /// Its daemon knows of services, and what it was last told of them.
+    /// Whether the leader supports services. `serving` is the last service report sent to it.
     has_services: bool,
     serving: Option<Serving>,
-    /// Its daemon wants to know what jobs use.
+    /// Whether the leader has asked for reports of the jobs' resource usage.
     measures: bool,
 }
 
@@ -134,42 +142,43 @@ struct Agent {
     services: Services,
     news: Sender<News>,
     link: Option<Link>,
-    /// Since when no daemon has let it in.
+    /// Since when the agent has been without a leader. `None` while it is registered.
     away: Option<Instant>,
     renewed: Instant,
-    /// The end of its lease, once it had one.
+    /// When the agent's lease expires. Zero until the first lease is granted.
     until: Duration,
-    /// Since when what it runs stands still, and no daemon has let it in anew.
+    /// When the lease expired and froze the tasks. Cleared when a leader accepts the agent again.
     lapsed: Option<Instant>,
-    /// What runs, and what ended and may not be on record.
+    /// The running attempts, and the finished attempts whose results the leader has not confirmed yet.
     attempts: BTreeMap<Attempt, Held>,
 }
 
-/// Where its daemon is.
+/// Whether the agent reaches its daemon through a local socket or over the network.
 enum Place {
     Beside(Beside),
     Far(Far),
 }
 
 impl Place {
-    /// Whether its cluster has no other machine.
+    /// Whether the daemon is local and no other machine could take over from it.
     fn is_alone(&self) -> bool {
         matches!(self, Self::Beside(beside) if beside.is_alone())
     }
 }
 
-/// On another machine, whose cluster this one has joined.
+/// The data directory and mount probe of an agent that reaches the leader over the network.
 struct Far {
     state: PathBuf,
     mount: MountProbe,
 }
 
-/// An attempt that it was given.
+/// The agent's state for one attempt that the leader assigned to it.
 #[derive(Default)]
 struct Held {
     began: Option<Instant>,
     ended: Option<Ended>,
-    /// How long it stood still, and since when it does.
+    /// The total duration of the attempt's earlier freezes. `still` is the start of the current freeze, if
+    /// any.
     stood: Duration,
     still: Option<Duration>,
 }
@@ -188,12 +197,12 @@ impl Held {
     }
 }
 
-/// Work until the daemon says that it is enough, or for one of another machine until a signal comes.
+/// Runs the agent until the daemon tells it to exit or, for a remote agent, until SIGTERM.
 pub(crate) fn run(args: Args) -> Result<()> {
     let (far, next) = (args.far(), args.next.clone());
     let work = || {
         let ended = work(args);
-        // Whoever ends it for good has taken that away.
+        // Switch to the successor command, if there is one. A permanent shutdown deletes that file first.
         next.as_deref().inspect(|file| next::take(file));
         ended
     };
@@ -212,12 +221,12 @@ fn work(args: Args) -> Result<()> {
             let server = Address::machine(host, Identity::of(&state)?)?;
             (server, Place::Far(Far { state, mount: MountProbe::new(args.mount.clone()) }))
         }
-        // The arguments have one of both.
+        // Not reached: clap requires either `--socket` or `--cluster`.
         _ => return Err(Error::new(Kind::Invalid, "agent: no node was specified")),
     };
-    // First, so that all threads and programs get the same cores.
+    // Do this before starting any thread, so that all threads and child processes inherit the CPU affinity.
     let machine = discover::take(args.part)?;
-    // For connections to services; jobs have a limit of their own.
+    // The service proxy needs many file descriptors. Jobs get their own limit.
     if let Err(e) = super::process::raise_files() {
         kos_types::log!("fabricd: agent: {e}");
     }
@@ -236,12 +245,12 @@ fn work(args: Args) -> Result<()> {
         }
     };
     let ends = news.clone();
-    // Nobody listens any more when this process ends.
+    // The receiver may already be gone during shutdown.
     let report = move |event| drop(ends.send(News::Launcher(event)));
     let mut words = vec![OsStr::new("launch"), args.mount.as_os_str()];
     words.extend(args.hidden.iter().map(|dir| dir.as_os_str()));
     let launcher = Native::start("/proc/self/exe".as_ref(), &words, report)?;
-    // The launcher has it.
+    // The launcher has inherited the lock, and holds it from now on.
     drop(lock);
     let measured = news.clone();
     measure::start(launcher.attempts(), move |in_use| measured.send(News::InUse(in_use)).is_ok())?;
@@ -319,7 +328,8 @@ impl Agent {
             match heard.recv_timeout(self.away.map_or(rest, |since| self.pause(since))) {
                 Ok(News::Told(Ok(Told::Leave))) => return Ok(()),
                 Ok(News::Told(told)) => self.told(told)?,
-                // It crashed or is replaced, or the network broke: what runs here goes on, and the next one is told of it.
+                // The leader crashed, was replaced or is unreachable. Tasks keep running, and are reported
+                // when the agent reconnects.
                 Ok(News::Closed) => {
                     self.link = None;
                     self.away.get_or_insert_with(Instant::now);
@@ -329,7 +339,8 @@ impl Agent {
                     self.verify(ended)?;
                 }
                 Ok(News::Verified(ended)) => {
-                    // One whose end is not told begins again.
+                    // If the mount failed during the job, exit without reporting the result, so that the task
+                    // is rerun.
                     if let Place::Far(far) = &mut self.place {
                         far.mount.after_job(MOUNT_LIMIT)?;
                     }
@@ -345,25 +356,26 @@ impl Agent {
                 Ok(News::Launcher(Event::Gone)) => return Err(Error::new(Kind::Io, "the launcher ended")),
                 Ok(News::Signal) if self.is_far() => return Ok(()),
                 Ok(News::Signal) => return Err(Error::new(Kind::Io, "stopped by a signal")),
-                // Not to one that owes an answer: it may stand still.
+                // Send no usage while a response is outstanding, because the leader may be stalled and not
+                // reading.
                 Ok(News::InUse(in_use))
                     if self.link.as_ref().is_some_and(|link| link.measures && link.waits.is_none()) =>
                 {
                     self.say(Said::InUse(in_use));
                 }
                 Ok(News::Serving | News::InUse(_)) => {}
-                // This end of the channel has another one here.
+                // The channel cannot disconnect, because the agent itself holds a sender.
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {}
             }
         }
     }
 
-    /// Checks an attempt's output in another thread, because the mount may have to wait for a leader. A standalone node's daemon
-    /// flushes its own mount.
+    /// Checks that a finished attempt's output is committed, in another thread because the mount may have to
+    /// wait for a leader. A colocated agent skips the check, because its daemon flushes the mount.
     fn verify(&self, ended: Ended) -> Result<()> {
         let began = self.attempts.get(&ended.attempt).and_then(|held| held.began).filter(|_| self.is_far());
         let (mount, news) = (self.about.mount.clone(), self.news.clone());
-        // Nobody listens any more when this process ends.
+        // The receiver may already be gone during shutdown.
         let report = move |ended| drop(news.send(News::Verified(ended)));
         let Some(began) = began else {
             report(ended);
@@ -377,12 +389,12 @@ impl Agent {
             .map_err(|e| Error::io("thread", &e))
     }
 
-    /// End what runs here, and say so: others may begin it at once.
+    /// Stops all tasks and notifies the leader, which can then reschedule them immediately.
     fn leave(self) {
         if self.launcher.end()
             && let Some(link) = self.link
         {
-            // Lost where the connection is: then they wait.
+            // If this message is lost, the leader waits for the lease to expire instead.
             _ = link.line.send(&Json(Said::Gone));
         }
     }
@@ -391,12 +403,13 @@ impl Agent {
         matches!(self.place, Place::Far(_))
     }
 
-    /// Between tries to be let in, as none does since then.
+    /// Returns the delay before the next connection attempt, for an agent that has been disconnected from
+    /// `since` on.
     fn pause(&self, since: Instant) -> Duration {
         if self.is_far() { PAUSE_LONG } else { (since.elapsed() / 50).clamp(PAUSE, PAUSE_LONG) }
     }
 
-    /// Without a mount all jobs would fail.
+    /// Returns an error if the mount has failed, because every job on this machine would then fail.
     fn look_at_mount(&mut self) -> Result<()> {
         let is_away = self.away.is_some();
         match &mut self.place {
@@ -409,7 +422,8 @@ impl Agent {
         }
     }
 
-    /// Ask to be let in.
+    /// Makes one attempt to connect and register with the leader. Only a permanent refusal is returned as an
+    /// error.
     fn connect(&mut self) -> Result<()> {
         let (asked, waits) = (now(), Some(Instant::now()));
         self.about.running = self.attempts.iter().map(|(&attempt, held)| (attempt, held.stood())).collect();
@@ -432,7 +446,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Say that it lives, once the last answer is there: a daemon that stands still is not sent more than it can take.
+    /// Requests a lease renewal, unless a request is still outstanding, so that messages do not pile up at a
+    /// stalled leader. Closes the connection if a remote leader's response is overdue.
     fn renew(&mut self) -> Result<()> {
         self.renewed = Instant::now();
         let waits = self.link.as_ref().and_then(|link| link.waits);
@@ -448,7 +463,8 @@ impl Agent {
         self.lease()
     }
 
-    /// What runs may go on until then at least.
+    /// Extends the lease to `until` minus a safety margin, and passes it to the launcher. Never shortens the
+    /// lease.
     fn may_go_on(&mut self, until: Duration) -> Result<()> {
         self.until = self.until.max(until.saturating_sub(MARGIN));
         self.lease()
@@ -462,7 +478,7 @@ impl Agent {
         }
     }
 
-    /// Say how its copies are, if that is news.
+    /// Reports the state of the local service instances to the leader if it has changed.
     fn tell_of_services(&mut self) {
         let Some(link) = self.link.as_mut().filter(|link| link.has_services) else { return };
         let serving = self.services.serving();
@@ -472,7 +488,8 @@ impl Agent {
         }
     }
 
-    /// Lost without a daemon: the next one is told again.
+    /// Sends a message to the leader. Without a leader the message is dropped; the agent reports its state
+    /// again when it reconnects.
     fn say(&self, said: Said) {
         if let Some(link) = self.link.as_ref().filter(|_| self.away.is_none())
             && let Err(e) = link.line.send(&Json(said))
@@ -484,7 +501,7 @@ impl Agent {
     fn told(&mut self, told: Answer) -> Result<()> {
         let told = match told {
             Ok(told) => told,
-            // An agent of the same name has not quite ended.
+            // A previous agent with the same name is still exiting. The registration will be retried.
             Err((Kind::Busy, _)) => return Ok(()),
             Err((kind, why)) => return Err(Error::new(kind, why)),
         };
@@ -494,7 +511,8 @@ impl Agent {
                 link.waits = None;
                 let asked = link.asked;
                 self.may_go_on(asked + lease)?;
-                // The search for this daemon may have taken all of the lease.
+                // The lease counts from the connection attempt, so it may already have run out while the
+                // agent searched for the leader.
                 self.lapsed = self.lapsed.filter(|_| self.until < now() + MARGIN);
                 self.away = None;
                 if let Place::Far(far) = &self.place {
@@ -506,15 +524,18 @@ impl Agent {
             Told::Renewed(at, lease) => {
                 self.link.iter_mut().for_each(|link| link.waits = None);
                 self.may_go_on(at + lease)?;
-                // A daemon says which attempts go on when it lets an agent in.
+                // Reconnect after an expired lease, because only at registration does the leader say which
+                // frozen attempts may resume.
                 if self.lapsed.is_some() && !lease.is_zero() {
                     self.link.iter().for_each(|link| link.line.close());
                 }
             }
-            // It is lost with the connection, which the next renewal ends.
+            // Start nothing after the lease has expired. The next renewal closes the connection, and the
+            // leader then finds the attempt missing.
             Told::Start(_) if self.lapsed.is_some() => {}
             Told::Start(mut task) => {
-                // One that is not begun is given to another worker.
+                // If the mount has failed, exit without starting the task, so that the leader assigns it to
+                // another worker.
                 if let Place::Far(far) = &mut self.place {
                     far.mount
                         .before_job(self.attempts.values().any(|held| held.ended.is_none()), MOUNT_LIMIT)?;
@@ -539,7 +560,7 @@ impl Agent {
                 self.services.listen(|| self.place.is_alone());
             }
             Told::Measure => self.link.iter_mut().for_each(|link| link.measures = true),
-            // The loop ends with it.
+            // The event loop handles this message by exiting.
             Told::Leave => {}
         }
         Ok(())

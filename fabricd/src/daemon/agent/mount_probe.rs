@@ -1,4 +1,4 @@
-//! Whether the mount answers in which jobs find their files.
+//! Checks that the mount through which jobs access their files is responding.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,28 +9,30 @@ use kos_fuse::probe::{Answer, Question};
 use kos_types::{Error, Kind, Result};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
-/// Between two questions.
+/// The interval between periodic probes of the mount.
 const PERIOD: Duration = Duration::from_secs(5);
-/// One that says nothing for so long, although the leader is there, hangs.
+/// A mount counts as hung if it leaves a probe unanswered for this long while the leader is reachable.
 const SILENT: Duration = Duration::from_secs(15);
-/// An error may be of a moment when nobody led.
+/// The number of consecutive failed probes after which the mount counts as broken. A single failure may be
+/// caused by a failover.
 const ERRORS: u32 = 2;
 const POLL: Duration = Duration::from_millis(1);
-/// An answer is good enough for so long to begin a job: another one comes at its end.
+/// A job can start without a new probe if the last success is this recent. The mount is probed again when the
+/// job ends.
 const FRESH: Duration = Duration::from_millis(100);
-/// A number that no later mount has, from Linux 6.8 on.
+/// `STATX_MNT_ID_UNIQUE`, which requests a mount ID that is never reused (Linux 6.8 and later).
 const MNT_ID_UNIQUE: StatxFlags = StatxFlags::from_bits_retain(0x4000);
 
-/// What tells a mount from the next one at its place: its device and number.
+/// The device minor number and mount ID, which distinguish a mount from a later one at the same path.
 type Identity = (u32, u64);
 
 pub(super) struct MountProbe {
     dir: PathBuf,
     asked: Option<(Question, Instant)>,
-    /// When it last answered.
+    /// The time of the last successful probe.
     answered: Option<Instant>,
     errors: u32,
-    /// The mount that running jobs began with.
+    /// The identity of the mount at the time when the running jobs started.
     used: Option<Identity>,
 }
 
@@ -39,10 +41,10 @@ impl MountProbe {
         Self { dir, asked: None, answered: None, errors: 0, used: None }
     }
 
-    /// See whether it answers, as is known since a few seconds.
+    /// Probes the mount without blocking, unless it has responded within `PERIOD`.
     ///
     /// # Errors
-    /// Why no job can run there.
+    /// `Io` if the mount is broken or hung, so that no job can run.
     pub(super) fn look(&mut self) -> Result<()> {
         if self.answered.is_some_and(|answered| answered.elapsed() < PERIOD) {
             return Ok(());
@@ -50,7 +52,8 @@ impl MountProbe {
         self.ask(Duration::ZERO)
     }
 
-    /// The same now, if that is known within `limit`.
+    /// Probes the mount now, and waits up to `limit` for the result. A probe that is merely still pending is
+    /// not an error.
     ///
     /// # Errors
     /// As [`Self::look`].
@@ -67,7 +70,8 @@ impl MountProbe {
         }
     }
 
-    /// A job is about to begin, perhaps `beside` others.
+    /// Checks the mount before a job starts. `beside` is true if other jobs are running; otherwise the
+    /// mount's identity is recorded.
     ///
     /// # Errors
     /// As [`Self::look`].
@@ -82,13 +86,14 @@ impl MountProbe {
         }
     }
 
-    /// A job has ended. It may not have noticed that its writes failed.
+    /// Checks the mount after a job has ended, because the job may not have noticed that its writes failed.
     ///
     /// # Errors
-    /// Where the mount that it began with is dead, or has made way for another.
+    /// If the mount on which the job started is dead or has been replaced.
     pub(super) fn after_job(&mut self, limit: Duration) -> Result<()> {
         if self.asked.is_some() {
-            // That answer may be from before. One that is dead keeps nobody waiting.
+            // The pending probe may predate the job's end, so collect it and probe again. If it is still
+            // pending, the mount is not dead, because a dead mount fails at once.
             self.ask(Duration::ZERO)?;
         }
         if self.asked.is_none() {
@@ -99,24 +104,25 @@ impl MountProbe {
         (self.identity() == self.used).then_some(()).ok_or_else(other)
     }
 
-    /// The mount is not asked.
+    /// Reads the mount's identity from the kernel, without sending a FUSE request.
     fn identity(&self) -> Option<Identity> {
         let found = statx(CWD, &self.dir, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID | MNT_ID_UNIQUE);
         found.ok().map(|found| (found.stx_dev_minor, found.stx_mnt_id))
     }
 
-    /// Whether it ever did.
+    /// Whether any probe has ever succeeded.
     pub(super) const fn has_answered(&self) -> bool {
         self.answered.is_some()
     }
 
-    /// The leader is away, and the mount waits for it: that says nothing of the mount.
+    /// Resets the error count and the hang timer. Called while the leader is unreachable, when even a healthy
+    /// mount blocks.
     pub(super) fn excuse(&mut self) {
         self.errors = 0;
         self.asked.iter_mut().for_each(|(_, since)| *since = Instant::now());
     }
 
-    /// What was answered, once it is.
+    /// Starts a probe if none is pending, and returns its result if that is ready.
     fn hear(&mut self) -> io::Result<Option<Answer>> {
         let (mut question, since) = match self.asked.take() {
             Some(asked) => asked,
@@ -127,7 +133,8 @@ impl MountProbe {
         Ok(answer)
     }
 
-    /// Whether it answers, as far as that says it.
+    /// Records the result of a poll, and returns whether the mount responded. Fails after repeated errors or
+    /// a hang.
     fn note(&mut self, answer: Option<Answer>) -> Result<bool> {
         match answer {
             Some(Answer::Fuse) => {

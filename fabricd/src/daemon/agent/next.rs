@@ -1,4 +1,5 @@
-//! What an agent becomes once it runs nothing: `kos` leaves a command line in a file, so that an upgrade ends no job.
+//! Upgrades an agent without killing jobs: `kos` writes a command line to a file, and the agent executes it
+//! once it is idle.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -8,7 +9,8 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-/// Become it, if the file is there. It has the program and its arguments, with a zero between each two.
+/// If `file` exists, deletes it and replaces this process with the command in it. The program and its
+/// arguments are separated by NUL bytes.
 pub(super) fn take(file: &Path) {
     let line = match fs::read(file).and_then(|line| fs::remove_file(file).map(|()| line)) {
         Ok(line) => line,

@@ -8,18 +8,21 @@ use kos_fuse::probe::{self, Answer};
 use kos_kernels::Ended;
 use kos_types::Losses;
 
-/// For the mount to commit its buffers: longer than any request waits while the leader is reachable.
+/// The timeout for the mount to commit its buffered writes. It is longer than any request waits while the
+/// leader is reachable.
 const FLUSH_LIMIT: Duration = Duration::from_mins(4);
 
-/// Flushes the mount, and returns the end to report: `ended`, or a loss if the mount discarded any writes since the attempt
-/// `began`. The mount does not know which process wrote them, so every attempt that was running counts as affected.
+/// Flushes the mount, and returns the result to report: `ended`, or a failure if the mount has discarded any
+/// writes since the attempt `began`. The mount does not know which process made those writes, so every
+/// running attempt counts as affected.
 pub(super) fn verify(mount: &Path, began: Instant, ended: Ended) -> Ended {
     let Err(why) = flush(mount, began) else { return ended };
     Ended { exit: EXIT_LOST, reason: format!("{OUTPUT_LOST}: {why}"), ..ended }
 }
 
 fn flush(mount: &Path, began: Instant) -> Result<(), String> {
-    // Unlike the root, this directory leaves the report of a loss to the next `kos sync`.
+    // Sync `sys` rather than the mount's root. An fsync of the root would consume the report of lost writes
+    // that the next `kos sync` should get.
     match probe::fsync(&mount.join("sys"), FLUSH_LIMIT, |_waited| ()).map_err(|e| e.to_string())? {
         Answer::Fuse => {}
         Answer::Error(errno) => return Err(format!("cannot flush {}: {errno}", mount.display())),

@@ -1,4 +1,4 @@
-//! Asks a copy of a service whether it is healthy, for as long as it runs.
+//! Periodic health checks of a running service instance.
 
 use std::io::{self, Read as _, Write as _};
 use std::thread;
@@ -7,22 +7,22 @@ use std::time::{Duration, Instant};
 use fabricd::agent_protocol::Health;
 use kos_kernels::Service;
 
-/// Between two questions, and before the first answer.
+/// The interval between health checks. The shorter `PERIOD_STARTING` applies until the first check passes.
 const PERIOD: Duration = Duration::from_secs(1);
 const PERIOD_STARTING: Duration = Duration::from_millis(250);
-/// For an answer.
+/// The timeout for connecting to the instance, and for reading its response.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Questions in a row without a good answer, after which it is not healthy.
+/// The number of consecutive failed checks after which a healthy instance counts as failing.
 const MISSES_MAX: u32 = 3;
-/// What is read of an answer.
+/// The maximum number of bytes read from a health check's response.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
-/// `note` is told after each question, and says whether to go on.
+/// Checks the instance repeatedly and passes its health to `note`, until `note` returns false.
 pub(super) fn watch(service: &Service, note: impl Fn(Health) -> bool) {
     let (mut health, mut misses) = (Health::Starting, 0_u32);
     while note(health) {
         thread::sleep(if health == Health::Starting { PERIOD_STARTING } else { PERIOD });
-        // Whatever went wrong is a miss.
+        // Any I/O error counts as a failed check.
         misses = if ask(service).unwrap_or(false) { 0 } else { misses.saturating_add(1) };
         health = match (health, misses) {
             (_, 0) => Health::Healthy,
@@ -39,7 +39,8 @@ fn ask(service: &Service) -> io::Result<bool> {
         format!("GET {path} HTTP/1.1\r\nHost: localhost:{}\r\nConnection: close\r\n\r\n", service.port);
     copy.write_all(question.as_bytes())?;
     let (until, mut answer, mut len) = (Instant::now() + PATIENCE, vec![0; ANSWER_BYTES_MAX], 0);
-    // To its end: a server complains of who leaves sooner. What has come by the deadline counts.
+    // Read the whole response, because servers log an error if the client disconnects early. At the deadline,
+    // evaluate what has arrived.
     while let Some(left) = until.checked_duration_since(Instant::now())
         && let Ok(read @ 1..) = copy.set_read_timeout(Some(left)).and_then(|()| copy.read(&mut answer[len..]))
     {
@@ -48,7 +49,7 @@ fn ask(service: &Service) -> io::Result<bool> {
     Ok(is_good(&answer[..len]))
 }
 
-/// A status from 200 to 399.
+/// Whether the HTTP response has a status from 200 to 399.
 fn is_good(answer: &[u8]) -> bool {
     matches!(answer.strip_prefix(b"HTTP/1."), Some([_, b' ', b'2' | b'3', b'0'..=b'9', b'0'..=b'9', ..]))
 }

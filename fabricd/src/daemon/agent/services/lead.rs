@@ -1,7 +1,9 @@
-//! Leads a connection to a copy: from a service's address, and from another agent that has come to the gate.
+//! Proxies a connection to a service instance, either from a client at the service's address or from another
+//! agent at this agent's gateway port.
 //!
-//! At a gate one says the copy's word, which only agents are told, and hears one byte once the copy has taken the connection. Until
-//! then nothing of the client is read, so another copy can be tried.
+//! To use a gateway, an agent sends the instance's secret token, which only agents know. It receives one byte
+//! once the instance has accepted the connection. No client data is read before that, so a failed attempt can
+//! be retried with another instance.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -13,17 +15,18 @@ use rustix::net::sockopt;
 use super::relay::relay;
 use super::table::{Next, Table, Visit};
 
-/// Of a copy's word.
+/// The length of an instance's secret token.
 pub(super) const WORD_BYTES: usize = 32;
-/// For a healthy copy.
+/// How long a client's connection waits for a healthy instance.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Between two tries.
+/// The delay between two attempts to reach an instance.
 const PAUSE: Duration = Duration::from_millis(20);
-/// For another machine to take a connection: its kernel does, however busy it is.
+/// The timeout for connecting to another agent's gateway. It can be short, because the kernel accepts
+/// connections even on a busy machine.
 const CONNECTED: Duration = Duration::from_secs(1);
-/// For each further step.
+/// The timeout for the token handshake, and for connecting to a local instance.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Between questions whether a silent machine is still there.
+/// The TCP keepalive idle time and probe interval for connections between agents.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 pub(super) fn from_front(table: &Table, port: u16, client: &TcpStream) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! A port whose connections have a thread each, up to a bound.
+//! A TCP listener that serves each connection in its own thread, up to a connection limit.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -11,19 +11,20 @@ use rustix::net::{
     AddressFamily, Shutdown, SocketFlags, SocketType, bind, listen, shutdown, socket_with, sockopt,
 };
 
-/// Connections of listeners that count together; more are closed at once. Each has a thread, two descriptors and its buffers.
+/// The connection limit for all listeners that share a counter; further connections are closed immediately.
+/// Each connection costs a thread, two descriptors and its buffers.
 const CONNECTIONS_MAX: usize = 1000;
 const BACKLOG: i32 = 1024;
-/// After one could not be taken.
+/// The delay after a failure to accept a connection.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// It listens until it is dropped; its connections go on.
+/// A listening port. Dropping it stops accepting, but leaves established connections open.
 pub(super) struct Listener {
     socket: Arc<TcpListener>,
     port: u16,
 }
 
-/// One of the connections that count together.
+/// A guard that counts one connection against `CONNECTIONS_MAX` until it is dropped.
 struct Counted(Arc<AtomicUsize>);
 
 impl Counted {
@@ -50,7 +51,8 @@ impl Listener {
         if at.is_ipv6() {
             sockopt::set_ipv6_v6only(&socket, false)?;
         }
-        // All agents of a machine listen at an address; the kernel lets no other user join them.
+        // All agents of a machine share a service's port through `SO_REUSEPORT`. The kernel does not let
+        // other users bind to it.
         if at.port() != 0 {
             sockopt::set_socket_reuseaddr(&socket, true)?;
             sockopt::set_socket_reuseport(&socket, true)?;
@@ -72,9 +74,9 @@ impl Listener {
                 });
                 match taken {
                     Ok(()) => {}
-                    // It was dropped.
+                    // The listener was dropped, which shut the socket down.
                     Err(e) if e.kind() == io::ErrorKind::InvalidInput => return,
-                    // For want of descriptors or threads, which come back.
+                    // The process is temporarily out of descriptors or threads.
                     Err(_) => thread::sleep(PAUSE),
                 }
             }
@@ -88,17 +90,18 @@ impl Listener {
     }
 }
 
-/// One that fails is reset, so that the other end takes no part of an answer for the whole.
+/// Serves one connection. On failure the connection is reset, so that the peer cannot mistake a truncated
+/// response for a complete one.
 fn one(stream: &TcpStream, _counted: Counted, serve: &impl Fn(&TcpStream) -> io::Result<()>) {
     if serve(stream).is_err() {
-        // It may be gone.
+        // An error is ignored, because the connection may already be closed.
         let _ = sockopt::set_socket_linger(stream, Some(Duration::ZERO));
     }
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        // This wakes its thread; it fails for no socket that listens.
+        // Wake the thread that is blocked in `accept`. This cannot fail on a listening socket.
         let _ = shutdown(&*self.socket, Shutdown::Both);
     }
 }

@@ -1,5 +1,11 @@
-//! What an agent does for services: it watches the copies that it runs, lets other agents reach them by its gate, and leads from
-//! each service's address to a healthy copy, wherever that is. It goes on by what it was last told while no daemon answers.
+//! The agent's support for services: health checks and a load-balancing TCP proxy.
+//!
+//! The agent listens on each service's loopback port (a *frontend*), and forwards connections to a healthy
+//! instance on any machine. Other agents reach this agent's instances through its *gateway* port, with a
+//! secret token. The routes come from the leader, and the last routes stay in use while there is no leader.
+//!
+//! `table` holds the routes, `health` checks local instances, `lead` sets up connections, and `relay` copies
+//! their data.
 
 mod health;
 mod lead;
@@ -22,19 +28,19 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use listener::Listener;
 use table::Table;
 
-/// See the module.
+/// The agent's service proxy: its routing table and its listening ports.
 pub(super) struct Services {
     table: Arc<Table>,
-    /// By the ports of addresses.
+    /// The listener on each service's loopback port, or the error from opening it, keyed by port.
     fronts: BTreeMap<u16, io::Result<Listener>>,
-    /// And whether it is for this machine alone.
+    /// The gateway listener for other agents, and whether it is bound to loopback only.
     gate: Option<(Listener, bool)>,
-    /// Connections at all addresses, and at the gate.
+    /// The numbers of open connections on all frontends, and on the gateway.
     at_fronts: Arc<AtomicUsize>,
     at_gate: Arc<AtomicUsize>,
 }
 
-/// One of [`lead::WORD_BYTES`] that nobody can guess.
+/// Generates an unguessable token of [`lead::WORD_BYTES`] hex digits.
 fn word() -> Result<String> {
     let mut bytes = [0; lead::WORD_BYTES / 2];
     getrandom(&mut bytes, GetRandomFlags::empty())
@@ -43,13 +49,15 @@ fn word() -> Result<String> {
 }
 
 impl Services {
-    /// `changed` is called whenever [`Self::serving`] may say something else by itself.
+    /// Creates a proxy without routes. Background threads call `changed` whenever the result of
+    /// [`Self::serving`] may have changed.
     pub(super) fn new(changed: impl Fn() + Send + Sync + 'static) -> Self {
         let (at_fronts, at_gate) = Default::default();
         Self { table: Arc::new(Table::new(changed)), fronts: BTreeMap::new(), gate: None, at_fronts, at_gate }
     }
 
-    /// A copy is about to begin here: it gets its door.
+    /// Registers a service instance that is about to start locally: assigns the socket name through which its
+    /// sandbox is reached, and starts its health checks.
     pub(super) fn start(&self, attempt: Attempt, service: &mut Service) -> Result<()> {
         service.door = format!("kosfs-{}", word()?);
         self.table.add(attempt, service.clone(), word()?);
@@ -70,7 +78,8 @@ impl Services {
         self.table.route(routes);
     }
 
-    /// Listen wherever it is to and does not yet, and nowhere else. `is_alone` says whether the cluster has no other machine.
+    /// Opens and closes listeners to match the current routes and local instances. If `is_alone` returns
+    /// true, there are no other machines and the gateway binds to loopback only.
     pub(super) fn listen(&mut self, is_alone: impl FnOnce() -> bool) {
         let ports = self.table.ports();
         self.fronts.retain(|port, front| front.is_ok() && ports.contains(port));
@@ -104,7 +113,8 @@ impl Services {
         Listener::open(SocketAddr::new(at, 0), &self.at_gate, move |agent| lead::from_gate(&table, agent))
     }
 
-    /// What the daemon is to know.
+    /// Builds the report for the leader: the gateway port, the local instances, and the ports that could not
+    /// be opened.
     pub(super) fn serving(&self) -> Serving {
         let deaf =
             self.fronts.iter().filter_map(|(&port, front)| Some((port, front.as_ref().err()?.to_string())));

@@ -1,4 +1,4 @@
-//! The copies of services that an agent knows: its own, and the way to all. Nothing here waits.
+//! The agent's routing table for services. It performs no I/O.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,10 +9,11 @@ use fabricd::agent_protocol::{Health, Route, Routes, Way};
 use kos_kernels::{Attempt, Service};
 use kos_types::lock;
 
-/// So long a copy that was not reached comes last: by then the daemon has said what became of it.
+/// How long an unreachable instance is used only as a last resort. By then the leader will have updated its
+/// route.
 const SHUNNED: Duration = Duration::from_secs(10);
 
-/// See the module.
+/// The service instances that run on this agent, and the routes to all instances in the cluster.
 pub(super) struct Table {
     known: Mutex<Known>,
     changed: Box<dyn Fn() + Send + Sync>,
@@ -21,12 +22,12 @@ pub(super) struct Table {
 #[derive(Default)]
 struct Known {
     own: BTreeMap<Attempt, Own>,
-    /// By the port of their address, in the order in which they get connections.
+    /// The instances of each service, keyed by the service's port, in round-robin order.
     routes: BTreeMap<u16, Vec<Route>>,
     shunned: BTreeMap<Attempt, Instant>,
 }
 
-/// A copy that runs here.
+/// A service instance that runs on this agent.
 struct Own {
     service: Service,
     word: String,
@@ -35,20 +36,20 @@ struct Own {
     leaves: bool,
 }
 
-/// Where the next connection to an address goes.
+/// The destination chosen for a new connection to a service.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// To a copy here, with its word.
+    /// A local instance, with its secret token.
     Own(Attempt, String),
-    /// To one behind a gate.
+    /// An instance on another agent, with that agent's gateway address and the instance's token.
     Far(Attempt, SocketAddr, String),
-    /// No copy is healthy.
+    /// The service has no healthy instance at the moment.
     Nobody,
     /// The service has ended.
     Over,
 }
 
-/// A connection to a copy here counts for as long as this lives.
+/// A guard that counts one open connection to a local instance until it is dropped.
 pub(super) struct Visit<'a> {
     table: &'a Table,
     attempt: Attempt,
@@ -73,7 +74,7 @@ impl Table {
         self.known().own.remove(&attempt);
     }
 
-    /// A copy here was found so. False when it has ended.
+    /// Records the health of a local instance. Returns false if the instance has ended.
     pub(super) fn note(&self, attempt: Attempt, health: Health) -> bool {
         let was = self.known().own.get_mut(&attempt).map(|own| std::mem::replace(&mut own.health, health));
         if was.is_some_and(|was| was != health) {
@@ -86,7 +87,7 @@ impl Table {
         !self.known().own.is_empty()
     }
 
-    /// How each copy here is, and its word.
+    /// Returns the health and the token of each local instance.
     pub(super) fn own(&self) -> Vec<(Attempt, Health, String)> {
         let health = |own: &Own| if own.leaves && own.connections == 0 { Health::Idle } else { own.health };
         self.known().own.iter().map(|(&attempt, own)| (attempt, health(own), own.word.clone())).collect()
@@ -106,23 +107,24 @@ impl Table {
                     own.leaves = copy.way == Way::Leaving;
                 }
             }
-            // Whose turn it is stays so.
+            // Preserve the round-robin order across route updates.
             copies.sort_by_key(place);
             known.routes.insert(port, copies);
         }
     }
 
-    /// Those of all addresses.
+    /// Returns the ports of all services.
     pub(super) fn ports(&self) -> Vec<u16> {
         self.known().routes.keys().copied().collect()
     }
 
-    /// Whether a copy may still run.
+    /// Whether the routes for `port` still list this instance, which means that it may be running.
     pub(super) fn has(&self, port: u16, attempt: Attempt) -> bool {
         self.known().routes.get(&port).is_some_and(|copies| copies.iter().any(|copy| copy.attempt == attempt))
     }
 
-    /// Healthy copies take turns.
+    /// Chooses the next healthy instance in round-robin order, avoiding instances that were recently
+    /// unreachable.
     pub(super) fn next(&self, port: u16) -> Next {
         let Known { own, routes, shunned } = &mut *self.known();
         let Some(copies) = routes.get_mut(&port) else { return Next::Over };
@@ -141,14 +143,15 @@ impl Table {
         if own.contains_key(&attempt) { Next::Own(attempt, word) } else { Next::Far(attempt, gate, word) }
     }
 
-    /// It was not reached.
+    /// Records that connecting to an instance failed, so that other instances are preferred for a while.
     pub(super) fn shun(&self, attempt: Attempt) {
         self.known().shunned.insert(attempt, Instant::now());
     }
 
-    /// The copy here that has this word, unless it leaves.
+    /// Counts a new connection to the local instance with this token. Returns `None` if no instance matches
+    /// or it is draining.
     pub(super) fn visit(&self, word: &[u8]) -> Option<Visit<'_>> {
-        // It takes as long wherever the first difference is.
+        // Compare in constant time, so that timing does not reveal the token.
         let is_its = |own: &Own| {
             let differs = own.word.bytes().zip(word).fold(0, |differs, (one, other)| differs | (one ^ other));
             own.word.len() == word.len() && differs == 0
@@ -206,7 +209,8 @@ mod tests {
         assert_eq!(table.next(PORT), Next::Nobody);
         route(&table, &[open(), open(), Way::Closed, open()]);
         assert_eq!(turns(&table), [3, 0, 1, 3]);
-        // A new daemon has not heard of the first two yet.
+        // After a failover, the new leader has no report on the first two instances yet, so their old routes
+        // stay in use.
         route(&table, &[Way::Unknown, Way::Unknown, Way::Unknown, Way::Leaving]);
         assert_eq!(turns(&table), [0, 1, 0]);
         table.shun(attempt(1));
