@@ -1,18 +1,18 @@
-//! POSIX access control lists, as `system.posix_acl_*` attributes hold them, and what they have to
-//! do with mode bits. The rules are those of Linux's fs/posix_acl.c, by function name.
+//! POSIX access control lists (ACLs): their encoding in the `system.posix_acl_*` attributes, and their
+//! relation to mode bits. The rules follow Linux's fs/posix_acl.c, whose function names the comments cite.
 
 use alloc::vec::Vec;
 
 use kos_types::{Error, Kind, Result};
 
-/// The list that is checked on access.
+/// The extended attribute that holds the ACL used for permission checks.
 pub(crate) const ACCESS: &[u8] = b"system.posix_acl_access";
-/// The list that new entries of a directory inherit.
+/// The extended attribute that holds the ACL which new entries of a directory inherit.
 pub(crate) const DEFAULT: &[u8] = b"system.posix_acl_default";
 
 const VERSION: u32 = 2;
 const ENTRY_BYTES: usize = 8;
-/// The id of entries that need none.
+/// The ID in ACL entries that do not name a user or a group.
 const NO_ID: u32 = u32::MAX;
 
 const USER_OBJ: u16 = 0x01;
@@ -29,7 +29,7 @@ struct Entry {
     id: u32,
 }
 
-/// A valid list.
+/// An access control list that has passed validation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Acl(Vec<Entry>);
 
@@ -38,7 +38,7 @@ fn bad() -> Error {
 }
 
 impl Acl {
-    /// `posix_acl_from_xattr` and `posix_acl_valid`.
+    /// Parses and validates an attribute value, like Linux's `posix_acl_from_xattr` and `posix_acl_valid`.
     pub(crate) fn decode(value: &[u8]) -> Result<Self> {
         let (version, rest) = value.split_first_chunk().ok_or_else(bad)?;
         let (entries, tail) = rest.as_chunks::<ENTRY_BYTES>();
@@ -65,7 +65,7 @@ impl Acl {
                     _ => false,
                 }
         });
-        // The tags' numbers are their order.
+        // Linux requires a fixed order of entries, which is the numeric order of their tags.
         known
             && self.0.is_sorted_by_key(|e| e.tag)
             && [USER_OBJ, GROUP_OBJ, OTHER].into_iter().all(|tag| count(tag) == 1)
@@ -83,7 +83,8 @@ impl Acl {
         out
     }
 
-    /// The permissions mode bits show and change: owner, mask or else group, others.
+    /// Returns the three permissions that correspond to mode bits, each with its bit offset in the mode: the
+    /// owner, the mask (or the group if there is no mask), and others.
     fn shown(&mut self) -> [(u32, Option<&mut u16>); 3] {
         let group = if self.0.iter().any(|e| e.tag == MASK) { MASK } else { GROUP_OBJ };
         let (mut user, mut middle, mut other) = (None, None, None);
@@ -98,19 +99,19 @@ impl Acl {
         [(6, user), (3, middle), (0, other)]
     }
 
-    /// Permission bits as `posix_acl_equiv_mode` tells them.
+    /// Returns the mode's permission bits for this ACL, like Linux's `posix_acl_equiv_mode`.
     pub(crate) fn mode(&mut self) -> u32 {
         self.shown()
             .into_iter()
             .fold(0, |mode, (shift, perm)| mode | u32::from(perm.map_or(0, |p| *p)) << shift)
     }
 
-    /// Whether mode bits say all of it.
+    /// Returns true if mode bits alone can express this ACL.
     pub(crate) fn is_minimal(&self) -> bool {
         self.0.iter().all(|e| matches!(e.tag, USER_OBJ | GROUP_OBJ | OTHER))
     }
 
-    /// `__posix_acl_chmod_masq`.
+    /// Updates the ACL for a `chmod`, like Linux's `__posix_acl_chmod_masq`.
     pub(crate) fn chmod(&mut self, mode: u32) {
         for (shift, perm) in self.shown() {
             if let Some(perm) = perm {
@@ -119,8 +120,8 @@ impl Acl {
         }
     }
 
-    /// `posix_acl_create_masq`: this default list becomes a new entry's access list, restricted by
-    /// the mode asked for. Answers the mode's permission bits.
+    /// Turns a directory's default ACL into a new inode's access ACL by restricting it to the requested
+    /// `mode`, like Linux's `posix_acl_create_masq`. Returns the new inode's permission bits.
     pub(crate) fn create(&mut self, mode: u32) -> u32 {
         for (shift, perm) in self.shown() {
             if let Some(perm) = perm {

@@ -1,4 +1,4 @@
-//! The state machine: applies one command, and answers with its reply and the changes to write.
+//! The metadata state machine: applies one command, and returns its reply and the changes to write.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -12,21 +12,22 @@ use crate::{
     Changes, Overlay, Tables, automatic, extents, fences, history, job, keys, namespace, quota, session,
 };
 
-/// What a command did.
+/// The result of applying a command.
 #[derive(Debug)]
 pub struct Applied {
-    /// The answer to whoever proposed it.
+    /// The reply for the caller that submitted the command.
     pub reply: Reply,
-    /// What to write, all at once.
+    /// The metadata changes, which must be written atomically.
     pub changes: Changes,
-    /// What the daemon is to do afterwards.
+    /// Side effects that the daemon carries out after it has written the changes.
     pub effects: Vec<Effect>,
 }
 
-/// Run `command` on `tables`. On an error nothing is to be written.
+/// Computes the result of running `command` on `tables`, without modifying them.
 ///
 /// # Errors
-/// As the operation's reply says; `Io` when the tables cannot be read.
+/// The operation's own error, or `Io` if the metadata cannot be read. After an error there is nothing to
+/// write.
 pub fn apply<T: Tables>(tables: &T, command: &Command) -> Result<Applied> {
     let mut state = match tables.get(keys::STATE)? {
         Some(bytes) => State::decode(&bytes)?,
@@ -113,13 +114,15 @@ fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
     }
 }
 
-/// The tables of a new filesystem: the counters, and an empty root with the mode of /tmp.
+/// Returns the records of a new filesystem: the counters, and an empty root directory with mode 1777, like
+/// /tmp.
 #[must_use]
 pub fn initialise(now: Time) -> Changes {
     initialise_for(now, Cred { uid: 0, gid: 0 })
 }
 
-/// The same for a node that runs as `owner`: with another user than root, only that user may write.
+/// Like `initialise`, for a node that runs as `owner`. If `owner` is not root, only `owner` may write to the
+/// root directory.
 #[must_use]
 pub fn initialise_for(now: Time, owner: Cred) -> Changes {
     let mode = if owner.uid == 0 { 0o1777 } else { 0o755 };

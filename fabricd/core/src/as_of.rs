@@ -1,4 +1,5 @@
-//! The tables as a snapshot shows them: what has changed since is read from the history.
+//! A read-only view of the metadata at the time of a snapshot. Records that have changed since the snapshot
+//! are read from the history table.
 
 use alloc::vec::Vec;
 
@@ -8,10 +9,11 @@ use crate::keys;
 use crate::record::{SnapshotRecord, birth};
 use crate::tables::{Pair, Tables, predecessor};
 
-/// Records taken from the tables at once.
+/// The number of records fetched per scan.
 const SCAN: usize = 256;
 
-/// Tables as they were after the commit `seq`, for the versioned records; the newest for the others.
+/// A view of the metadata as it was after commit `seq`. Records that snapshots do not version show their
+/// current values.
 #[derive(Debug)]
 pub struct AsOf<'a, T: ?Sized> {
     tables: &'a T,
@@ -20,15 +22,16 @@ pub struct AsOf<'a, T: ?Sized> {
 }
 
 impl<'a, T: Tables + ?Sized> AsOf<'a, T> {
-    /// As they are now.
+    /// Returns a view of the live filesystem.
     pub const fn now(tables: &'a T) -> Self {
         Self { tables, seq: Seq(u64::MAX), taken: None }
     }
 
-    /// As `ino`'s view shows them.
+    /// Returns the view that `ino` belongs to: the snapshot encoded in the inode number, or the live
+    /// filesystem.
     ///
     /// # Errors
-    /// `Stale` when the snapshot was dropped.
+    /// `Stale` if the snapshot was deleted.
     pub fn seen_by(tables: &'a T, ino: Ino) -> Result<Self> {
         if ino.view() == 0 {
             return Ok(Self::now(tables));
@@ -39,7 +42,7 @@ impl<'a, T: Tables + ?Sized> AsOf<'a, T> {
         Ok(Self { tables, seq, taken: Some(taken) })
     }
 
-    /// When that snapshot was taken.
+    /// Returns the time at which the snapshot was taken, or `None` for the live filesystem.
     pub const fn taken(&self) -> Option<Time> {
         self.taken
     }
@@ -48,7 +51,7 @@ impl<'a, T: Tables + ?Sized> AsOf<'a, T> {
         self.seq.0 == u64::MAX
     }
 
-    /// The version in force among those of one key in the history.
+    /// Looks up the version of `key` that the snapshot sees in the history table.
     fn past(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let from = keys::history(key, Seq(self.seq.0 + 1));
         let found = self.tables.scan(&from, &keys::history(key, Seq(limits::SEQ_MAX)), 1)?;
@@ -58,7 +61,8 @@ impl<'a, T: Tables + ?Sized> AsOf<'a, T> {
         }
     }
 
-    /// The newest record at or below `last` that is in force, among the live and the old ones.
+    /// Returns the record with the highest key in `from..=last` that the snapshot sees. Searches the history
+    /// table if `old` is true, and the live records otherwise.
     fn last_of(&self, from: &[u8], last: &[u8], old: bool) -> Result<Option<Pair>> {
         let (low, mut high) = if old {
             (keys::history(from, Seq(0)), keys::history(last, Seq(limits::SEQ_MAX)))
@@ -100,7 +104,7 @@ impl<T: Tables + ?Sized> Tables for AsOf<'_, T> {
         let mut from = from.to_vec();
         while out.len() < max && from.as_slice() < to {
             let page = self.tables.scan(&from, to, SCAN)?;
-            // Old records up to where this page of live ones ends.
+            // Merge in the history records for the key range that this page of live records covers.
             let mut next = to.to_vec();
             if page.len() == SCAN
                 && let Some((key, _)) = page.last()
@@ -115,7 +119,7 @@ impl<T: Tables + ?Sized> Tables for AsOf<'_, T> {
                 }
             }
             found.sort_unstable();
-            // What was removed between the two reads is in both.
+            // A record that moved to the history between the two scans was returned by both.
             found.dedup_by(|one, other| one.0 == other.0);
             out.extend(found);
             from = next;
@@ -128,13 +132,14 @@ impl<T: Tables + ?Sized> Tables for AsOf<'_, T> {
         if self.is_now() || !keys::is_versioned(from) {
             return self.tables.last(from, last);
         }
-        // A key has one version in force, so both are never the same.
+        // A snapshot sees only one version of a key, so the live and the historical result have different
+        // keys.
         Ok(self.last_of(from, last, false)?.max(self.last_of(from, last, true)?))
     }
 }
 
 impl<T: Tables + ?Sized> AsOf<'_, T> {
-    /// Old records in force with `from <= key < to`.
+    /// Returns the history records with `from <= key < to` that the snapshot sees.
     fn past_between(&self, from: &[u8], to: &[u8]) -> Result<Vec<Pair>> {
         let (mut at, end) = (keys::history(from, Seq(0)), keys::history(to, Seq(0)));
         let mut out = Vec::new();

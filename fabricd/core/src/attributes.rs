@@ -1,4 +1,4 @@
-//! The `user.kos.*` extended attributes: what each may say.
+//! Parses and validates the values of the `user.kos.*` extended attributes.
 
 use alloc::format;
 
@@ -23,7 +23,7 @@ pub(crate) fn geometry(value: &[u8]) -> Result<Geometry> {
     let bad = || Error::new(Kind::Invalid, "user.kos.ec: expected k+m, such as 4+2");
     let text = core::str::from_utf8(value).map_err(|_| bad())?;
     let (k, m) = text.split_once('+').ok_or_else(bad)?;
-    // parse() would take it for a sign; `k` holds none.
+    // Reject `4++2`: `parse` would accept the second `+` as the sign of `m`.
     if m.starts_with('+') {
         return Err(bad());
     }
@@ -47,10 +47,10 @@ pub(crate) fn pin(value: &[u8]) -> Result<Pin> {
     }
 }
 
-/// Whether this value of [`SEAL`] seals an inode of this kind now.
+/// Returns true if setting [`SEAL`] to `value` immediately seals an inode of this `kind`.
 ///
 /// # Errors
-/// `Invalid` for a value that the kind does not have.
+/// `Invalid` if the value is not allowed for this kind of inode.
 pub(crate) fn seals(kind: FileKind, value: &[u8]) -> Result<bool> {
     match (kind, value) {
         (FileKind::File | FileKind::Dir, b"0") | (FileKind::Dir, ON_CLOSE) => Ok(false),
@@ -71,7 +71,7 @@ pub(crate) fn consistency(value: &[u8]) -> Result<Consistency> {
     }
 }
 
-/// Whether files are to lie in GPU memory.
+/// Parses `user.kos.tier`. Returns true if files should be held in GPU memory.
 pub(crate) fn on_gpu(value: &[u8]) -> Result<bool> {
     match value {
         b"gpu" => Ok(true),
@@ -80,7 +80,7 @@ pub(crate) fn on_gpu(value: &[u8]) -> Result<bool> {
     }
 }
 
-/// On which nodes copies of sealed files are wanted.
+/// Parses `user.kos.near`, which selects the nodes that cache sealed files.
 pub(crate) fn near_at(value: &[u8]) -> Result<NearAt> {
     let wrong = || {
         Error::new(
@@ -99,10 +99,11 @@ pub(crate) fn near_at(value: &[u8]) -> Result<NearAt> {
     }
 }
 
-/// The value of [`SEAL`] is looked at where the inode's kind is known, and that of [`TYPE`] where the types are.
+/// Validates the name and value of an attribute. The values of [`SEAL`] and [`TYPE`] are validated elsewhere,
+/// because those checks need the inode's kind and the list of types.
 ///
 /// # Errors
-/// `Invalid` for an unknown `user.kos.` name or a bad value of a known one.
+/// `Invalid` for an unknown `user.kos.` name or an invalid value.
 pub(crate) fn check(name: &[u8], value: &[u8]) -> Result<()> {
     match name {
         DURABILITY => class(value).map(drop),

@@ -1,4 +1,4 @@
-//! Snapshots that are taken by themselves: how often, which of them are kept, and what is free once they are dropped.
+//! Automatic snapshots: when they are due, which are retained, and how much space deleting them would free.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -14,20 +14,23 @@ use crate::txn::Txn;
 use crate::units::digits;
 use crate::{Tables, history, keys, read};
 
-/// Where nobody has said anything.
+/// The schedule that applies until an administrator sets one.
 const PRESET: &str = "daily 2\n";
 const DAY: i64 = 86_400;
 const PERIODS: [(&str, i64); 3] = [("hourly", 3600), ("daily", DAY), ("weekly", 7 * DAY)];
-/// All that are kept together: there are twice as many views, and people want some.
+/// The maximum number of snapshots that all rules together may retain. This leaves about half of the snapshot
+/// IDs for manual snapshots.
 const KEPT_MAX: usize = 500;
-/// By the preset, a filesystem that is younger has none.
+/// Under the default schedule, a filesystem gets its first automatic snapshot at this age.
 const YOUNG_SECS: i64 = 3600;
-/// Records of the history read at once.
+/// The number of history records fetched per scan.
 const SCAN: usize = 1024;
-/// Stripes of which references are counted. What is held of more is not told.
+/// The maximum number of stripes tracked while measuring the space that snapshots use. Further stripes are
+/// left out of the result.
 pub(crate) const STRIPES_MAX: usize = 1 << 20;
 
-/// A line: one snapshot in each hour, day or week, and how many are kept.
+/// A line of the schedule: take one snapshot every `secs` seconds (an hour, day or week), and retain `keep`
+/// of them.
 #[derive(Debug, Clone, Copy)]
 struct Rule {
     secs: i64,
@@ -35,9 +38,9 @@ struct Rule {
 }
 
 impl Rule {
-    /// The number of the hour, day or week.
+    /// Returns the index of the hour, day or week that contains `at`.
     const fn period(self, at: Time) -> i64 {
-        // 1970 began on a Thursday, and weeks do on Mondays.
+        // The Unix epoch was a Thursday. Shift by three days so that weeks start on Monday.
         (at.secs + 3 * DAY).div_euclid(self.secs)
     }
 }
@@ -66,10 +69,10 @@ fn parse(text: &str) -> Result<Vec<Rule>> {
     Ok(rules)
 }
 
-/// The rules in force, as they were written.
+/// Returns the text of the current snapshot schedule.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn rules<T: Tables>(tables: &T) -> Result<String> {
     let said = tables.get(keys::SNAPSHOT_RULES)?;
     Ok(said.map_or_else(|| PRESET.to_string(), |text| String::from_utf8_lossy(&text).into_owned()))
@@ -85,10 +88,11 @@ pub(crate) fn set_rules<T: Tables>(txn: &mut Txn<'_, T>, text: &str) -> Result<(
     Ok(())
 }
 
-/// All snapshots, oldest first: those taken by themselves, and people's.
+/// Returns all snapshots as `[automatic, manual]`, each list oldest first.
 pub(crate) fn all<T: Tables>(tables: &T) -> Result<[Vec<SnapshotRecord>; 2]> {
     let marks = tables.get(keys::AUTOMATIC)?.unwrap_or_default();
-    // By their commits: views are used again, and earlier programs drop snapshots without a look at this.
+    // Automatic snapshots are marked by sequence number rather than by view ID, because view IDs are reused
+    // and older versions delete snapshots without updating the marks.
     let marks: BTreeSet<u64> = marks.as_chunks::<8>().0.iter().map(|seq| u64::from_le_bytes(*seq)).collect();
     let mut found: Vec<_> = history::records(tables)?.into_iter().map(|(_, record)| record).collect();
     found.sort_unstable_by_key(|record| record.seq);
@@ -96,29 +100,31 @@ pub(crate) fn all<T: Tables>(tables: &T) -> Result<[Vec<SnapshotRecord>; 2]> {
     Ok([automatic, own])
 }
 
-/// The last commit that a snapshot of people's own shows.
+/// Returns the sequence number of the newest manual snapshot.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn newest_own<T: Tables>(tables: &T) -> Result<Option<Seq>> {
     let [_, own] = all(tables)?;
     Ok(own.last().map(|record| record.seq))
 }
 
-/// The names of those that were taken by themselves, oldest first.
+/// Returns the names of the automatic snapshots, oldest first.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn names<T: Tables>(tables: &T) -> Result<Vec<Vec<u8>>> {
     let [automatic, _] = all(tables)?;
     Ok(automatic.into_iter().map(|record| record.name).collect())
 }
 
-/// Whether one is to be taken now: none shows this hour, day or week yet. Where it is known how long ago the last one was taken, by
-/// a clock that nobody sets, half an hour, day or week lies between two.
+/// Returns true if the current hour, day or week has no automatic snapshot yet.
+///
+/// `since` is the monotonic time since the last snapshot, if known. It must be at least half a period, so
+/// that changes to the wall clock cannot cause a burst of snapshots.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn is_due<T: Tables>(tables: &T, now: Time, since: Option<Duration>) -> Result<bool> {
     let rules = parse(&rules(tables)?)?;
     let Some(finest) = rules.iter().min_by_key(|rule| rule.secs) else { return Ok(false) };
@@ -126,7 +132,7 @@ pub fn is_due<T: Tables>(tables: &T, now: Time, since: Option<Duration>) -> Resu
         return Ok(false);
     }
     let [automatic, _] = all(tables)?;
-    // Those of the future are of a clock that was wrong.
+    // Ignore snapshots dated in the future, which were taken while the clock was wrong.
     match automatic.iter().map(|record| record.taken).filter(|taken| *taken <= now).max() {
         Some(last) => Ok(finest.period(last) != finest.period(now)),
         None if tables.get(keys::SNAPSHOT_RULES)?.is_some() => Ok(true),
@@ -134,7 +140,8 @@ pub fn is_due<T: Tables>(tables: &T, now: Time, since: Option<Duration>) -> Resu
     }
 }
 
-/// Which stay, of those in order: of each rule the newest one in each of its last periods.
+/// Returns the snapshots to retain: for each rule, the newest snapshot in each of the last `keep` periods
+/// that have one. `automatic` must be sorted oldest first.
 fn kept(rules: &[Rule], automatic: &[SnapshotRecord]) -> BTreeSet<Seq> {
     let mut kept = BTreeSet::new();
     for rule in rules {
@@ -145,7 +152,7 @@ fn kept(rules: &[Rule], automatic: &[SnapshotRecord]) -> BTreeSet<Seq> {
     kept
 }
 
-/// Take the one that is due, and drop those that the rules do not keep beside it.
+/// If an automatic snapshot is due, takes it and deletes the older ones that the schedule no longer retains.
 pub(crate) fn take<T: Tables>(txn: &mut Txn<'_, T>) -> Result<Reply> {
     if !is_due(&txn.tables, txn.now, None)? {
         return Ok(Reply::Done);
@@ -167,20 +174,20 @@ pub(crate) fn take<T: Tables>(txn: &mut Txn<'_, T>) -> Result<Reply> {
     Ok(Reply::Snapshot(taken))
 }
 
-/// What nothing but snapshots holds that were taken by themselves. Each part is free once so many of them are dropped,
-/// the oldest first.
+/// The data that only automatic snapshots still reference. Each item starts with the number of snapshots that
+/// must be deleted, oldest first, to free it.
 #[derive(Debug, Default)]
 pub struct Held {
-    /// Stripes.
+    /// The stripes that would be freed.
     pub stripes: Vec<(usize, StripeId, Stripe)>,
-    /// Bytes of files that are kept with the metadata.
+    /// The amounts of inline data (file contents stored in the metadata) that would be freed, in bytes.
     pub inline: Vec<(usize, u64)>,
 }
 
-/// Look for all of it.
+/// Scans the history for data that only automatic snapshots reference.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn held<T: Tables>(tables: &T) -> Result<Held> {
     let [automatic, own] = all(tables)?;
     let mut found = Held::default();
@@ -188,7 +195,8 @@ pub fn held<T: Tables>(tables: &T) -> Result<Held> {
         return Ok(found);
     }
     let mut inline = BTreeMap::<usize, u64>::new();
-    // Of each stripe the references of old records, and when the last of them goes.
+    // For each stripe: its references from history records, and how many snapshots must be deleted to remove
+    // them all.
     let mut refs = BTreeMap::<StripeId, (u32, usize)>::new();
     each_old_extent(tables, |life, place| {
         let shows = |record: &SnapshotRecord| life.contains(&record.seq);
@@ -214,7 +222,8 @@ pub fn held<T: Tables>(tables: &T) -> Result<Held> {
     Ok(found)
 }
 
-/// Look at each extent that only the history has: the commits that showed it, and where its bytes are.
+/// Visits each extent in the history table, passing the range of commits during which the extent was live and
+/// the location of its data.
 pub(crate) fn each_old_extent<T: Tables>(tables: &T, mut look: impl FnMut(Range<Seq>, Place)) -> Result<()> {
     let (mut from, end) = ([keys::HISTORY, keys::EXTENTS].concat(), keys::end_of(keys::EXTENTS));
     let end = [keys::HISTORY, &end].concat();

@@ -1,4 +1,5 @@
-//! The extents of files: commits, holes and clones, and the stripes' reference counts.
+//! Operations on a file's extents (commit, hole punching, clone, compaction and destaging), and reference
+//! counting of the stripes that they point to.
 
 use alloc::vec::Vec;
 
@@ -11,7 +12,7 @@ use crate::record::{ExtentRecord, Inode, Place, Stripe};
 use crate::txn::{Effect, Txn};
 use crate::{AsOf, Tables, keys, read};
 
-/// Extents read from the tables at once, to bound the memory that a large file takes.
+/// The number of extents fetched per scan, which bounds the memory needed for a large file.
 const SCAN: usize = 1024;
 
 fn file<T: Tables>(txn: &Txn<'_, T>, ino: Ino) -> Result<Inode> {
@@ -21,7 +22,8 @@ fn file<T: Tables>(txn: &Txn<'_, T>, ino: Ino) -> Result<Inode> {
     Ok(inode)
 }
 
-/// Compaction may put a sealed file's bytes elsewhere: they stay the same.
+/// Rejects changes to the contents of a sealed file. Compaction skips this check, because it only relocates
+/// data.
 pub(crate) fn check_seal(inode: &Inode) -> Result<()> {
     if inode.attr.sealed {
         return Err(Error::new(Kind::NotPermitted, "the file is sealed"));
@@ -37,7 +39,8 @@ fn check_kind(inode: &Inode) -> Result<()> {
     }
 }
 
-/// The batch before the newest stays open for what was written when that one was used up.
+/// Returns true if stripes with IDs from `batch` may still be committed. The previous batch stays open for
+/// writes that were in flight when it ran out.
 const fn is_open<T>(txn: &Txn<'_, T>, batch: u64) -> bool {
     batch <= txn.state.batch && batch + 1 >= txn.state.batch
 }
@@ -49,7 +52,7 @@ fn end_of(off: u64, len: u64) -> Result<u64> {
     }
 }
 
-/// What a commit puts into a file, in this order.
+/// The parts of a commit, which are applied in the order of these fields.
 #[derive(Default)]
 pub(crate) struct Puts<'a> {
     pub(crate) stripes: &'a [(StripeId, Policy, u64)],
@@ -91,7 +94,8 @@ pub(crate) fn commit<T: Tables>(
         put_inline(txn, &mut inode, *off, bytes)?;
     }
     for &(id, ..) in stripes {
-        // Not named by any extent, or named and overwritten by this same commit.
+        // Reject a new stripe that no extent references, including one whose extents this same commit
+        // overwrote.
         if read::stripe(&txn.tables, id)?.is_some_and(|s| s.refs == 0) {
             return Err(Error::new(Kind::Invalid, "commit: stripe without an extent"));
         }
@@ -100,14 +104,15 @@ pub(crate) fn commit<T: Tables>(
     if let Some(written) = mtime {
         let attr = &mut inode.attr;
         attr.mtime = attr.mtime.after_write(written, txn.now);
-        // Behind a newer write, of another mount, the bytes change only now.
+        // If another mount has committed a newer write, this older write changes the contents only now, so
+        // ctime must be the current time.
         let changed = if attr.mtime == written { written } else { txn.now };
         attr.ctime = attr.ctime.max(changed);
     }
     Ok(txn.put_inode(inode))
 }
 
-/// Put an extent into a file, over what is there.
+/// Inserts an extent at `off`, replacing whatever the file has in that range.
 fn place_at<T: Tables>(
     txn: &mut Txn<'_, T>,
     inode: &mut Inode,
@@ -115,12 +120,12 @@ fn place_at<T: Tables>(
     record: &ExtentRecord,
 ) -> Result<()> {
     let (ino, end) = (inode.attr.ino, off + record.len);
-    // The new reference first, or the cut could free the stripe it points at.
+    // Add the new reference first. Otherwise removing the old extents could free the same stripe.
     add_ref(txn, record)?;
     inode.attr.bytes -= cut(txn, ino, off, end)?;
     txn.tables.put(keys::extent(ino, off), record.encode());
     inode.attr.bytes += record.len;
-    // Nothing may be mapped beyond the end: a later extension would show it.
+    // Grow the file to cover the extent. Data mapped beyond the end would reappear if the file were extended.
     inode.attr.size = inode.attr.size.max(end);
     Ok(())
 }
@@ -131,7 +136,7 @@ fn put_inline<T: Tables>(txn: &mut Txn<'_, T>, inode: &mut Inode, off: u64, byte
     }
     let (ino, end) = (inode.attr.ino, end_of(off, bytes.len() as u64)?);
     inode.attr.bytes -= cut(txn, ino, off, end)?;
-    // None is empty.
+    // Extents are never empty, so a write of the maximum inline size cannot be merged with its predecessor.
     let may_join = bytes.len() < INLINE_BYTES_MAX;
     let before = if may_join { inline_before(&txn.tables, ino, off)? } else { None };
     let mut put = |off: u64, bytes: Vec<u8>| {
@@ -139,7 +144,7 @@ fn put_inline<T: Tables>(txn: &mut Txn<'_, T>, inode: &mut Inode, off: u64, byte
         txn.tables.put(keys::extent(ino, off), record.encode());
     };
     match before {
-        // What is written line by line stays one record.
+        // Merge small appends into one record, such as when a file is written line by line.
         Some((start, head)) if head.len() + bytes.len() <= INLINE_BYTES_MAX => {
             put(start, [&head, bytes].concat());
         }
@@ -152,7 +157,7 @@ fn put_inline<T: Tables>(txn: &mut Txn<'_, T>, inode: &mut Inode, off: u64, byte
     Ok(())
 }
 
-/// The inline bytes that end where `off` begins, and where they begin.
+/// Returns the offset and data of the inline extent that ends exactly at `off`, if there is one.
 fn inline_before<T: Tables>(tables: &T, ino: Ino, off: u64) -> Result<Option<(u64, Vec<u8>)>> {
     let Some(last) = off.checked_sub(1) else { return Ok(None) };
     let first = off.saturating_sub(INLINE_BYTES_MAX as u64);
@@ -166,7 +171,7 @@ fn inline_before<T: Tables>(tables: &T, ino: Ino, off: u64) -> Result<Option<(u6
     })
 }
 
-/// A stripe that no record names yet.
+/// Creates the record of a newly written stripe, with no references yet.
 fn introduce<T: Tables>(txn: &mut Txn<'_, T>, (id, policy, len): (StripeId, Policy, u64)) -> Result<()> {
     // Uncommitted stripes of a closed batch are garbage: their bytes may be gone.
     if !is_open(txn, id.batch()) {
@@ -185,7 +190,8 @@ fn introduce<T: Tables>(txn: &mut Txn<'_, T>, (id, policy, len): (StripeId, Poli
     Ok(())
 }
 
-/// No lease is needed: whoever changed an extent since it was read wins.
+/// Replaces contiguous `extents` with one extent in a new stripe. Needs no lease: it fails with `Busy` if a
+/// writer has changed any of the extents since they were read.
 pub(crate) fn compact<T: Tables>(
     txn: &mut Txn<'_, T>,
     ino: Ino,
@@ -220,7 +226,8 @@ pub(crate) fn compact<T: Tables>(
     Ok(())
 }
 
-/// Whoever changed an extent since it was read wins, for that one.
+/// Replaces inline extents with references to `stripe`, into which their data was copied. Extents that have
+/// changed since they were read are skipped.
 pub(crate) fn destage<T: Tables>(
     txn: &mut Txn<'_, T>,
     stripe: (StripeId, Policy, u64),
@@ -243,7 +250,7 @@ pub(crate) fn destage<T: Tables>(
         }
         txn.tables.delete(key);
         match moved.last_mut() {
-            // Neighbours in the file and in the stripe become one extent.
+            // Merge extents that are adjacent both in the file and in the stripe.
             Some(last)
                 if (last.ino, last.off + last.len, last.at + last.len)
                     == (staged.ino, staged.off, staged.at) =>
@@ -294,7 +301,7 @@ pub(crate) fn clone<T: Tables>(
         return Err(Error::new(Kind::Invalid, "clone: ranges overlap"));
     }
     if len == 0 {
-        // As a write of no bytes: neither the size nor a time changes.
+        // Like a zero-length write, this changes neither the size nor the timestamps.
         return Ok(inode.attr);
     }
     inode.attr.bytes -= cut(txn, to, to_off, to_end)?;
@@ -318,12 +325,13 @@ pub(crate) fn clone<T: Tables>(
     Ok(txn.put_inode(inode))
 }
 
-/// Take `off..end` of a file away, splitting the extents at its ends. Answers the bytes that
-/// were mapped there.
+/// Unmaps `off..end` of a file, splitting extents that cross either boundary. Returns the number of bytes
+/// that were mapped in the range.
 pub(crate) fn cut<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, off: u64, end: u64) -> Result<u64> {
     let mut gone = 0;
     let mut found = overlapping(txn, ino, off, end)?;
-    // Go on behind what was cut: a new search from `off` would take quadratic time.
+    // Resume each scan after the extents already removed. Searching from `off` again would take quadratic
+    // time.
     while let Some(next) = found.last().map(|(start, last)| start + last.len) {
         let is_end = found.len() < SCAN;
         for (start, record) in found {
@@ -340,7 +348,8 @@ pub(crate) fn cut<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, off: u64, end: u64)
                 let right = record.part(txn.seq(), end - start, stop - end);
                 txn.tables.put(keys::extent(ino, end), right.encode());
             }
-            // What a snapshot holds goes to the history with its reference.
+            // Each remaining part needs one stripe reference. If a snapshot sees the old extent, that extent
+            // moves to the history and keeps its own reference.
             let parts = u8::from(keeps_left) + u8::from(keeps_right);
             match (parts, txn.is_held(record.birth)) {
                 (2, false) | (1, true) => add_ref(txn, &record)?,
@@ -360,7 +369,7 @@ pub(crate) fn cut<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, off: u64, end: u64)
     Ok(gone)
 }
 
-/// At most [`SCAN`] extents that share a byte with `off..end`, in order.
+/// Returns up to [`SCAN`] extents that overlap `off..end`, in order.
 fn overlapping<T: Tables>(
     txn: &Txn<'_, T>,
     ino: Ino,
@@ -378,7 +387,7 @@ fn put_stripe<T: Tables>(txn: &mut Txn<'_, T>, id: StripeId, stripe: Stripe) {
     txn.tables.put(keys::stripe(id), stripe.encode());
 }
 
-/// Count a new extent as a reference to its stripe, if it has one.
+/// Increments the reference count of the extent's stripe. Does nothing for an inline extent.
 fn add_ref<T: Tables>(txn: &mut Txn<'_, T>, extent: &ExtentRecord) -> Result<()> {
     let Place::Stripe(id, _) = extent.place else { return Ok(()) };
     let mut record = stripe(txn, id)?;
@@ -390,7 +399,8 @@ fn add_ref<T: Tables>(txn: &mut Txn<'_, T>, extent: &ExtentRecord) -> Result<()>
     Ok(())
 }
 
-/// Count a deleted extent no more; a stripe without references is garbage.
+/// Decrements the reference count of the extent's stripe, and queues the stripe for garbage collection when
+/// the count reaches zero.
 pub(crate) fn drop_ref<T: Tables>(txn: &mut Txn<'_, T>, extent: &ExtentRecord) -> Result<()> {
     let Place::Stripe(id, _) = extent.place else { return Ok(()) };
     let mut record = stripe(txn, id)?;
@@ -410,7 +420,7 @@ pub(crate) fn drop_ref<T: Tables>(txn: &mut Txn<'_, T>, extent: &ExtentRecord) -
     Ok(())
 }
 
-/// Other nodes keep these shards now.
+/// Records the new node of each moved shard. Stripes that no longer exist are skipped.
 pub(crate) fn move_shards<T: Tables>(txn: &mut Txn<'_, T>, shards: &[(StripeId, u8, NodeId)]) -> Result<()> {
     for &(id, shard, node) in shards {
         let Some(mut record) = read::stripe(&txn.tables, id)? else { continue };
@@ -424,7 +434,8 @@ pub(crate) fn move_shards<T: Tables>(txn: &mut Txn<'_, T>, shards: &[(StripeId, 
     Ok(())
 }
 
-/// Forget stripes whose bytes were freed, and some tombstones of closed batches.
+/// Deletes the garbage records of stripes whose shards have been freed, and a bounded number of tombstones of
+/// closed batches.
 pub(crate) fn collected<T: Tables>(txn: &mut Txn<'_, T>, stripes: &[(u64, StripeId)]) -> Result<()> {
     for &(since, id) in stripes {
         txn.tables.delete(keys::garbage(since, id));

@@ -15,7 +15,8 @@ use crate::{Tables, keys, read};
 
 /// Seconds for which a fenced session can reclaim its buffered writes and locks.
 pub const RECLAIM_SECS: u32 = 3600;
-/// Expired fence records that one new fence removes. Any number above one keeps the table bounded.
+/// The maximum number of expired fence records that each new fence deletes. Any number above one keeps the
+/// table bounded.
 const REMOVED_MAX: usize = 16;
 
 /// The file whose bytes or size an operation changes. Compaction only moves bytes, and changes of other attributes do not matter
@@ -28,7 +29,8 @@ const fn contents_changed_by(op: &Op) -> Option<Ino> {
     }
 }
 
-/// Records a session's first fence.
+/// Stores the fence record of a session that is fenced for the first time, and starts or extends the tracking
+/// period.
 pub(crate) fn record_fence<T: Tables>(txn: &mut Txn<'_, T>, session: SessionId) -> Result<()> {
     let (first, end) = (keys::fence(SessionId(0)), keys::fence(SessionId(u64::MAX)));
     for (key, value) in txn.tables.scan(&first, &end, REMOVED_MAX)? {
@@ -62,7 +64,8 @@ pub fn is_unchanged_since<T: Tables>(tables: &T, fenced: SessionId, ino: Ino) ->
     let fenced_at = Tracking::read(&mut Reader(&fence))?.since;
     let version = tables.get(&keys::content_version(ino))?;
     let version = version.map_or(Ok(0), |bytes| Reader(&bytes).u64()).map(Seq)?;
-    // Read last: if the period ended before the version was read, a change may be missing from it.
+    // Read the tracking period last: if it ended before the content version was read, that version may be
+    // missing a change.
     let is_tracked = read::state(tables)?.tracking.is_some_and(|period| period.since <= fenced_at);
     Ok(is_tracked && version < fenced_at)
 }

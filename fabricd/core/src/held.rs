@@ -1,4 +1,4 @@
-//! What snapshots hold that files have no longer.
+//! Measures the space used by data that exists only in snapshots, and no longer in live files.
 
 use alloc::collections::BTreeMap;
 use alloc::vec;
@@ -10,25 +10,26 @@ use crate::automatic::{self, STRIPES_MAX};
 use crate::record::Place;
 use crate::{Tables, read};
 
-/// What one snapshot holds, in users' bytes.
+/// The space that one snapshot uses, in bytes of file data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldBy {
-    /// Its name.
+    /// The snapshot's name.
     pub name: Vec<u8>,
-    /// When it was taken.
+    /// The time at which the snapshot was taken.
     pub taken: Time,
-    /// Whether by itself.
+    /// True if the snapshot was taken by the schedule rather than by a user.
     pub is_automatic: bool,
-    /// All that it shows and no file has.
+    /// The bytes that this snapshot references and no live file does.
     pub bytes: u64,
-    /// Of these, what no other one shows.
+    /// The part of `bytes` that no other snapshot references.
     pub bytes_alone: u64,
 }
 
-/// Each snapshot, the oldest first, and the bytes of all together. A stripe counts once no file has any of it.
+/// Returns the usage of each snapshot, oldest first, and the total for all snapshots. A stripe counts only if
+/// no live file references any part of it.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn held_by_snapshots<T: Tables>(tables: &T) -> Result<(Vec<HeldBy>, u64)> {
     let [automatic, own] = automatic::all(tables)?;
     let marked = |records: Vec<_>, is_automatic| records.into_iter().map(move |one| (one, is_automatic));
@@ -37,12 +38,12 @@ pub fn held_by_snapshots<T: Tables>(tables: &T) -> Result<(Vec<HeldBy>, u64)> {
         return Ok((Vec::new(), 0));
     }
     all.sort_unstable_by_key(|(record, _)| record.seq);
-    // Bytes by the first snapshot that shows them, and the one behind the last.
+    // Bytes of data, keyed by the half-open range of snapshot indexes that reference the data.
     let mut spans = BTreeMap::<(usize, usize), u64>::new();
     let mut stripes = BTreeMap::<StripeId, (u32, Option<(usize, usize)>)>::new();
     automatic::each_old_extent(tables, |life, place| {
         let [first, end] = [life.start, life.end].map(|seq| all.partition_point(|(one, _)| one.seq < seq));
-        // One that nobody shows is about to go.
+        // An extent that no snapshot sees is about to be pruned, so it has no span.
         let span = (first < end).then_some((first, end));
         match place {
             Place::Inline(bytes) => {

@@ -1,7 +1,8 @@
-//! Snapshots, and the history: the records that they hold, kept when they are overwritten.
+//! Snapshots, and the history table that preserves the old records they need.
 //!
-//! A versioned record begins with the sequence number of the command that created it. Overwriting or
-//! deleting one while a snapshot lies between its birth and now moves it to `H|key|death`.
+//! A versioned record starts with its *birth*: the sequence number of the command that wrote it. The command
+//! that overwrites or deletes it is its *death*. If a snapshot was taken in between, the record moves to the
+//! key `H|key|death`.
 
 use alloc::vec::Vec;
 
@@ -11,7 +12,7 @@ use crate::record::{ExtentRecord, SnapshotRecord, birth};
 use crate::txn::Txn;
 use crate::{Tables, extents, keys};
 
-/// Copy the records that a command replaces to the history, where a snapshot holds them.
+/// Copies the records that this command overwrites or deletes to the history table, if a snapshot sees them.
 pub(crate) fn keep<T: Tables>(txn: &mut Txn<'_, T>) -> Result<()> {
     let Some(newest) = txn.state.snapshot else { return Ok(()) };
     let mut kept = Vec::new();
@@ -28,10 +29,10 @@ pub(crate) fn keep<T: Tables>(txn: &mut Txn<'_, T>) -> Result<()> {
     Ok(())
 }
 
-/// All snapshots, oldest first.
+/// Returns all snapshots, oldest first.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn snapshots<T: Tables>(tables: &T) -> Result<Vec<Snapshot>> {
     let mut all = records(tables)?;
     all.sort_unstable_by_key(|(_, record)| record.seq);
@@ -51,7 +52,8 @@ pub(crate) fn take<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<Snaps
     if all.iter().any(|(_, record)| record.name == name) {
         return Err(Error::new(Kind::Exists, "snapshot"));
     }
-    // A kernel may still cache inodes of a dropped snapshot: its view is reused last.
+    // Allocate view IDs round-robin to delay their reuse: the Linux kernel may still cache inodes of a
+    // deleted snapshot.
     let free = |view: &u64| all.iter().all(|(taken, _)| taken != view);
     let after = txn.state.view;
     let view = (1..VIEWS).map(|i| (after + i - 1) % (VIEWS - 1) + 1).find(free);
@@ -75,7 +77,8 @@ pub(crate) fn discard<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<()
     Ok(())
 }
 
-/// Delete what no snapshot holds among the next `max` records of the history. Answers where the next step begins.
+/// Examines up to `max` history records from key `from`, and deletes the ones that no snapshot sees. Returns
+/// the key at which to continue, or `None` at the end.
 pub(crate) fn prune<T: Tables>(txn: &mut Txn<'_, T>, from: &[u8], max: u32) -> Result<Option<Vec<u8>>> {
     let held: Vec<Seq> = records(&txn.tables)?.into_iter().map(|(_, record)| record.seq).collect();
     let from = if from.is_empty() { keys::HISTORY } else { from };

@@ -1,14 +1,15 @@
-//! The key of every record: a letter for the table, then big-endian fields.
+//! The keys of all metadata records. A key is a letter that identifies the table, followed by big-endian
+//! fields. In the comments below, `|` means concatenation.
 
 use alloc::vec::Vec;
 
 use kos_types::{Ino, JobId, Seq, SessionId, StripeId};
 
-/// The state machine's own counters.
+/// The key of the state machine's global counters.
 pub const STATE: &[u8] = b"M";
-/// All of `S`: the stripes.
+/// The key prefix of all stripe records.
 pub const STRIPES: &[u8] = b"S";
-/// All of `E`: the extents.
+/// The key prefix of all extent records.
 pub const EXTENTS: &[u8] = b"E";
 
 fn key(table: u8, fields: &[u64], tail: &[u8]) -> Vec<u8> {
@@ -21,7 +22,7 @@ fn key(table: u8, fields: &[u64], tail: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The first key after all that begin with `prefix`.
+/// Returns the exclusive upper bound for scanning all keys that start with `prefix`.
 #[must_use]
 pub fn end_of(prefix: &[u8]) -> Vec<u8> {
     let mut out = prefix.to_vec();
@@ -34,120 +35,121 @@ pub fn end_of(prefix: &[u8]) -> Vec<u8> {
     out
 }
 
-/// `I|ino`: inode.
+/// `I|ino`: the key of an inode record.
 #[must_use]
 pub fn inode(ino: Ino) -> Vec<u8> {
     key(b'I', &[ino.0], &[])
 }
 
-/// `D|parent|name`: dentry.
+/// `D|parent|name`: the key of a directory entry.
 #[must_use]
 pub fn dentry(parent: Ino, name: &[u8]) -> Vec<u8> {
     key(b'D', &[parent.0], name)
 }
 
-/// `L|parent|cookie`: the name listed at that position.
+/// `L|parent|cookie`: the key that maps a readdir position to an entry's name.
 #[must_use]
 pub fn listing(parent: Ino, cookie: u64) -> Vec<u8> {
     key(b'L', &[parent.0, cookie], &[])
 }
 
-/// All of `L|dir`.
+/// `L|dir`: the key prefix of all readdir positions in a directory.
 #[must_use]
 pub fn listings(dir: Ino) -> Vec<u8> {
     key(b'L', &[dir.0], &[])
 }
 
-/// `P|ino|parent|name`: back link.
+/// `P|ino|parent|name`: the key of a back link from an inode to a directory entry that names it.
 #[must_use]
 pub fn back_link(ino: Ino, parent: Ino, name: &[u8]) -> Vec<u8> {
     key(b'P', &[ino.0, parent.0], name)
 }
 
-/// All of `P|ino`.
+/// `P|ino`: the key prefix of all of an inode's back links.
 #[must_use]
 pub fn back_links(ino: Ino) -> Vec<u8> {
     key(b'P', &[ino.0], &[])
 }
 
-/// `E|ino|off`: extent.
+/// `E|ino|off`: the key of the extent that starts at file offset `off`.
 #[must_use]
 pub fn extent(ino: Ino, off: u64) -> Vec<u8> {
     key(b'E', &[ino.0, off], &[])
 }
 
-/// The file whose size or extents a record is part of.
+/// Returns the inode number in an inode or extent key, and `None` for all other keys.
 #[must_use]
 pub fn mapped(key: &[u8]) -> Option<Ino> {
     matches!(key.first(), Some(b'I' | b'E')).then(|| Ino(field(key, 1)))
 }
 
-/// `X|ino|name`: extended attribute.
+/// `X|ino|name`: the key of an extended attribute.
 #[must_use]
 pub fn xattr(ino: Ino, name: &[u8]) -> Vec<u8> {
     key(b'X', &[ino.0], name)
 }
 
-/// All of `X|ino`.
+/// `X|ino`: the key prefix of all of an inode's extended attributes.
 #[must_use]
 pub fn xattrs(ino: Ino) -> Vec<u8> {
     key(b'X', &[ino.0], &[])
 }
 
-/// `S|stripe`: stripe.
+/// `S|stripe`: the key of a stripe record.
 #[must_use]
 pub fn stripe(id: StripeId) -> Vec<u8> {
     key(b'S', &[id.0], &[])
 }
 
-/// `T|stripe`: a stripe that died while its batch is open, so that its id is not taken again.
+/// `T|stripe`: marks a stripe that was freed while its ID batch was still open, so that the ID cannot be
+/// committed again.
 #[must_use]
 pub fn tombstone(id: StripeId) -> Vec<u8> {
     key(b'T', &[id.0], &[])
 }
 
-/// `O|ino`: orphan, an inode without a name that may still be open. Empty when its last name was removed; of one that never
-/// had a name it holds the directory it was made in, big-endian.
+/// `O|ino`: marks an orphan, an inode that has no name but may still be open. The value is empty if the inode
+/// was unlinked. If it never had a name, the value is the directory in which it was created, big-endian.
 #[must_use]
 pub fn orphan(ino: Ino) -> Vec<u8> {
     key(b'O', &[ino.0], &[])
 }
 
-/// `G|time|stripe`: a dead stripe and since when, in seconds.
+/// `G|time|stripe`: the key of a stripe that awaits garbage collection. `secs` is the Unix time at which it
+/// lost its last reference.
 #[must_use]
 pub fn garbage(secs: u64, id: StripeId) -> Vec<u8> {
     key(b'G', &[secs, id.0], &[])
 }
 
-/// `V|view`: snapshot.
+/// `V|view`: the key of the snapshot with this view ID.
 #[must_use]
 pub fn snapshot(view: u64) -> Vec<u8> {
     key(b'V', &[view], &[])
 }
 
-/// All old records.
+/// The key prefix of the history table, which holds old record versions for snapshots.
 pub const HISTORY: &[u8] = b"H";
 
-/// Whether old versions of the record are kept for snapshots. Such a record begins with its birth.
+/// Returns true if snapshots preserve old versions of this record. The value of such a record starts with the
+/// sequence number that wrote it.
 #[must_use]
 pub fn is_versioned(key: &[u8]) -> bool {
     key.first().is_some_and(|table| b"IDLPEX".contains(table))
 }
 
-/// Whether it is the key of an inode.
 #[must_use]
 pub fn is_inode(key: &[u8]) -> bool {
     key.first() == Some(&b'I')
 }
 
-/// Whether it is the key of an extent.
 #[must_use]
 pub fn is_extent(key: &[u8]) -> bool {
     key.first() == Some(&b'E')
 }
 
-/// `H|key|death`: what a versioned key held until a commit. The order is that of the keys, then of
-/// the commits: names hold no byte 0, and sequence numbers begin with one.
+/// `H|key|death`: the key of the version of record `of` that commit `death` replaced. History keys sort by
+/// original key and then by commit, because names contain no zero byte and sequence numbers start with one.
 #[must_use]
 pub fn history(of: &[u8], death: Seq) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + of.len() + 8);
@@ -157,25 +159,25 @@ pub fn history(of: &[u8], death: Seq) -> Vec<u8> {
     out
 }
 
-/// The key that an old record had.
+/// Extracts the original key from a history key.
 #[must_use]
 pub fn of_history(key: &[u8]) -> &[u8] {
     key.get(1..key.len().saturating_sub(8)).unwrap_or_default()
 }
 
-/// The commit that an old record died in.
+/// Extracts from a history key the sequence number of the commit that replaced the record.
 #[must_use]
 pub fn death(key: &[u8]) -> Seq {
     Seq(field(key, key.len().saturating_sub(8)))
 }
 
-/// `C|session`: session.
+/// `C|session`: the key of a mount's session record.
 #[must_use]
 pub fn session(id: SessionId) -> Vec<u8> {
     key(b'C', &[id.0], &[])
 }
 
-/// `K|session|seq`: the answer to a session's command.
+/// `K|session|seq`: the key of the stored reply to a session's command, which makes retries idempotent.
 #[must_use]
 pub fn answer(id: SessionId, seq: u64) -> Vec<u8> {
     key(b'K', &[id.0, seq], &[])
@@ -205,97 +207,100 @@ pub fn fence(session: SessionId) -> Vec<u8> {
     key(b'F', &[0, session.0], &[])
 }
 
-/// The jobs' counters.
+/// The key of the job counters.
 pub const JOBS: &[u8] = b"J";
 
-/// `J|job`: job.
+/// `J|job`: the key of a job's main record.
 #[must_use]
 pub fn job(id: JobId) -> Vec<u8> {
     key(b'J', &[id.0], &[])
 }
 
-/// `J|job|e`: the environment a job was submitted from.
+/// `J|job|e`: the key of the environment that a job inherits from its submitter.
 #[must_use]
 pub fn job_env(id: JobId) -> Vec<u8> {
     key(b'J', &[id.0], b"e")
 }
 
-/// `J|job|t`: the text a job was submitted with.
+/// `J|job|t`: the key of a job's specification text.
 #[must_use]
 pub fn job_text(id: JobId) -> Vec<u8> {
     key(b'J', &[id.0], b"t")
 }
 
-/// `J|job|n|task`: a task that was started. Its bytes are below those of any text's key.
+/// `J|job|n|task`: the key of a task record. Task keys sort before the job's text key.
 #[must_use]
 pub fn job_task(id: JobId, task: u32) -> Vec<u8> {
     key(b'J', &[id.0], &[&b"n"[..], &task.to_be_bytes()].concat())
 }
 
-/// `J|job|w|other`: another job that waits for the end of this one.
+/// `J|job|w|other`: records that job `other` depends on job `id`.
 #[must_use]
 pub fn job_waiter(id: JobId, other: JobId) -> Vec<u8> {
     key(b'J', &[id.0], &[&b"w"[..], &other.0.to_be_bytes()].concat())
 }
 
-/// `W|job`: a job that has not ended.
+/// `W|job`: an entry in the index of unfinished jobs.
 #[must_use]
 pub fn job_active(id: JobId) -> Vec<u8> {
     key(b'W', &[id.0], &[])
 }
 
-/// The scheduler's policy.
+/// The key of the scheduling policy.
 pub const POLICY: &[u8] = b"Y";
 
-/// Who may have how much at once.
+/// The key of the job quotas, which limit concurrent resource use.
 pub const QUOTAS: &[u8] = b"Yq";
 
-/// The names of all shares of memory there ever were, in the order of their numbers.
+/// The key of the list of all memory share names that were ever defined. A share's position in the list gives
+/// its number.
 pub const SHARES: &[u8] = b"Ys";
 
-/// All of `Yu`.
+/// The key prefix of all job accounting records.
 pub const USED: &[u8] = b"Yu";
 
-/// `Yu|month|user|group`: what their tasks had in a month, which is `2026-12`.
+/// `Yu|month|user|group`: the key of a user's job resource usage in a month, such as `2026-12`.
 #[must_use]
 pub fn used(month: &str, uid: u32, gid: u32) -> Vec<u8> {
     [USED, month.as_bytes(), &uid.to_be_bytes(), &gid.to_be_bytes()].concat()
 }
 
-/// `Yn|job`: what each task of a job has.
+/// `Yn|job`: the key of the resources that each of a job's tasks requests.
 #[must_use]
 pub fn job_need(id: JobId) -> Vec<u8> {
     key(b'Y', &[], &[&b"n"[..], &id.0.to_be_bytes()].concat())
 }
 
-/// All of `Yp`.
+/// The key prefix of all service port assignments.
 pub const PORTS: &[u8] = b"Yp";
 
-/// `Yp|job`: the port of a service's address.
+/// `Yp|job`: the key of the port assigned to a service.
 #[must_use]
 pub fn job_port(id: JobId) -> Vec<u8> {
     [PORTS, &id.0.to_be_bytes()].concat()
 }
 
-/// When snapshots are taken by themselves, and how many of them are kept.
+/// The key of the schedule and retention rules for automatic snapshots.
 pub const SNAPSHOT_RULES: &[u8] = b"Yv";
 
-/// The commits that such snapshots show, eight little-endian bytes each.
+/// The key of the list of automatic snapshots, stored as their sequence numbers in eight little-endian bytes
+/// each.
 pub const AUTOMATIC: &[u8] = b"Yw";
 
-/// `Z|group or not|id|job`: a job that waits, by its user and by his group.
+/// `Z|is_group|id|job`: an entry in the index of queued jobs. Each job is indexed under both its user and its
+/// group.
 #[must_use]
 pub fn queued(is_group: bool, id: u32, job: JobId) -> Vec<u8> {
     key(b'Z', &[u64::from(is_group) << 32 | u64::from(id), job.0], &[])
 }
 
-/// The big-endian u32 that a key ends with.
+/// Decodes the big-endian `u32` at the end of a key.
 #[must_use]
 pub fn last_u32(key: &[u8]) -> u32 {
     key.last_chunk().copied().map_or(0, u32::from_be_bytes)
 }
 
-/// The big-endian u64 at `at` of a key.
+/// Decodes the big-endian `u64` at byte offset `at` of a key.
 #[must_use]
 pub fn field(key: &[u8], at: usize) -> u64 {
     let mut bytes = [0; 8];

@@ -1,68 +1,74 @@
-//! What a machine does with its copy of the metadata: the tables, with the term and number of their last change and the
-//! [`History`] in them, so that they change together.
+//! The state machine of a metadata replica.
+//!
+//! A replica stores its [`History`], including the term and number of its last change, inside the metadata
+//! database, so that the two change atomically.
 
 use serde::{Deserialize, Serialize};
 
 use super::{At, History};
 
-/// What a leader asks of a copy.
+/// A request from the leader to a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Add the changes behind `after` up to `last`, which are of one term; where both are the same, there are none. Somebody may
-    /// have been answered those up to `settled`.
+    /// Appends the changes after `after`, up to and including `last`. They all belong to one term. If `after
+    /// == last`, the request carries no changes and only asks for the replica's status.
     Add {
-        /// The copy has to end there.
+        /// The position at which the replica must end for the append to apply.
         after: At,
-        /// The last one that comes with this.
+        /// The position of the last change in this request.
         last: At,
-        /// By its number.
+        /// The number of the last change that may have been acknowledged to a client.
         settled: u64,
     },
-    /// Be made anew, of everything up to the end of this.
+    /// Resyncs the replica: replaces it with a complete database that has the given history.
     Replace(History),
-    /// Have all changes survive a power cut.
+    /// Makes all of the replica's changes durable on disk.
     Sync,
 }
 
-/// Something to do on disk, before the copy is asked again. Syncs may go on beside the others, of which there is one at a time.
+/// A disk operation that the caller must perform before it calls `Copy::next` again. Syncs may run
+/// concurrently with other tasks; the other tasks run one at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Task {
-    /// Write the changes that came, with the copy's new end. They survive the process, not a power cut.
+    /// Write the received changes and the replica's new position. The write survives a process crash, but not
+    /// a power failure.
     Write,
-    /// Write the new copy beside the old one, and sync it.
+    /// Write the replacement database next to the current one, and sync it.
     WriteBeside,
-    /// Have it take the old one's place.
+    /// Swap the replacement database in for the current one.
     Exchange,
-    /// Sync everything up to this change.
+    /// Sync all changes up to this position to disk.
     Sync(At),
-    /// Note the machine's boot id beside the copy: it has all that it should.
+    /// Store the machine's boot ID next to the replica, which marks the replica as up to date until the next
+    /// reboot.
     Note,
 }
 
-/// Where a copy is: the answer to each [`Request`].
+/// A replica's progress, which it returns in response to every [`Request`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Has {
-    /// Its last change.
+    /// The position of the replica's last change.
     pub last: At,
-    /// The last one that would survive a power cut, by its number.
+    /// The number of the last change that is durable on disk.
     pub synced: u64,
-    /// It has everything that it ever said it has.
+    /// True if the replica still has every change that it ever acknowledged. A reboot can lose unsynced
+    /// changes.
     pub is_sure: bool,
-    /// Its process is about to end, once the record says that nobody waits for it.
+    /// True if the replica's process wants to shut down, and is waiting to be removed from the in-sync set.
     pub ends: bool,
 }
 
-/// Another machine leads since this term.
+/// The error for a request from a deposed leader. It holds the newer term that the replica knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replaced(pub u64);
 
-/// A copy of the metadata.
+/// The replication state of one machine's metadata replica.
 #[derive(Debug, Clone)]
 pub struct Copy {
-    /// No leader of a lower one is heard.
+    /// The highest term seen. Requests from leaders of lower terms are rejected.
     term: u64,
     history: History,
-    /// The first change that its log still has.
+    /// The number of the oldest change that is still in the replica's log.
     log: u64,
     synced: u64,
     is_sure: bool,
@@ -70,42 +76,47 @@ pub struct Copy {
 }
 
 impl Copy {
-    /// Go on with the one that has this history. `term` is the highest that this machine's Raft knows of. It is sure where the
-    /// boot id beside it is the machine's own, or it was ended in order: a power cut may have taken what was only in memory.
+    /// Resumes a replica that has `history`. `term` is the highest term that this machine's Raft knows.
+    ///
+    /// The replica is up to date only if its stored boot ID is the current one or it was shut down cleanly.
+    /// Otherwise a power failure may have lost its unsynced changes.
     #[must_use]
     pub const fn new(history: History, term: u64, is_sure: bool) -> Self {
         Self { term, history, log: 0, synced: 0, is_sure, ends: false }
     }
 
-    /// Its log begins with this change from now on.
+    /// Records that the log was trimmed and now starts at change number `first`.
     pub const fn cut_log(&mut self, first: u64) {
         self.log = first;
     }
 
-    /// Its process is about to end: the leader goes on without it, or has another machine lead.
+    /// Announces that this replica's process is shutting down, so that the leader removes it from the in-sync
+    /// set or transfers the leadership.
     pub const fn end(&mut self) {
         self.ends = true;
     }
 
-    /// Where it is.
+    /// Returns the progress to report to the leader.
     #[must_use]
     pub fn has(&self) -> Has {
         Has { last: self.history.last(), synced: self.synced, is_sure: self.is_sure, ends: self.ends }
     }
 
-    /// All that it has.
+    /// Returns the summary of which changes this replica has.
     #[must_use]
     pub const fn history(&self) -> &History {
         &self.history
     }
 
-    /// Whether its log has what another copy lacks that ends there.
+    /// Returns true if another replica that ends at `after` can catch up from this replica's log, without a
+    /// resync.
     #[must_use]
     pub fn continues(&self, after: At) -> bool {
         self.history.has(after) && after.number + 1 >= self.log
     }
 
-    /// What brings another copy, which ends at `after`, nearer to this one. `settled` is as in [`Request::Add`].
+    /// Returns the next request for catching up another replica that ends at `after`: an append if possible,
+    /// or else a resync. See [`Request::Add`] for the last parameter.
     #[must_use]
     pub fn next_for(&self, after: At, settled: u64) -> Request {
         if self.continues(after) {
@@ -115,24 +126,26 @@ impl Copy {
         }
     }
 
-    /// What is to be done next for a request of the leader of this term, when `done` is; nothing where [`Self::has`] is the answer.
+    /// Advances the handling of `request` from the leader of `term`. `done` is the task that the caller has
+    /// just completed. Returns the next task, or `None` when the caller should respond with [`Self::has`].
     ///
     /// # Errors
-    /// Where another one leads.
+    /// `Replaced` if the replica knows a higher term.
     pub fn next(
         &mut self,
         term: u64,
         request: &Request,
         done: Option<Task>,
     ) -> Result<Option<Task>, Replaced> {
-        // What is done is done, whoever leads by now.
+        // Record the completed task before checking the term: the disk has changed even if the leader was
+        // deposed.
         match (request, done) {
             (Request::Add { last, .. }, Some(Task::Write)) => self.history.add(*last),
             (Request::Replace(history), Some(Task::Exchange)) => {
                 self.history = history.clone();
                 self.synced = history.last().number;
             }
-            // Another copy may have taken its place meanwhile.
+            // A resync may have replaced the database while the sync was running.
             (_, Some(Task::Sync(at))) if self.history.has(at) => self.synced = self.synced.max(at.number),
             _ => {}
         }
@@ -145,14 +158,16 @@ impl Copy {
             (Request::Add { after, last, .. }, None) if *after == own && last.number > own.number => {
                 Some(Task::Write)
             }
-            // What it lost in a power cut it has again: later answers wait for it.
+            // The replica has regained every acknowledged change that a power failure could have lost, so it
+            // is up to date again.
             (Request::Add { last, settled, .. }, None | Some(Task::Write))
                 if *last == own && own.number >= *settled && !self.is_sure =>
             {
                 self.is_sure = true;
                 Some(Task::Note)
             }
-            // A power cut must not find neither the old one nor the new.
+            // Stage the new database before the swap, so that a power failure always leaves one complete
+            // replica.
             (Request::Replace(_), None) => Some(Task::WriteBeside),
             (Request::Replace(_), Some(Task::WriteBeside)) => Some(Task::Exchange),
             (Request::Sync, None) if self.synced < own.number => Some(Task::Sync(own)),
@@ -176,7 +191,7 @@ mod tests {
         Request::Add { after, last, settled }
     }
 
-    /// Do what the copy says, up to its answer.
+    /// Runs `request` to completion, and returns the disk tasks that the replica asked for.
     fn ask(copy: &mut Copy, term: u64, request: &Request) -> Result<Vec<Task>, Replaced> {
         let mut done = Vec::new();
         while let Some(task) = copy.next(term, request, done.last().copied())? {

@@ -1,5 +1,8 @@
-//! What changes the record. In the log and in messages it is TOML: later versions add fields with a default, and entries, which are
-//! proposed only once [`super::Record::version`] says that all can read them.
+//! The Raft log entries that change the cluster state.
+//!
+//! Entries are encoded as TOML, both in the log and in messages. Later versions may add fields that have
+//! defaults. They may also add kinds of entry, but propose those only once [`super::Record::version`] shows
+//! that all machines can read them.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -9,46 +12,49 @@ use serde::{Deserialize, Serialize};
 
 use super::record::{About, Machine, State, Token};
 
-/// A change of the [`super::Record`]. Times are seconds since 1970, by the clock of whoever proposes it.
+/// A change to the [`super::Record`]. Times are Unix seconds on the proposer's clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Entry {
-    /// A machine leads since this term: the first entry that it proposes. What it did not know of is in force before this.
+    /// Makes `node` the leader from `term` on. A leader proposes this entry first, so once it is applied, all
+    /// entries of earlier leaders have been applied too.
     Leads { term: u64, node: NodeId },
-    /// The copies that are in sync, as the leader of this term says.
+    /// Sets the in-sync replicas. Rejected unless `term` is the current leader's term.
     InSync { term: u64, nodes: BTreeSet<NodeId> },
-    /// The machines that are to have copies, as the leader of this term says.
+    /// Sets the machines that should hold metadata replicas. Rejected unless `term` is the current leader's
+    /// term.
     Copies { term: u64, nodes: BTreeSet<NodeId> },
-    /// Machines may join by the token with this hash.
+    /// Registers a join token under its hash.
     Token { hash: String, token: Token },
-    /// A machine with this key wants to join by a token.
+    /// Admits the machine with certificate key `key`, if `hash` identifies a valid join token.
     Join { hash: String, key: String, about: About, now: u64 },
-    /// Whoever leads has let a machine in, or says where it is.
+    /// Adds a machine that the leader has admitted, or replaces its details, such as its addresses.
     Machine { node: NodeId, machine: Machine },
-    /// A machine has started: it may have moved, or have a newer program.
+    /// Updates the details of a machine that has started, because its addresses or its version may have
+    /// changed.
     Starts { node: NodeId, about: About, now: u64 },
-    /// Somebody decides what a machine is to be.
+    /// Changes a machine's membership state, for example to drain or remove it.
     State { node: NodeId, state: State, now: u64 },
-    /// A guest is let in no more.
+    /// Revokes the access of the guest with this key.
     Forget { key: String },
-    /// All speak this version from now on.
+    /// Raises the cluster version, which all machines then use.
     Raise { version: u32 },
 }
 
 impl Entry {
-    /// As it goes over the wire.
+    /// Encodes the entry as TOML.
     ///
     /// # Errors
-    /// Never, as far as is known.
+    /// `Invalid` if serialization fails, which no known entry causes.
     pub fn to_text(&self) -> Result<String> {
         toml::to_string(self)
             .map_err(|e| Error::new(Kind::Invalid, alloc::format!("invalid cluster state: {e}")))
     }
 
-    /// What [`Self::to_text`] gave.
+    /// Decodes the output of [`Self::to_text`].
     ///
     /// # Errors
-    /// `Unsupported` for an entry of a later version: this machine must not go on without it.
+    /// `Unsupported` for an entry of a later version. The machine must stop rather than skip the entry.
     pub fn of_text(text: &str) -> Result<Self> {
         let failed = |e| {
             Error::new(

@@ -1,23 +1,25 @@
-//! Which changes a copy has.
+//! Identifies metadata changes, and summarizes which changes a replica has.
 
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-/// Terms that are remembered, the newest: a copy that ended before is made anew.
+/// The number of recent terms that a history remembers. A replica that ends in an older term must be
+/// resynced.
 const TERMS_MAX: usize = 1024;
 
-/// One change of the metadata. Its number counts all changes; two leaders may give one number twice, and only one gives any in
-/// a term.
+/// The position of a metadata change in the replicated log. Two leaders may use the same number, but each
+/// term has only one leader, so the pair is unique.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash, Serialize, Deserialize)]
 pub struct At {
-    /// Of the leader that made it.
+    /// The term of the leader that made the change.
     pub term: u64,
-    /// Those before it.
+    /// The change's sequence number, which keeps counting across terms.
     pub number: u64,
 }
 
-/// The last change of each term, in their order: by these a change is known that went another way.
+/// The position of a replica's last change in each term, oldest first. The leader uses it to detect replicas
+/// that have diverged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History(Vec<At>);
 
@@ -27,7 +29,7 @@ impl Default for History {
     }
 }
 
-/// Of the changes in their order, or of the last ones of each term.
+/// Builds a history from positions in log order. The last position of each term is sufficient.
 impl FromIterator<At> for History {
     fn from_iter<T: IntoIterator<Item = At>>(changes: T) -> Self {
         let mut history = Self::default();
@@ -37,13 +39,13 @@ impl FromIterator<At> for History {
 }
 
 impl History {
-    /// The newest change.
+    /// Returns the position of the newest change.
     #[must_use]
     pub fn last(&self) -> At {
         self.0.last().copied().unwrap_or_default()
     }
 
-    /// Whether the change is one of these.
+    /// Returns true if the change at position `at` is part of this history.
     #[must_use]
     pub fn has(&self, at: At) -> bool {
         let nth = self.0.partition_point(|end| end.term < at.term);
@@ -54,20 +56,21 @@ impl History {
         })
     }
 
-    /// The last change behind this one up to which all are of one term.
+    /// Returns the last position in the term of the change that follows `after`, or `after` itself if no
+    /// change follows.
     #[must_use]
     pub fn run(&self, after: At) -> At {
         self.0.iter().find(|end| end.number > after.number).copied().unwrap_or(after)
     }
 
-    /// The same with more changes, all of one term.
+    /// Returns this history extended up to `last`. All added changes must belong to the term of `last`.
     #[must_use]
     pub fn then(mut self, last: At) -> Self {
         self.add(last);
         self
     }
 
-    /// Changes were added, all of one term.
+    /// Extends the history up to `last`. All added changes must belong to the term of `last`.
     pub(super) fn add(&mut self, last: At) {
         match self.0.last_mut() {
             Some(end) if end.term == last.term => *end = last,

@@ -1,22 +1,25 @@
-//! By what a leader answers alone: no other one can be elected while most voters have heard it lately.
+//! The leader's lease: no other leader can be elected while a quorum has recently acknowledged a heartbeat,
+//! so the leader can serve without contacting the voters.
 //!
-//! The clock of a virtual machine may stand still with it, and then its lease looks good long after another one leads. So each
-//! request says when it was sent by its own machine's clock: where that has gone on further than the leader's since they met, the
-//! leader answers only once most voters have heard it anew. Only programs on the very machine that stood still cannot tell.
+//! A virtual machine's clock can stop while the machine is paused, which makes an expired lease look valid.
+//! Each request therefore carries its sender's clock. If that clock has advanced further than the leader's,
+//! the leader confirms its lease with a quorum before it responds. Only requests from the paused machine
+//! itself cannot reveal the pause.
 
 use alloc::collections::BTreeMap;
 
 use super::{LEASE, MS, STOOD};
 
-/// Clocks drift by a tenth of a millisecond in a second at most: after so long that is a part of [`STOOD`] only.
+/// How long a clock sample stays usable. Clocks drift by at most 0.1 ms per second, so the drift over this
+/// time stays well below [`STOOD`].
 const MET: u64 = 60_000 * MS;
 
-/// What a leader knows of when it was heard.
+/// Tracks for how long the leader can be sure that no other leader exists.
 #[derive(Debug, Default)]
 pub struct Lease {
-    /// When it sent what most voters have answered.
+    /// The send time of the newest heartbeat that a quorum has acknowledged.
     heard: Option<u64>,
-    /// The clocks of others beside its own, as they met last.
+    /// For each client machine, a reading of its clock paired with the leader's clock.
     met: BTreeMap<u64, Met>,
 }
 
@@ -27,13 +30,13 @@ struct Met {
 }
 
 impl Lease {
-    /// Most voters have answered what was sent then.
+    /// Renews the lease: a quorum has acknowledged the heartbeat that was sent at time `sent`.
     pub(super) fn heard(&mut self, sent: u64) {
         self.heard = self.heard.max(Some(sent));
     }
 
-    /// A request arrives that this machine sent at `sent` of its own clock. Answers since when the leader must have been heard
-    /// before that is answered.
+    /// Compares clocks for a request that `machine` sent at time `sent` on its own clock. Returns the time
+    /// since which a quorum must have confirmed the leader before the response may be sent.
     pub(super) fn meet(&mut self, now: u64, machine: u64, sent: u64) -> u64 {
         let knows = |met: &&Met| now - met.own < MET && sent.saturating_sub(met.its) <= now - met.own + STOOD;
         if let Some(met) = self.met.get(&machine).filter(knows) {
@@ -44,18 +47,18 @@ impl Lease {
         now
     }
 
-    /// Whether it was heard since then.
+    /// Returns true if a quorum has acknowledged a heartbeat that was sent at or after `since`.
     pub(super) fn is_since(&self, since: u64) -> bool {
         self.heard.is_some_and(|heard| heard >= since)
     }
 
-    /// For how long nobody else can lead.
+    /// Returns the microseconds until the lease expires.
     #[must_use]
     pub fn left(&self, now: u64) -> u64 {
         self.heard.map_or(0, |heard| heard.saturating_add(LEASE).saturating_sub(now))
     }
 
-    /// Whether nobody else can.
+    /// Returns true if the lease has not expired, so no other leader can exist.
     #[must_use]
     pub fn lasts(&self, now: u64) -> bool {
         self.left(now) > 0

@@ -1,21 +1,23 @@
-//! How machines that have copies of the metadata agree. It has no clock, sends nothing and writes nothing: what happened goes
-//! in, what is to be done comes out.
+//! The rules for metadata replication and failover. This module has no clock and performs no I/O: its state
+//! machines take events and return the actions to carry out.
 //!
-//! What all must agree on is small, and a [`Record`] that Raft keeps: its entries are in force once most voters have them on disk.
-//! The metadata itself goes from the leader to its copies, in memory before a change is answered and on disk before fsync is, as
-//! creates would wait for disks otherwise. Who leads the record leads the filesystem.
+//! Raft replicates only the small cluster state ([`Record`]), whose entries take effect once a quorum has
+//! them on disk. The Raft leader is also the filesystem's leader. It sends metadata changes directly to its
+//! followers, because with Raft every create would wait for disks. A change is acknowledged once all in-sync
+//! replicas have it in memory, and an `fsync` once they have it on disk. Any in-sync replica can therefore
+//! take over in a failover.
 //!
-//! | rule | where |
+//! | Rule | Implemented in |
 //! |---|---|
-//! | who has copies, and votes | [`place`] |
-//! | which change is which; a copy that went another way | [`History`] |
-//! | how a copy adds changes, is made anew, comes back after a reboot | [`Copy`] |
-//! | when a change, a read or an fsync is answered; how a leader begins and goes; which copies are in sync | [`Leader`] |
-//! | that nobody answers beside another leader | [`Lease`] |
-//! | versions side by side | [`Record::raises`] |
+//! | Which machines hold replicas and vote | [`place`] |
+//! | Identifying changes and detecting divergence | [`History`] |
+//! | Appends, resyncs and recovery after a reboot | [`Copy`] |
+//! | Acknowledgements, takeover, leadership transfer and the in-sync set | [`Leader`] |
+//! | Preventing two leaders from serving at once | [`Lease`] |
+//! | Raising the cluster version after an upgrade | [`Record::raises`] |
 //!
-//! Times are microseconds of the machine's own clock, which also counts while it sleeps (`CLOCK_BOOTTIME`). Messages between two
-//! machines arrive in order or not at all, and none that was sent before one of them started arrives afterwards.
+//! Times are microseconds on the local `CLOCK_BOOTTIME`, which keeps counting during suspend. The transport
+//! may lose messages, but must not reorder them or deliver a message across a restart of either machine.
 
 mod copy;
 mod entry;
@@ -34,31 +36,38 @@ pub use record::{About, Machine, Record, Rights, State, Token, VERSION};
 
 const MS: u64 = 1000;
 
-/// A leader is heard each time that this has passed.
+/// The interval between the leader's heartbeats.
 pub const HEARTBEAT: u64 = 100 * MS;
-/// Voters elect nobody for so long after they heard a leader, nor after their own start: they may have heard it just before.
+/// A voter takes part in no election for this long after a heartbeat. It also waits this long after it
+/// starts, because it may have acknowledged a heartbeat just before the restart.
 pub const SILENCE: u64 = 1000 * MS;
-/// A leader answers for so long after it sent what most voters have answered: clocks drift, and it may have stood still for
-/// [`STOOD`] without noticing.
+/// How long a leader may serve after sending a heartbeat that a quorum acknowledged. It is shorter than
+/// `SILENCE` to allow for clock drift and for an undetected pause of up to [`STOOD`].
 pub const LEASE: u64 = 800 * MS;
-/// A leader whose clock has lost more than this on another machine's has stood still.
+/// If the leader's clock falls behind another machine's by more than this, the leader assumes that it was
+/// paused.
 pub const STOOD: u64 = 100 * MS;
-/// A copy that owes an answer for longer holds others up.
+/// A replica's response counts as overdue after this time.
 const LATE: u64 = 250 * MS;
-/// One that has held others up for so long is out of sync: programs wait three seconds at most for a machine that ends, and five
-/// for one that is slow.
+/// A replica leaves the in-sync set once its responses have been overdue for this long in total. Clients then
+/// wait at most three seconds for a dead machine, and five for a slow one.
 const HELD_MAX: u64 = 2000 * MS;
-/// A new leader waits so long for copies that may have more than those which have answered.
+/// How long a new leader waits for the remaining in-sync replicas, which may have newer changes, if an
+/// up-to-date replica has responded.
 const HEAR: u64 = 300 * MS;
-/// The same where only those may have everything: a machine starts in less.
+/// How long a new leader waits for the remaining in-sync replicas if no up-to-date replica has responded. It
+/// is long enough for a machine to boot.
 const SURE: u64 = 40_000 * MS;
-/// All copies are synced so often: a power cut takes no more than this, and a disk that hangs is noticed.
+/// The interval between background syncs of each replica. It bounds the loss in a power failure, and reveals
+/// stalled disks.
 const SYNC: u64 = 500 * MS;
-/// A copy that was told nothing for so long is asked where it is.
+/// The leader asks an idle replica for its progress at this interval.
 const PROBE: u64 = 500 * MS;
-/// To lead, for a machine that was handed it; then another one is.
+/// How long the target of a leadership transfer has to take over before the leader tries another machine.
 const HAND_OVER: u64 = 1000 * MS;
-/// One that it has not heard for so long may be heard by another machine, which is to lead then.
+/// If the leader cannot reach a machine for this long, it looks for a better-connected machine to transfer
+/// the leadership to.
 pub const MISSED: u64 = 2000 * MS;
-/// A machine that the leader has not heard for so long is replaced, so that the next loss stops nothing ([`place::copies`]).
+/// If a machine is unreachable for this long, its replica moves to another machine, so that the cluster can
+/// survive a further failure ([`place::copies`]).
 pub const GONE: u64 = 60_000 * MS;

@@ -1,4 +1,4 @@
-//! Which machines have copies of the metadata, and which of those vote.
+//! Chooses the machines that hold metadata replicas, and the Raft voters among them.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -7,7 +7,8 @@ use kos_types::NodeId;
 
 use super::record::{Machine, Record, State};
 
-/// Copies that so many machines have. With two, either has all when the other is gone; of three one may go, and of five two.
+/// Returns the number of replicas for a cluster of this size. Two replicas preserve the metadata if one
+/// machine is lost. Three keep a quorum after one failure, and five after two.
 const fn wanted(machines: usize) -> usize {
     match machines {
         0..=2 => machines,
@@ -16,20 +17,21 @@ const fn wanted(machines: usize) -> usize {
     }
 }
 
-/// The machines that are to have copies from now on, where these were not heard for [`super::GONE`]. Those that have one go only
-/// once the new ones are in sync.
+/// Returns the machines that should hold replicas, given the machines that have been unreachable for
+/// [`super::GONE`]. A reachable machine keeps its replica until the new replicas are in sync.
 #[must_use]
 pub fn copies(record: &Record, silent: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let members: Vec<(NodeId, &Machine)> =
         record.there().filter(|(_, machine)| machine.state == State::Member).collect();
     let answer = members.iter().filter(|(node, _)| !silent.contains(node)).count();
-    // Where no other machine can take a place, five become three; of three the silent one stays, as two cannot lose any.
+    // Without spare machines, shrink from five replicas to three. Never shrink to two, which could not
+    // tolerate any failure.
     let count = wanted(members.len()).min(wanted(answer).max(3));
     let leads = |node| record.leader.is_some_and(|(_, leader)| leader == node);
     let mut left = members;
     let mut chosen: Vec<(NodeId, &Machine)> = Vec::new();
     while chosen.len() < count {
-        // No two are to depend on one rack; and none is made without need.
+        // Spread the replicas across racks, and otherwise prefer machines that already have one.
         let beside = |machine: &Machine| {
             chosen
                 .iter()
@@ -48,7 +50,7 @@ pub fn copies(record: &Record, silent: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         next.extend(record.leader.map(|(_, leader)| leader).filter(|leader| is_drained(record, *leader)));
     }
     let is_ready = next.iter().all(|node| record.in_sync.contains(node) || silent.contains(node));
-    // None of them is left where all members are drained.
+    // `next` is empty if all members are drained. Keep the current replicas in that case.
     if next.is_empty() {
         record.copies.clone()
     } else if is_ready {
@@ -59,12 +61,15 @@ pub fn copies(record: &Record, silent: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     }
 }
 
-/// Those that elect the leader. Only who has a copy can lead, and so nobody else votes. Of two machines one does, as neither could
-/// know whether the other one is gone or only the network between them. Nor could others lead where one alone has everything: it
-/// goes on when they end.
+/// Returns the machines that should be Raft voters. Only replica holders vote, because only they can lead.
 ///
-/// A machine is added to the `current` voters only while it is `answering`, and the voters never change to a set without an
-/// answering majority: such a change could not be committed or undone. The leader must be in `answering`.
+/// With fewer than three candidates the leader is the sole voter, because two machines cannot tell a dead
+/// peer from a partition. It is also the sole voter if only one replica is in sync: no other machine could
+/// take over, and the leader can then outlive the others.
+///
+/// A machine is added to the `current` voters only while it is `answering`, and the voters never change to a
+/// set without an answering majority: such a change could not be committed or undone. The leader must be in
+/// `answering`.
 #[must_use]
 pub fn voters(record: &Record, current: &BTreeSet<NodeId>, answering: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let is_eligible = |node: &NodeId| current.contains(node) || answering.contains(node);

@@ -1,4 +1,5 @@
-//! What all machines of a cluster agree on. Each has it on disk, as TOML to which later versions only add.
+//! The cluster state that Raft replicates. Every machine stores it on disk as TOML, and later versions only
+//! add fields.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -11,113 +12,117 @@ use serde::{Deserialize, Serialize};
 
 use super::Entry;
 
-/// The newest version of messages and formats that this program speaks. It speaks the one before, too.
+/// The newest cluster version that this binary supports. It also supports the version before.
 pub const VERSION: u32 = 2;
-/// Machines that a cluster may have.
+/// The maximum number of machines in a cluster.
 const MACHINES_MAX: usize = 64;
 const FULL: &str = "the cluster already has the maximum of 64 machines";
-/// Tokens that may wait at once; those that have ended go first.
+/// The maximum number of stored join tokens. At the limit, the token with the earliest expiry is evicted.
 const TOKENS_MAX: usize = 256;
-/// Earlier clusters whose machines are told that theirs is none any more.
+/// The number of predecessor cluster IDs to remember, so that returning machines can learn that their cluster
+/// was replaced.
 const BEFORE_MAX: usize = 16;
-/// The version rises by itself so many seconds after all machines could: until then one may go back to the older program.
+/// The cluster version rises automatically this many seconds after all machines support the next one. Until
+/// then, a downgrade is possible.
 const WEEK: u64 = 7 * 24 * 3600;
 
-/// The record.
+/// The replicated cluster state: membership, the leader, the replica sets, join tokens and guests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Record {
-    /// In all messages: a cluster that went on without most of its voters has another one, and those that return join it anew.
+    /// The cluster ID, which every message carries. Recovering from a lost quorum creates a new ID, so the
+    /// excluded machines must join again.
     pub id: u64,
-    /// Those that this one went on from.
+    /// The IDs of the clusters that this cluster was recovered from, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub before: Vec<u64>,
-    /// What all machines speak.
+    /// The cluster version: the protocol version that all machines use.
     pub version: u32,
-    /// Since when all could speak a later one.
+    /// The Unix time since which all machines have supported a later cluster version.
     #[serde(default)]
     later_since: Option<u64>,
-    /// Terms before this record's own, which Raft counts from one.
+    /// The number of terms used by predecessor clusters. It is added to Raft's term, which restarts at 1
+    /// after a recovery.
     terms: u64,
-    /// By their numbers, none of which is used again.
+    /// All machines, including removed ones, so that node IDs are never reused.
     pub machines: BTreeMap<NodeId, Machine>,
-    /// Who leads, and since which term.
+    /// The current leader's term and node ID.
     pub leader: Option<(u64, NodeId)>,
-    /// Machines that are to have copies of the metadata.
+    /// The machines that should hold metadata replicas.
     pub copies: BTreeSet<NodeId>,
-    /// Those whose copies have every change that was answered.
+    /// The machines whose replicas have every acknowledged change.
     pub in_sync: BTreeSet<NodeId>,
-    /// By their hashes.
+    /// The join tokens, keyed by their hashes.
     pub tokens: BTreeMap<String, Token>,
-    /// What guests may, by their keys.
+    /// The access rights of each guest machine, keyed by its certificate key.
     pub guests: BTreeMap<String, Rights>,
 }
 
 /// A machine of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
-    /// Of its certificate.
+    /// The key of the machine's TLS certificate.
     pub key: String,
-    /// What it is to be.
+    /// The machine's role in the cluster.
     pub state: State,
-    /// What it says of itself.
+    /// The details that the machine reported about itself.
     pub about: About,
 }
 
-/// What a machine is to be.
+/// A machine's role in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum State {
-    /// It keeps data and runs jobs.
+    /// The machine stores data and runs jobs.
     Member,
-    /// It only mounts.
+    /// The machine only mounts the filesystem.
     Mounts,
-    /// Its data goes elsewhere.
+    /// The machine's data is being moved, or has been moved, to other machines.
     Drained,
-    /// It belongs here no more.
+    /// The machine was removed from the cluster.
     Gone,
 }
 
-/// What a machine says of itself at each start.
+/// The details that a machine reports about itself each time it starts.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct About {
-    /// Its name, for people.
+    /// The host name, for display.
     pub host: String,
-    /// Where others reach it.
+    /// The addresses at which other machines can connect to this machine.
     pub addresses: Vec<SocketAddr>,
-    /// Machines of one rack may fail together; without one, it fails alone.
+    /// The machine's failure domain. A machine without a rack is assumed to fail independently.
     #[serde(default)]
     pub rack: Option<String>,
-    /// Directories in which it keeps shards.
+    /// The directories in which the machine stores shards.
     #[serde(default)]
     pub stores: Vec<String>,
-    /// The newest version that its program speaks; it speaks the one before, too.
+    /// The newest cluster version that the machine's binary supports. It also supports the version before.
     pub speaks: u32,
 }
 
-/// By what machines join.
+/// A token that allows machines to join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// In seconds since 1970.
+    /// The token's expiry time, in Unix seconds.
     pub ends: u64,
-    /// How many may still join by it.
+    /// The number of machines that can still join with this token.
     pub joins: u32,
-    /// They only mount.
+    /// True if machines that join with this token only mount the filesystem.
     #[serde(default)]
     pub mounts: bool,
-    /// They are guests, and may no more than this.
+    /// If set, machines that join with this token become guests with these rights.
     #[serde(default)]
     pub guest: Option<Rights>,
 }
 
-/// How far a guest is let in.
+/// The access that a guest machine is granted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
-    /// The path of its directory when it was let in, for people.
+    /// The path that the guest's directory had when access was granted. Used only for display.
     pub path: String,
-    /// The inode of that.
+    /// The inode number of the directory to which the guest is confined.
     pub dir: u64,
-    /// Whether its root is root there.
+    /// True if the guest's root user has root privileges in that directory.
     pub root: bool,
 }
 
@@ -126,7 +131,7 @@ fn refuse<T>(kind: Kind, why: impl Into<String>) -> Result<T> {
 }
 
 impl Record {
-    /// That of a machine which is alone.
+    /// Returns the state of a new cluster that consists of one machine.
     #[must_use]
     pub fn new(id: u64, own: NodeId, key: String, about: About) -> Self {
         let alone = BTreeSet::from([own]);
@@ -145,8 +150,9 @@ impl Record {
         }
     }
 
-    /// What a machine goes on with whose other voters are gone for good. They may return: with their old record they are heard
-    /// by nobody, and do not vote.
+    /// Returns the state of a successor cluster in which only this machine has a replica, for recovery after
+    /// the other voters are lost. If they return, their old cluster ID keeps them from voting or being
+    /// accepted.
     #[must_use]
     pub fn without_others(&self, id: u64, own: NodeId) -> Self {
         let alone = BTreeSet::from([own]);
@@ -155,37 +161,39 @@ impl Record {
         Self { id, before, terms, leader: None, copies: alone.clone(), in_sync: alone, ..self.clone() }
     }
 
-    /// Itself, and those that it went on from.
+    /// Returns this cluster's ID, followed by the IDs of its predecessors.
     #[must_use]
     pub fn clusters(&self) -> Vec<u64> {
         [self.id].into_iter().chain(self.before.iter().copied()).collect()
     }
 
-    /// The term of changes that Raft counts so: higher than all of earlier records.
+    /// Converts a Raft term to the term of metadata changes, which is higher than all terms of predecessor
+    /// clusters.
     #[must_use]
     pub const fn term(&self, raft: u64) -> u64 {
         self.terms + raft
     }
 
-    /// As it is on disk.
+    /// Encodes the state as TOML, its on-disk format.
     ///
     /// # Errors
-    /// Never, as far as is known.
+    /// `Invalid` if serialization fails, which no known state causes.
     pub fn to_text(&self) -> Result<String> {
         toml::to_string(self).or_else(|e| refuse(Kind::Invalid, format!("invalid cluster state: {e}")))
     }
 
-    /// What [`Self::to_text`] gave.
+    /// Decodes the output of [`Self::to_text`].
     ///
     /// # Errors
-    /// `Invalid` where it is damaged; `Unsupported` where this program is too old for it, or too new.
+    /// `Invalid` if the text is corrupted, or `Unsupported` if this binary is too old or too new for the
+    /// cluster version.
     pub fn of_text(text: &str) -> Result<Self> {
         let read: Self =
             toml::from_str(text).or_else(|e| refuse(Kind::Invalid, format!("invalid cluster state: {e}")))?;
         read.hears(VERSION).map(|()| read)
     }
 
-    /// Whether a program that speaks this version can take part.
+    /// Checks that a binary whose newest supported version is `speaks` can take part in this cluster.
     fn hears(&self, speaks: u32) -> Result<()> {
         match speaks {
             _ if speaks < self.version => refuse(
@@ -201,13 +209,13 @@ impl Record {
         }
     }
 
-    /// Whether the others that are in sync are enough to elect one of them.
+    /// Returns true if the in-sync followers form a quorum, so that a failover is possible.
     #[must_use]
     pub fn may_lose_leader(&self) -> bool {
         2 * self.in_sync.len().saturating_sub(1) > self.copies.len().max(2)
     }
 
-    /// Machines that are not gone.
+    /// Returns the machines that have not been removed.
     pub fn there(&self) -> impl Iterator<Item = (NodeId, &Machine)> {
         self.machines
             .iter()
@@ -223,7 +231,8 @@ impl Record {
         )
     }
 
-    /// Who says so leads, and these are members.
+    /// Checks that `term` is the current leader's term, and that `nodes` is a non-empty set of this cluster's
+    /// machines.
     fn leads(&self, term: u64, nodes: &BTreeSet<NodeId>) -> Result<()> {
         if self.leader.is_none_or(|(leads, _)| leads != term) {
             return refuse(Kind::Stale, "another machine has become the leader");
@@ -236,10 +245,11 @@ impl Record {
         Ok(())
     }
 
-    /// An entry is in force. Answers the number of a machine that it lets in as one of the cluster.
+    /// Applies a committed Raft entry. If the entry is a join by a machine other than a guest, returns the
+    /// machine's node ID.
     ///
     /// # Errors
-    /// Why it changes nothing.
+    /// The reason why the entry was rejected. The state is then unchanged.
     pub fn apply(&mut self, entry: Entry) -> Result<Option<NodeId>> {
         match entry {
             Entry::Leads { term, node } => {
@@ -319,7 +329,7 @@ impl Record {
     }
 
     fn join(&mut self, hash: &str, key: String, about: About, now: u64) -> Result<Option<NodeId>> {
-        // Its first answer was lost.
+        // The machine has already joined, and is retrying because the response was lost.
         if let Some((node, _)) = self.there().find(|(_, machine)| machine.key == key) {
             return Ok(Some(node));
         }
@@ -349,7 +359,8 @@ impl Record {
         Ok(Some(NodeId(next)))
     }
 
-    /// Note since when all machines could speak a later version.
+    /// Starts the timer for raising the cluster version if all machines support a later version, and clears
+    /// it otherwise.
     fn watch(&mut self, now: u64) {
         let could = self.there().all(|(_, machine)| machine.about.speaks > self.version);
         self.later_since = could.then(|| self.later_since.unwrap_or(now));
@@ -361,7 +372,7 @@ impl Record {
         self.later_since.map(|since| WEEK.saturating_sub(now.saturating_sub(since)))
     }
 
-    /// The entry by which the version rises by itself, once it is time.
+    /// Returns the entry that raises the cluster version, once the automatic raise is due.
     #[must_use]
     pub fn raises(&self, now: u64) -> Option<Entry> {
         let is_due = self.seconds_until_raise(now) == Some(0);

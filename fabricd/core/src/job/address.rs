@@ -1,5 +1,7 @@
-//! The port at which every machine leads to a service. One that is dropped under the name of another one of its user has the
-//! same: by that they are known as versions of each other.
+//! Allocates the port on which every machine forwards connections to a service.
+//!
+//! A service inherits the port of an active service that the same user submitted under the same file name.
+//! The shared port identifies the two jobs as versions of one service.
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -12,15 +14,16 @@ use crate::record::Reader;
 use crate::txn::Txn;
 use crate::{Tables, keys};
 
-/// Services that have not ended: every machine is told of all their copies in one message.
+/// The maximum number of active services. It is limited because each machine receives all service instances
+/// in one message.
 pub const SERVICES_MAX: usize = 128;
-/// Above those that Linux gives to who names none.
+/// The ports for services, which are above Linux's default ephemeral range.
 const PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
 
-/// That of a service that has not ended; none for other jobs.
+/// Returns the port of an active service, or `None` if the job is not a service.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn port<T: Tables>(tables: &T, id: JobId) -> Result<Option<u16>> {
     tables.get(&keys::job_port(id))?.map(|record| decode(&record)).transpose()
 }
@@ -29,8 +32,8 @@ fn decode(record: &[u8]) -> Result<u16> {
     u16::try_from(Reader(record).u32()?).map_err(|_| Error::new(Kind::Io, "job record: no port"))
 }
 
-/// Each service that has one, the oldest first. That of one that is over stays until the next one is given: so other jobs end
-/// without a look at them.
+/// Returns all port assignments, oldest service first. A finished service's entry remains until the next
+/// allocation, so that finishing a job never has to touch this table.
 fn all<T: Tables>(tables: &T) -> Result<Vec<(JobId, u16)>> {
     let found = tables.scan(keys::PORTS, &keys::end_of(keys::PORTS), SERVICES_MAX)?;
     found.iter().map(|(key, port)| Ok((JobId(keys::field(key, keys::PORTS.len())), decode(port)?))).collect()
@@ -40,7 +43,7 @@ fn is_active<T: Tables>(tables: &T, id: JobId) -> Result<bool> {
     Ok(tables.get(&keys::job_active(id))?.is_some())
 }
 
-/// Give a service its port.
+/// Assigns a port to a service: the port of its previous version, or else a free one.
 pub(super) fn give<T: Tables>(txn: &mut Txn<'_, T>, job: &Job) -> Result<u16> {
     let (mut taken, mut inherited) = (Vec::new(), None);
     for (id, port) in all(&txn.tables)? {
@@ -61,7 +64,8 @@ pub(super) fn give<T: Tables>(txn: &mut Txn<'_, T>, job: &Job) -> Result<u16> {
     if taken.len() >= SERVICES_MAX {
         return Err(full());
     }
-    // By the time: two clusters on one machine would both begin with the first.
+    // Start at a time-dependent offset, so that two clusters on one machine are unlikely to pick the same
+    // port.
     let from = (txn.now.nanos / 1000) as usize % PORTS.len();
     let mut free = PORTS.skip(from).chain(PORTS).filter(|port| !taken.contains(port));
     let port = inherited.or_else(|| free.next()).ok_or_else(full)?;
@@ -69,7 +73,7 @@ pub(super) fn give<T: Tables>(txn: &mut Txn<'_, T>, job: &Job) -> Result<u16> {
     Ok(port)
 }
 
-/// The newest version of a service, if that is another one.
+/// Returns the newest active job that replaces service `id`, if there is one.
 pub(super) fn heir<T: Tables>(tables: &T, id: JobId) -> Result<Option<JobId>> {
     let Some(own) = port(tables, id)? else { return Ok(None) };
     for (other, port) in all(tables)?.into_iter().rev() {

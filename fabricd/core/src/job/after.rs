@@ -33,7 +33,7 @@ impl After {
     }
 }
 
-/// Register a job's dependencies. One that can no longer be met is refused.
+/// Registers a job's dependencies. Fails if a dependency can no longer be satisfied.
 pub(super) fn follow<T: Tables>(txn: &mut Txn<'_, T>, job: &mut Job, spec: &Spec) -> Result<()> {
     leave(txn, job);
     for (how, word) in &spec.after {
@@ -63,14 +63,15 @@ pub(super) fn follow<T: Tables>(txn: &mut Txn<'_, T>, job: &mut Job, spec: &Spec
     Ok(())
 }
 
-/// Drop a job's dependencies.
+/// Unregisters all of a job's dependencies.
 pub(super) fn leave<T: Tables>(txn: &mut Txn<'_, T>, job: &mut Job) {
     for id in core::mem::take(&mut job.after) {
         txn.tables.delete(keys::job_waiter(id, job.id));
     }
 }
 
-/// A job by number, or the newest one of a name; not by the job's own, which changes whenever the file is written.
+/// Resolves a dependency, which is a job ID or the file name of the newest job submitted under that name. The
+/// job's own file name never matches, because its target changes whenever the file is written.
 fn find<T: Tables>(txn: &Txn<'_, T>, job: &Job, word: &str) -> Result<Option<JobId>> {
     let id = match read::id_of(word.as_bytes()) {
         Some(id) => id,
@@ -87,7 +88,8 @@ fn find<T: Tables>(txn: &Txn<'_, T>, job: &Job, word: &str) -> Result<Option<Job
     Ok(txn.tables.get(&keys::job(id))?.map(|_| id))
 }
 
-/// A job has ended, or is being removed: start or cancel those that depend on it.
+/// Unblocks or cancels the jobs that depend on job `id`, which has finished or is being removed.
+/// Cancellations cascade.
 pub(super) fn settle<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, end: JobState) -> Result<()> {
     let mut ends = vec![(id, end)];
     while let Some((id, end)) = ends.pop() {

@@ -1,5 +1,8 @@
-//! Callbacks: a job of its own posts the end of another. It is submitted in the same command as the end, so that each end is
-//! posted once, even after a crash; and it has retries, limits and output like any other job.
+//! HTTP callbacks that report the completion of a job.
+//!
+//! A callback is itself a job that runs `curl`, so it has retries, limits and output like any other. It is
+//! submitted by the same command that finishes the original job, and therefore exactly once, even after a
+//! crash.
 
 use alloc::format;
 use alloc::string::String;
@@ -11,25 +14,25 @@ use super::{read, spec};
 use crate::Tables;
 use crate::txn::Txn;
 
-/// Submit the callback of a job that has ended, if it asks for one.
+/// Submits the callback job for a finished job, if its specification has a `callback`.
 pub(super) fn tell<T: Tables>(txn: &mut Txn<'_, T>, job: &Job) -> Result<()> {
     const KEY: &[u8] = b"callback";
     let text = read::text(&txn.tables, job.id)?;
-    // Most jobs have none, and parsing takes longer than this search.
+    // Most jobs have no callback, and this search is cheaper than parsing.
     if !text.windows(KEY.len()).any(|word| word == KEY) {
         return Ok(());
     }
-    // A specification that only another version can read has no callback.
+    // Skip the callback if this version cannot parse a specification that another version accepted.
     let Some(url) = spec::parse(&text).ok().and_then(|spec| spec.callback) else { return Ok(()) };
     let name = format!("callback-{}", job.id.0);
-    // The end cannot be refused for a quota.
+    // Bypass quotas, because finishing a job must not fail.
     txn.unlimited = true;
     let mut teller = submit(txn, name.as_bytes(), &job.submitter, 0o600, post(&url, job).as_bytes())?;
     teller.state = JobState::Ready;
     put(txn, teller).map(drop)
 }
 
-/// The specification of the callback's job.
+/// Returns the specification of a job that posts the outcome of `job` to `url` as JSON.
 fn post(url: &str, job: &Job) -> String {
     let at = |time: Option<kos_types::Time>| {
         time.map_or_else(|| "null".into(), |time| format!("{}.{:03}", time.secs, time.nanos / 1_000_000))
@@ -47,7 +50,7 @@ fn post(url: &str, job: &Job) -> String {
         at(job.started),
         at(job.ended),
     );
-    // Brackets and braces in the address are its own, and no pattern.
+    // `--globoff` makes curl treat brackets and braces in the URL literally.
     format!(
         "command = [\"curl\", \"--globoff\", \"--silent\", \"--show-error\", \"--fail\", \"--proto\", \"=http,https\", \"--location\", \"--max-redirs\", \"9\", \
          \"--post301\", \"--post302\", \"--max-time\", \"30\", \"--json\", {}, {}]\n\

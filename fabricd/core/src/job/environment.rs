@@ -1,5 +1,5 @@
-//! The environment that a job of Slurm's was submitted from, as far as `--export` wants it. It has a record of its own, which no
-//! mount is told: it may hold passwords.
+//! Stores the submitter's environment for a Slurm job, filtered by `--export`. The environment may contain
+//! passwords, so it has a separate record that is never sent to mounts.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -12,19 +12,22 @@ use super::spec::{Export, Spec};
 use crate::txn::Txn;
 use crate::{Tables, keys};
 
-/// Of the submitter's session and machine, where a job finds nothing or others find too much; and what a job's task is told itself.
+/// Variables that `--export=ALL` omits. They describe the submitter's login session or machine, which is
+/// useless or unsafe in a job, or kosfs sets them for each task.
 const LEFT_OUT: &str = " HOME USER LOGNAME PWD OLDPWD SHLVL _ TMPDIR TMP TEMP XDG_RUNTIME_DIR DBUS_SESSION_BUS_ADDRESS DISPLAY \
      WAYLAND_DISPLAY XAUTHORITY TMUX TMUX_PANE STY LD_PRELOAD LD_AUDIT CUDA_VISIBLE_DEVICES JOB_COMPLETION_INDEX ";
 const LEFT_OUT_BEGIN: [&str; 5] = ["KOS_", "SLURM", "SBATCH_", "SSH_", "XDG_SESSION_"];
 
-/// Names with their values.
+/// Environment variables as `(name, value)` pairs.
 pub type Variables = Vec<(String, String)>;
 
-/// Keep what a job asks for of its submitter's environment, `NAME=VALUE` with a NUL behind each; empty where it is not known.
+/// Stores the variables that the job exports. `env` is the submitter's environment as NUL-terminated
+/// `NAME=VALUE` entries, or empty if it is unknown.
 pub(super) fn keep<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spec, env: &[u8]) -> Result<()> {
     let export = spec.slurm.as_ref().map_or(&Export::Nothing, |slurm| &slurm.export);
     let invalid = |why: String| Err(Error::new(Kind::Invalid, why));
-    // A file that is judged again may have been taken over from an earlier mount: then its environment is known here alone.
+    // A job file can be resubmitted by a mount process that took over from another one and never saw the
+    // environment. The stored record is then the only source.
     let is_kept = txn.tables.get(&keys::job_env(id))?.is_some();
     match export {
         Export::Nothing if is_kept => txn.tables.delete(keys::job_env(id)),
@@ -61,17 +64,19 @@ fn is_of_programs(name: &str) -> bool {
     !LEFT_OUT.contains(&format!(" {name} ")) && !LEFT_OUT_BEGIN.iter().any(|begin| name.starts_with(begin))
 }
 
-/// What is not UTF-8 is no word that a job can be told.
+/// Parses NUL-terminated `NAME=VALUE` entries. Entries that are not UTF-8 are dropped, because they cannot be
+/// passed to a job.
 fn variables(env: &[u8]) -> Variables {
     let words = env.split(|&byte| byte == 0).filter_map(|word| core::str::from_utf8(word).ok());
     let pairs = words.filter_map(|word| word.split_once('=')).filter(|(name, _)| !name.is_empty());
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// What a job finds of its submitter's environment; none where it asks for that and it is not known.
+/// Returns the variables that a job inherits from its submitter, or `None` if the job asks for them but the
+/// environment is unknown.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn environment<T: Tables>(tables: &T, id: JobId, spec: &Spec) -> Result<Option<Variables>> {
     if spec.slurm.as_ref().is_none_or(|slurm| slurm.export == Export::Nothing) {
         return Ok(Some(Variables::new()));

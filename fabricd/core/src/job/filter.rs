@@ -1,4 +1,5 @@
-//! Which jobs somebody wants to see, as the name of a file says it: `state=failed+lost,name=sum,after=900`.
+//! Filters for job listings. A filter is written as a file name, such as
+//! `state=failed+lost,name=sum,after=900`.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -9,33 +10,33 @@ use kos_types::{Error, JobId, JobState, Kind, Result};
 use super::why::WHY_KINDS;
 use crate::units::digits;
 
-/// Jobs of an answer where nobody says it, and at the most.
+/// The default number of jobs in a listing.
 const ROWS: usize = 50;
 const ROWS_MAX: usize = 1000;
 
-/// All that a job must be.
+/// The conditions that a job must all meet to be listed, and the order and size of the listing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Filter {
-    /// In one of these states, if any is said.
+    /// Matches jobs in any of these states. An empty list matches all jobs.
     pub states: Vec<JobState>,
-    /// Waiting for one of these [`WHY_KINDS`], if any is said.
+    /// Matches jobs that wait for any of these [`WHY_KINDS`]. An empty list matches all jobs.
     pub kinds: Vec<&'static str>,
-    /// Of this user.
+    /// Matches the jobs of this user.
     pub uid: Option<u64>,
-    /// This one.
+    /// Matches only the job with this ID.
     pub id: Option<JobId>,
-    /// With this in its name, in small letters.
+    /// Matches jobs whose name contains this lowercase string, ignoring case.
     pub name: String,
-    /// Behind this one in the order.
+    /// The pagination cursor: the listing continues after this job.
     pub after: Option<JobId>,
-    /// The order; oldest job first (default: newest first).
+    /// True to list the oldest job first instead of the newest.
     pub oldest_first: bool,
-    /// How many.
+    /// The maximum number of jobs to list.
     pub max: usize,
 }
 
 impl Filter {
-    /// What may be said.
+    /// The help text that describes the filter syntax.
     pub const HELP: &str = "\
 To list jobs, read a file in this directory whose name is the filter: all, or terms separated by commas.
 state=A+B     new, waiting, ready, running, suspended, done, failed, cancelled, lost
@@ -47,8 +48,10 @@ order=oldest  oldest job first (default: newest first)
 max=N         number of jobs to list (default 50, at most 1000)
 ";
 
+    /// Parses a comma-separated list of filter terms.
+    ///
     /// # Errors
-    /// `Invalid`, with the term and what it takes.
+    /// `Invalid`, naming the first invalid term.
     pub fn parse(text: &str) -> Result<Self> {
         let mut filter = Self { max: ROWS, ..Self::default() };
         for term in text.split(',').filter(|term| *term != "all") {
@@ -83,7 +86,8 @@ max=N         number of jobs to list (default 50, at most 1000)
     }
 }
 
-/// With the byte in place of each `%` and two digits.
+/// Decodes percent escapes such as `%2C`. Returns `None` if an escape is malformed or the result is not
+/// UTF-8.
 fn unescaped(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = Vec::from(parts.next()?);

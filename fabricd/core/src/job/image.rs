@@ -1,4 +1,4 @@
-//! Images that Jobs of Kubernetes name are looked for on the mount.
+//! Finds the container image of a Kubernetes Job in the filesystem.
 
 use alloc::format;
 use alloc::string::String;
@@ -9,13 +9,14 @@ use super::inputs::Finder;
 use super::spec::Spec;
 use crate::Tables;
 
-/// Where they lie, each by its name.
+/// The directory in which container images are stored under their names.
 const IMAGES: &str = "/kos/mem/images";
 
-/// The image that a job finds, if it names one: a path below the mount.
+/// Returns the path of the job's image, or `None` if the job names no image or its Kubernetes image is
+/// missing.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn find_image<T: Tables>(tables: &T, spec: &Spec, user: &Submitter) -> Result<Option<String>> {
     let Some(name) = spec.kubernetes.as_ref().and_then(|asked| asked.image.as_ref()) else {
         return Ok(spec.image.clone());
@@ -24,10 +25,10 @@ pub fn find_image<T: Tables>(tables: &T, spec: &Spec, user: &Submitter) -> Resul
     Ok(Finder { tables, mount: "/kos", user }.is_there(&path)?.then_some(path))
 }
 
-/// What is to be typed so that a job finds its image; none for one that does, or needs none.
+/// If the image of a Kubernetes Job is missing, returns a message with the commands that add it.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn lacks_image<T: Tables>(tables: &T, spec: &Spec, user: &Submitter) -> Result<Option<String>> {
     let Some(name) = spec.kubernetes.as_ref().and_then(|asked| asked.image.as_ref()) else { return Ok(None) };
     if find_image(tables, spec, user)?.is_some() {
@@ -40,7 +41,7 @@ pub fn lacks_image<T: Tables>(tables: &T, spec: &Spec, user: &Submitter) -> Resu
     )))
 }
 
-/// Refuse a job without a program of its own that does not find its image.
+/// Rejects a job whose image is missing, unless the job has its own command and can run without the image.
 pub(super) fn check<T: Tables>(tables: &T, spec: &Spec, user: &Submitter) -> Result<()> {
     let has_program = spec.command.as_ref().is_none_or(|command| !command.is_empty());
     match lacks_image(tables, spec, user)?.filter(|_| !has_program) {

@@ -1,4 +1,4 @@
-//! What a job will read, as far as that is known before it begins: sealed files, of which nodes may have copies.
+//! Predicts which sealed files a job will read, so that the scheduler can prefer nodes that have cached them.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::VecDeque;
@@ -11,60 +11,63 @@ use kos_types::{Attr, FileKind, HOMES, Ino, JOBS, Kind, ROOT, Result, Submitter}
 use super::spec::Spec;
 use crate::{Tables, read};
 
-/// Names that are looked at for each job.
+/// The maximum number of directory entries examined for one job.
 pub const NAMES_MAX: usize = 1000;
-/// Where jobs find the mount, wherever it is.
+/// The path at which jobs see the filesystem, regardless of the host's mount point.
 const KOS: &str = "/kos";
-/// The trees of files that a mount shows.
+/// The mount's top-level directories that can hold job inputs, with their inodes.
 const TOP: [(&str, Ino); 3] = [("mem", ROOT), ("home", HOMES), ("jobs", JOBS)];
-/// Links on one way, as Linux has it.
+/// The maximum number of symbolic links followed in one path, as in Linux.
 const LINKS_MAX: usize = 40;
-/// What these run is the first of their arguments.
+/// Programs whose first argument is the script that they run.
 const INTERPRETERS: [&str; 8] = ["python", "bash", "sh", "perl", "Rscript", "julia", "node", "ruby"];
 
-/// Looks for files as a job's user finds them.
+/// Resolves paths in the metadata with the permissions of a job's submitter.
 #[derive(Debug)]
 pub struct Finder<'a, T> {
-    /// The node's tables.
+    /// The metadata store.
     pub tables: &'a T,
-    /// Where the filesystem is mounted, beside `/kos`.
+    /// The filesystem's mount point. Paths may start with either this or `/kos`.
     pub mount: &'a str,
-    /// The user. Lists of access are left to those who open the files: here they decide no more than where a task begins.
+    /// The user whose permissions apply. ACLs are ignored here, because the result only guides placement;
+    /// they are enforced when the job opens the files.
     pub user: &'a Submitter,
 }
 
-/// What a command runs: of an interpreter, its script.
+/// Returns the program that a command runs, or the script if the program is an interpreter.
 fn program(words: &[String]) -> Option<&str> {
     let (program, args) = words.split_first()?;
-    // As python3.11.
+    // Strip a version suffix, as in `python3.11`.
     let name = program.rsplit('/').next()?.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
     args.first().filter(|_| INTERPRETERS.contains(&name)).or(Some(program)).map(String::as_str)
 }
 
-/// What was found of a path.
+/// The sealed files found under a path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Found {
-    /// Sealed files with their sizes, the nearest ones first.
+    /// The inode and size of each sealed file, in breadth-first order.
     pub files: Vec<(Ino, u64)>,
-    /// How many names were looked at.
+    /// The number of directory entries examined.
     pub names: usize,
 }
 
 impl<T: Tables> Finder<'_, T> {
-    /// The paths of files and directories that a job of this user says it needs: what it reads and writes, regions among a kernel's
-    /// arguments, and the directory of its program. `dropped` is the name of its file.
+    /// Returns the paths that a job is expected to use: its `reads` and `writes`, the files among a kernel's
+    /// arguments, and its program's directory. `dropped` is the name of the job file.
     ///
     /// # Errors
-    /// `Io`.
+    /// `Io` if the metadata cannot be read.
     pub fn inputs(&self, spec: &Spec, dropped: &[u8]) -> Result<Vec<String>> {
         let regions = spec.args.iter().filter(|word| spec.kernel.is_some() && word.starts_with('/'));
         let named: Vec<_> = spec.reads.iter().chain(&spec.writes).cloned().collect();
-        // With any named, it opens no others.
+        // A job that declares `reads` or `writes` cannot open other paths, so its program's directory is
+        // irrelevant.
         let program = if named.is_empty() { self.program_dir(spec, dropped)? } else { None };
         Ok(named.into_iter().chain(regions.cloned()).chain(program).collect())
     }
 
-    /// That of a script is the one from which it was dropped, if it lies there.
+    /// Returns the directory that contains the job's program. For a submitted script this is the submitter's
+    /// working directory, provided that the script exists there.
     fn program_dir(&self, spec: &Spec, dropped: &[u8]) -> Result<Option<String>> {
         let path = match &spec.command {
             _ if spec.kernel.is_some() => None,
@@ -77,16 +80,17 @@ impl<T: Tables> Finder<'_, T> {
         Ok(path.rsplit_once('/').filter(|_| is_there).map(|(dir, _)| dir.to_owned()))
     }
 
-    /// Whether a file is on the mount, in a directory below `mem` or another one that everybody uses.
+    /// Returns true if `path` is on the mount and not directly inside a shared top-level directory such as
+    /// `mem`.
     fn is_of_one(&self, path: &str) -> bool {
         let names = self.below(path.as_bytes()).into_iter().flat_map(|path| path.split(|&byte| byte == b'/'));
         names.filter(|name| !name.is_empty()).count() > 2
     }
 
-    /// The sealed files that a path names or has below it, among the first [`NAMES_MAX`].
+    /// Returns the readable sealed files at or below `path`, examining at most [`NAMES_MAX`] entries.
     ///
     /// # Errors
-    /// `Io`.
+    /// `Io` if the metadata cannot be read.
     pub fn sealed(&self, path: &str) -> Result<Found> {
         let mut found: Vec<Attr> = self.resolve(path)?.into_iter().collect();
         let mut at = 0;
@@ -101,15 +105,16 @@ impl<T: Tables> Finder<'_, T> {
         Ok(Found { files: files.map(|attr| (attr.ino, attr.size)).collect(), names: found.len().max(1) })
     }
 
-    /// Whether a path leads somewhere.
+    /// Returns true if `path` exists and the user can reach it.
     ///
     /// # Errors
-    /// `Io`.
+    /// `Io` if the metadata cannot be read.
     pub fn is_there(&self, path: &str) -> Result<bool> {
         Ok(self.resolve(path)?.is_some())
     }
 
-    /// Where a path leads; none where that is not on the mount, or not for this user.
+    /// Resolves `path`, following symbolic links. Returns `None` if it is missing, outside the mount, or not
+    /// accessible to the user.
     fn resolve(&self, path: &str) -> Result<Option<Attr>> {
         let (mut links, mut names) = (0, VecDeque::new());
         let Some(top) = self.enter(path.as_bytes(), &mut names) else { return Ok(None) };
@@ -144,20 +149,21 @@ impl<T: Tables> Finder<'_, T> {
         Ok(Some(at))
     }
 
-    /// Where a whole path begins; the names behind that go before those that are left.
+    /// Returns the top-level directory of an absolute `path`, and pushes the remaining components onto the
+    /// front of `names`.
     fn enter(&self, path: &[u8], names: &mut VecDeque<Vec<u8>>) -> Option<Ino> {
         push(names, self.below(path)?);
         let first = names.pop_front()?;
         TOP.iter().find(|(name, _)| name.as_bytes() == first).map(|&(_, ino)| ino)
     }
 
-    /// A whole path without that of the mount.
+    /// Strips the mount point from an absolute path. Returns `None` if the path is outside the mount.
     fn below<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
         let below = |mount: &str| path.strip_prefix(mount.trim_end_matches('/').as_bytes());
         [self.mount, KOS].into_iter().filter_map(below).find(|rest| rest.is_empty() || rest.starts_with(b"/"))
     }
 
-    /// Whether the user has these bits of a mode.
+    /// Returns true if the inode's mode grants the user all the `rwx` permission `bits`.
     fn may(&self, attr: &Attr, bits: u32) -> bool {
         let Submitter { uid, gid, groups, .. } = self.user;
         let shift = match () {
@@ -169,7 +175,8 @@ impl<T: Tables> Finder<'_, T> {
     }
 }
 
-/// What a node has of a job's data, for people; empty for a job without any.
+/// Describes for users how much of a job's input data a node has cached. Returns an empty string if the job
+/// has no input data.
 #[must_use]
 pub fn part_of_data(held: u64, whole: u64) -> String {
     let (unit, name) = match whole {
@@ -186,13 +193,13 @@ pub fn part_of_data(held: u64, whole: u64) -> String {
     }
 }
 
-/// Names of a path go before those that are left.
+/// Pushes the components of `path` onto the front of `names`, the queue of components still to resolve.
 fn push(names: &mut VecDeque<Vec<u8>>, path: &[u8]) {
     let new = path.split(|&byte| byte == b'/').filter(|name| !name.is_empty() && name != b".");
     new.rev().for_each(|name| names.push_front(name.to_vec()));
 }
 
-/// None for what is not there, or not any more.
+/// Converts lookup failures, such as a missing file, to `None`. Only I/O errors are passed on.
 fn there<V>(found: Result<V>) -> Result<Option<V>> {
     match found {
         Ok(found) => Ok(Some(found)),

@@ -1,5 +1,7 @@
-//! The life of a job from the last close of its file to its end. Its tasks start in order; a task has a record while it
-//! runs, while it waits for a retry, and after it failed.
+//! The lifecycle of a job, from the last close of its job file until it finishes.
+//!
+//! Tasks start in index order. A task has a record only while it runs or waits for a retry, and after it has
+//! failed or been cancelled.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -13,15 +15,16 @@ use super::{address, after, read, record, spec, used, whole};
 use crate::txn::Txn;
 use crate::{Tables, keys};
 
-/// Exit status of a job whose file was never closed: as after SIGKILL.
+/// The exit status of a job whose file was never closed. It is the status that SIGKILL produces.
 const EXIT_LOST: i32 = 128 + 9;
 
-/// What stays and ran longer than this restarts without backoff.
+/// A service or actor that ran for longer than this before it failed has its restart backoff reset.
 const STAYED_SECS: i64 = 600;
-/// The longest that a service's copy waits for its next attempt: somebody waits for its answers.
+/// The maximum restart backoff of a service instance. It is short because clients are waiting for the
+/// service.
 const SERVICE_BACKOFF_SECS_MAX: u64 = 60;
 
-/// The end of an attempt, as the worker reports it.
+/// The outcome of an attempt, as reported by its worker.
 pub(super) struct End<'a> {
     pub(super) exit: i32,
     pub(super) reason: &'a str,
@@ -29,11 +32,11 @@ pub(super) struct End<'a> {
     pub(super) usage: Usage,
 }
 
-/// Store a job that may have ended, and update those that depend on it.
+/// Stores a job and, if it has finished, updates the jobs that depend on it.
 fn settle<T: Tables>(txn: &mut Txn<'_, T>, mut job: Job) -> Result<Job> {
     let (id, state) = (job.id, job.state);
     if state.is_ended() {
-        // It waits for nobody any more.
+        // A finished job no longer waits for its own dependencies.
         after::leave(txn, &mut job);
     }
     let job = put(txn, job)?;
@@ -43,10 +46,10 @@ fn settle<T: Tables>(txn: &mut Txn<'_, T>, mut job: Job) -> Result<Job> {
     Ok(job)
 }
 
-/// Its last writer closed the file.
+/// Queues a job after the last writer has closed its job file.
 pub(super) fn ready<T: Tables>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> {
     let mut job = read::job(&txn.tables, id)?;
-    // Somebody may have cancelled it meanwhile.
+    // The job may have been cancelled while its file was open.
     if job.state == JobState::New {
         job.state = JobState::Ready;
         restate(&mut job);
@@ -54,12 +57,13 @@ pub(super) fn ready<T: Tables>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> {
     put(txn, job)
 }
 
-/// Set the number of tasks, which is decided when there is room for the first ones.
+/// Sets the number of tasks of a job whose size is decided only when it is about to start. Has no effect once
+/// a task has started.
 pub(super) fn divide<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, tasks: u32) -> Result<Job> {
     let mut job = read::job(&txn.tables, id)?;
     if job.tasks.begun == 0 && !job.state.is_ended() {
         job.tasks.total = tasks.clamp(1, limits::JOB_TASKS_MAX);
-        // What each of them has.
+        // The resources per task depend on the number of tasks, so record them again.
         if let Ok(spec) = read::spec(&txn.tables, &job) {
             used::remember(txn, id, &spec);
         }
@@ -67,7 +71,7 @@ pub(super) fn divide<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, tasks: u32) -> 
     put(txn, job)
 }
 
-/// Tasks that were cancelled before their turn have had it.
+/// Advances the index of the next task to start past tasks that were cancelled before they started.
 fn pass_cancelled<T: Tables>(txn: &Txn<'_, T>, job: &mut Job) -> Result<()> {
     while job.tasks.begun < job.tasks.total && read::task(&txn.tables, job.id, job.tasks.begun)?.is_some() {
         job.tasks.begun += 1;
@@ -79,7 +83,7 @@ fn put_task<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, task: &JobTask) {
     txn.tables.put(keys::job_task(id, task.index), record::encode_task(task));
 }
 
-/// It has had no attempt.
+/// Returns the record of a task that has not been attempted yet.
 const fn new_task(index: u32, now: Time) -> JobTask {
     JobTask {
         index,
@@ -144,7 +148,7 @@ pub(super) fn end<T: Tables>(
     };
     job.tasks.running -= 1;
     job.usage = job.usage.and(end.usage);
-    // When a lost one ended nobody knows, and its owner has nothing of it.
+    // Do not charge for a lost attempt: its end time is unknown, and its owner got no result.
     if end.cause != Cause::Lost {
         used::add(txn, &job, task.started, end.usage)?;
     }
@@ -157,17 +161,17 @@ pub(super) fn end<T: Tables>(
     let is_done = end.exit == 0 && end.reason.is_empty() && cause == Cause::Itself;
     let is_cancelled = job.cancel || task.cancel;
     let may_be_rank = (2..=spec::RANKS_MAX).contains(&job.tasks.total);
-    // A specification that only another version can read gets no retry.
+    // If this version cannot parse a specification that another version accepted, the task is not retried.
     let needs_spec = !is_done || job.cancel || may_be_rank;
     let spec = if needs_spec { read::spec(&txn.tables, &job).ok() } else { None };
     let is_rank = may_be_rank && spec.as_ref().is_some_and(|spec| spec.ranks.is_some());
     let has_steps = spec.as_ref().and_then(|spec| spec.ranks.as_ref()).is_some_and(|ranks| ranks.has_steps);
     let (is_done, cause) = if is_rank && has_steps && index > 0 && read::task(&txn.tables, id, 0)?.is_none() {
-        // Its script is done, and needs the others no more.
+        // Rank 0 has finished the Slurm script, so the ranks that only run its steps count as successful.
         (exit, reason) = (0, "");
         (true, Cause::Itself)
     } else if is_rank && job.tasks.again > 0 && !is_cancelled {
-        // One that ends after others have to begin anew does so, too.
+        // Other ranks are already waiting to restart, so this rank restarts with them.
         (false, Cause::Preempted)
     } else {
         (is_done, cause)
@@ -177,7 +181,7 @@ pub(super) fn end<T: Tables>(
     let is_tried = !is_done && !is_cancelled && over.is_none();
     let again = spec.as_ref().filter(|_| is_tried).and_then(|spec| again(spec, &mut task, cause, txn.now));
     if let Some(spec) = spec.filter(|_| is_rank && is_tried && again.is_none()) {
-        // Whatever it was: without it the others are of no use.
+        // This rank will not be retried, and the other ranks are useless without it, so fail the whole job.
         job.failures = spec.retries + 1;
         over = whole::over(&spec, &job, txn.now);
     }
@@ -189,7 +193,8 @@ pub(super) fn end<T: Tables>(
             begin_anew(txn, &mut job, task.attempt)?;
         }
     } else {
-        // That of the rank which ended the others is the job's.
+        // The job keeps the exit status of the rank that failed first, not of the ranks that were stopped as
+        // a result.
         let is_ended_by_others = is_rank && job.cancel;
         job.exit = job.exit.max(Some(exit).filter(|_| job.exit.is_none() || !is_ended_by_others));
         if job.reason.is_empty() {
@@ -215,7 +220,7 @@ pub(super) fn end<T: Tables>(
     settle(txn, job)
 }
 
-/// Parts of a program that were done begin again with the others.
+/// Requeues the ranks that had already succeeded, because all ranks of a job restart together.
 fn begin_anew<T: Tables>(txn: &mut Txn<'_, T>, job: &mut Job, attempt: u32) -> Result<()> {
     for index in 0..job.tasks.begun {
         if read::task(&txn.tables, job.id, index)?.is_none() {
@@ -226,7 +231,8 @@ fn begin_anew<T: Tables>(txn: &mut Txn<'_, T>, job: &mut Job, attempt: u32) -> R
     Ok(())
 }
 
-/// What it is held to as a whole ends it, or has: others of its tasks may still run.
+/// Records that the job exceeded a job-wide limit. Once its last task has stopped, the job ends as failed
+/// rather than cancelled.
 fn fail(job: &mut Job, why: &str) {
     why.clone_into(&mut job.reason);
     if job.state == JobState::Cancelled {
@@ -235,7 +241,8 @@ fn fail(job: &mut Job, why: &str) {
     }
 }
 
-/// When a task whose attempt failed is retried, if it is.
+/// Counts a failed attempt, and returns the earliest time for the retry, or `None` if the task is not
+/// retried.
 fn again(spec: &spec::Spec, task: &mut JobTask, cause: Cause, now: Time) -> Option<Time> {
     let stays = spec.stays();
     match cause {
@@ -247,7 +254,7 @@ fn again(spec: &spec::Spec, task: &mut JobTask, cause: Cause, now: Time) -> Opti
                 if spec.service.is_some() { SERVICE_BACKOFF_SECS_MAX } else { limits::JOB_BACKOFF_SECS_MAX };
             let wait = spec.backoff_secs.saturating_mul(1 << task.failures.min(32)).min(max);
             task.failures += 1;
-            // An hour at most.
+            // The cast is safe because `wait` is at most an hour.
             (stays || task.failures <= spec.retries).then(|| Time { secs: now.secs + wait as i64, ..now })
         }
         Cause::Lost => {
@@ -288,7 +295,8 @@ pub(super) fn cancel<T: Tables>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> 
     settle(txn, job)
 }
 
-/// The same of one task: it is not started again, and one that has not begun never is.
+/// Cancels one task, so that it is neither started nor retried. If the job has a single task or uses ranks,
+/// cancels the whole job.
 pub(super) fn cancel_task<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, index: u32) -> Result<Job> {
     let mut job = read::job(&txn.tables, id)?;
     if index >= job.tasks.total {
@@ -335,14 +343,15 @@ pub(super) fn cancel_task<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, index: u32
     settle(txn, job)
 }
 
-/// What a task says of itself that is to begin again: its attempt is ended as that of a cancelled one.
+/// The stored `reason` that marks a task as requeued. Its attempt is stopped like that of a cancelled task,
+/// but the task then runs again.
 const REQUEUED: &str = "it is to begin again";
 
 fn is_requeued(task: &JobTask) -> bool {
     task.cancel && task.reason == REQUEUED
 }
 
-/// Have a task begin again that runs, or all of them.
+/// Restarts the running task `index`, or all running tasks if `index` is `None`.
 pub(super) fn requeue<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, index: Option<u32>) -> Result<Job> {
     let job = read::job(&txn.tables, id)?;
     if job.tasks.running == 0 {
@@ -361,8 +370,8 @@ pub(super) fn requeue<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, index: Option<
     Ok(job)
 }
 
-/// Recover a job after a restart of the node. If its mount survived (`resumes`), files may still be open. Running attempts may
-/// have survived too: their workers report them to the new process.
+/// Recovers a job after the node has restarted. If the mount survived (`resumes`), the job file may still be
+/// open. Running attempts are left alone, because their workers report them to the new process.
 pub(super) fn recover<T: Tables>(txn: &mut Txn<'_, T>, mut job: Job, resumes: bool) -> Result<()> {
     if job.state != JobState::New {
         return Ok(());
@@ -372,7 +381,7 @@ pub(super) fn recover<T: Tables>(txn: &mut Txn<'_, T>, mut job: Job, resumes: bo
         ended(&mut job, JobState::Lost, EXIT_LOST, why, txn.now);
         return settle(txn, job).map(drop);
     }
-    // The file is removed after its last close.
+    // A job file is removed after its last close, so a missing file means that the job is ready.
     match crate::read::dentry(&txn.tables, JOBS, &job.dropped)? {
         Some(_) => Ok(()),
         None => ready(txn, job.id).map(drop),

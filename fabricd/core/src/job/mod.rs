@@ -1,5 +1,12 @@
-//! Jobs as records of the state machine: accepted, started, ended, each once. Their bytes (output, work,
-//! result) are ordinary inodes in a directory of the job's own.
+//! Jobs as part of the metadata state machine.
+//!
+//! Submitting a job, starting a task and finishing a task are each one command, so each is recorded exactly
+//! once and survives a failover. A job's output, working directory and results are ordinary inodes in the
+//! job's directory.
+//!
+//! `spec` parses job files, `submit` creates jobs, `life` advances their state, and `remove` deletes them.
+//! `sched` decides where tasks run, `plan` decides when running attempts are paused or stopped, and `rolling`
+//! replaces the versions of a service.
 
 mod address;
 mod after;
@@ -45,7 +52,8 @@ use crate::txn::Txn;
 use crate::{Tables, keys, site};
 
 pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<Reply> {
-    // Quotas refuse only a submission: an accepted job changes its links even if its owner is over quota.
+    // Quotas apply only to submission. An accepted job must be able to update its symbolic links even if its
+    // owner is over quota.
     txn.unlimited |= !matches!(op, JobOp::Submit { .. });
     let job = match op {
         JobOp::Open { resumes } => return open(txn, *resumes).map(|()| Reply::Done),
@@ -87,7 +95,7 @@ pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<Reply> 
     Ok(Reply::Job(job))
 }
 
-/// Recover the jobs after a restart of the node.
+/// Creates any missing job directories, and recovers the active jobs after the node has started.
 fn open<T: Tables>(txn: &mut Txn<'_, T>, resumes: bool) -> Result<()> {
     tree::make_tree(txn)?;
     let mut after = JobId(0);

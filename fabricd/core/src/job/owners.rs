@@ -1,5 +1,5 @@
-//! Limits checked at submission: how many jobs of a user or group may wait, and which types there are. The scheduler limits what
-//! runs.
+//! Limits that are checked at submission: the number of queued jobs per user and group, and the allowed job
+//! types. The scheduler enforces the limits on running jobs.
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -15,7 +15,8 @@ const fn waits(state: JobState) -> bool {
     matches!(state, JobState::New | JobState::Ready | JobState::Waiting | JobState::Suspended)
 }
 
-/// Update the index of waiting jobs after a change of state; `is` is none for a removed job.
+/// Updates the per-user and per-group index of queued jobs after a state change. The new state is `None` for
+/// a removed job.
 pub(super) fn follow<T: Tables>(
     txn: &mut Txn<'_, T>,
     job: &Job,
@@ -32,7 +33,7 @@ pub(super) fn follow<T: Tables>(
     }
 }
 
-/// Refuse a job whose user or group has too many waiting.
+/// Rejects a submission if its user or group has reached the limit of queued jobs.
 pub(super) fn admit<T: Tables>(txn: &Txn<'_, T>, submitter: &Submitter) -> Result<()> {
     let quotas = quotas(&txn.tables)?;
     let Submitter { uid, gid, .. } = *submitter;

@@ -1,87 +1,87 @@
-//! What is done to attempts under way, whoever's turn it is: their time is over, their job was cancelled, paused or
-//! removed, or they give way to others. What begins is the scheduler's.
+//! Decides when to pause, checkpoint or stop a running attempt, for example because it timed out, was
+//! preempted, or its job was cancelled. Starting tasks is the scheduler's responsibility.
 
 use kos_types::{Job, JobId};
 
-/// Milliseconds between asking an attempt to end and taking it away.
+/// The milliseconds between asking an attempt to terminate and killing it.
 pub const GRACE_MS: u64 = 5_000;
 
-/// An attempt that a worker has under way. All times are milliseconds since 1970.
+/// An attempt that is in progress on a worker. Timestamps are Unix milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
-    /// The job.
     pub id: JobId,
-    /// Which of its tasks.
+    /// The task's index in the job.
     pub task: u32,
-    /// Which attempt.
+    /// The attempt's number, starting at 1.
     pub attempt: u32,
-    /// How long it may run.
+    /// The limit on the attempt's run time.
     pub limit_ms: Option<u64>,
-    /// How long it runs between two checkpoints.
+    /// The run time between two checkpoints.
     pub checkpoint_ms: Option<u64>,
-    /// How long it had run at the last one.
+    /// The attempt's total run time at its last checkpoint.
     pub saved_ms: u64,
-    /// How long it ran before it was last started or let go on.
+    /// The run time accumulated before the attempt was last started or resumed.
     pub ran_ms: u64,
-    /// Since when it runs; none while it stands still.
+    /// The time at which the attempt was last started or resumed, or `None` while it is frozen.
     pub since_ms: Option<u64>,
-    /// It stands still because its job is paused.
+    /// True if the attempt is frozen because its job is paused.
     pub paused: bool,
-    /// It ends for others, and is started again.
+    /// True if the attempt is being preempted, and its task will be requeued.
     pub gives_way: bool,
-    /// When it was asked to end.
+    /// The time at which the attempt was asked to terminate.
     pub asked_ms: Option<u64>,
-    /// It was taken away; its end is on the way.
+    /// True if the attempt was killed and its exit has not been reported yet.
     pub forced: bool,
 }
 
-/// One thing to do to an attempt.
+/// An action to take on a running attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Have it stand still: its job is paused.
+    /// Freeze the attempt, because its job is paused.
     Pause,
-    /// Its job is not paused any more: it may go on when it is its turn.
+    /// The job is no longer paused, so the scheduler may thaw the attempt.
     Resume,
-    /// Tell it to save what it has.
+    /// Signal the attempt to write a checkpoint.
     Checkpoint,
-    /// Ask it to end.
+    /// Ask the attempt to terminate gracefully.
     Ask,
-    /// Take it away.
+    /// Kill the attempt.
     Force,
 }
 
 impl Run {
-    /// How long it has run.
+    /// Returns the attempt's total run time at `now_ms`.
     #[must_use]
     pub fn ran_by(&self, now_ms: u64) -> u64 {
         self.ran_ms + self.since_ms.map_or(0, |since| now_ms.saturating_sub(since))
     }
 
-    /// Its time is over.
+    /// Returns true if the attempt has reached its time limit.
     #[must_use]
     pub fn is_over(&self, now_ms: u64) -> bool {
         self.limit_ms.is_some_and(|limit| limit <= self.ran_by(now_ms))
     }
 
-    /// It stands still, or goes on.
+    /// Records that the attempt was frozen or thawed, which stops or restarts its run-time clock.
     pub fn stands(&mut self, still: bool, now_ms: u64) {
         self.ran_ms = self.ran_by(now_ms);
         self.since_ms = (!still).then_some(now_ms);
     }
 
-    /// The clock went on by so much while nothing ran.
+    /// Shifts the timestamps forward by `ms`, to discount a clock jump during which nothing ran.
     pub fn skip(&mut self, ms: u64) {
         for at in [&mut self.since_ms, &mut self.asked_ms].into_iter().flatten() {
             *at += ms;
         }
     }
 
-    /// What is to be done to it; `job` is its job's record, if it has not been removed.
+    /// Returns the action that is due for this attempt, if any. `job` is `None` if the job has been removed.
     #[must_use]
     pub fn step(&self, now_ms: u64, job: Option<&Job>) -> Option<Step> {
         match (job, self.asked_ms) {
             _ if self.forced => None,
-            // Its directory is gone: nobody waits for a word of it.
+            // The job's directory was removed, so there is no output to wait for and no need for a grace
+            // period.
             (None, _) => Some(Step::Force),
             (_, Some(asked)) => (asked.saturating_add(GRACE_MS) <= now_ms).then_some(Step::Force),
             (Some(job), None) if job.cancel || self.gives_way || self.is_over(now_ms) => Some(Step::Ask),
@@ -92,13 +92,15 @@ impl Run {
         }
     }
 
-    /// How long it will run until the next one.
+    /// Returns the run time left until the next checkpoint, or `None` if the attempt is frozen or has no
+    /// checkpoints.
     fn until_checkpoint_ms(&self, now_ms: u64) -> Option<u64> {
         let every_ms = self.checkpoint_ms.filter(|_| self.since_ms.is_some())?;
         Some((self.saved_ms + every_ms).saturating_sub(self.ran_by(now_ms)))
     }
 
-    /// When the next step may be due though nothing happens.
+    /// Returns the attempt's next deadline: its time limit, its next checkpoint, or the end of its grace
+    /// period.
     #[must_use]
     pub fn due_ms(&self) -> Option<u64> {
         match self.asked_ms {

@@ -1,4 +1,4 @@
-//! The bytes of a job's record, and of the jobs' counters.
+//! The binary encoding of job records, task records and the job counters.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -9,12 +9,12 @@ use kos_types::{
 
 use crate::record::{Reader, put_time};
 
-/// How many jobs there were, and are.
+/// The counters for allocating job IDs and limiting the number of jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Counters {
-    /// The last number given out.
+    /// The last job ID that was allocated.
     pub(super) last: u64,
-    /// Jobs kept.
+    /// The number of stored jobs, including finished ones.
     pub(super) kept: u64,
 }
 
@@ -30,7 +30,7 @@ impl Counters {
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    // Names, reasons and groups are far below 4 GiB.
+    // The length fits in a `u32`: names and reasons are far below 4 GiB.
     out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
     out.extend_from_slice(bytes);
 }
@@ -156,7 +156,8 @@ pub(crate) fn decode(id: JobId, record: &[u8]) -> Result<Job> {
     Ok(job)
 }
 
-/// A record of version 0.1: what ran when its node was replaced begins anew.
+/// Completes a job record from the early format that had no tasks. The job gets a single task, and is queued
+/// again if it was running.
 fn before_tasks(job: &mut Job) {
     let has_ended = u32::from(job.state.is_ended());
     job.tasks = Tasks { total: 1, begun: has_ended, again: 0, running: 0, done: has_ended };

@@ -1,4 +1,5 @@
-//! Removal of jobs: withdrawn before the start, or removed with the directory.
+//! Removes jobs, either when a job file is withdrawn before it is queued or when a job's directory is
+//! deleted.
 
 use alloc::string::ToString;
 
@@ -12,7 +13,7 @@ use super::{after, owners};
 use crate::txn::Txn;
 use crate::{Tables, keys, namespace};
 
-/// Remove a job whose file was refused or removed before its last close.
+/// Removes a job whose job file was rejected or deleted before its last close.
 pub(super) fn withdraw<T: Tables>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> {
     let job = job(&txn.tables, id)?;
     if job.state != JobState::New {
@@ -30,7 +31,7 @@ pub(super) fn withdraw<T: Tables>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job
     Ok(job)
 }
 
-/// rmdir(2) of a job's directory: its records go with it.
+/// Handles rmdir(2) of a job's directory, which also deletes the job's records.
 pub(crate) fn rmdir<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<Attr> {
     let dir = namespace::empty_dir(txn, JOBS, name)?;
     removed(txn, name)?;

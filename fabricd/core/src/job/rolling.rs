@@ -1,62 +1,65 @@
-//! How a new version of a service takes the place of earlier ones: a copy of it begins, and when that is healthy an old one
-//! leaves. Old ones are only held back until the new version is whole, so without that they come back.
+//! Rolling updates of services: one instance of the new version starts, and once it is healthy, one old
+//! instance stops.
+//!
+//! The old version is only scaled down, not cancelled, until the new one is fully healthy. If the rollout
+//! fails, the old instances start again.
 
 use alloc::vec;
 use alloc::vec::Vec;
 
-/// How a copy is.
+/// The health of a service instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// It answers.
+    /// The instance passes its health check.
     Healthy,
-    /// It does not yet, or no more.
+    /// The instance is still starting, or has stopped passing its health check.
     Silent,
-    /// It is to end.
+    /// The instance is being stopped.
     Leaving,
-    /// Its worker has not said yet.
+    /// The instance's worker has not reported its health yet.
     Unknown,
 }
 
-/// A task of a service that runs.
+/// A running instance (task) of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Running {
-    /// Its number in the job.
+    /// The task's index in the job.
     pub task: u32,
-    /// Who runs it.
+    /// The ID of the worker that runs the instance.
     pub worker: u64,
-    /// How it is.
     pub standing: Standing,
 }
 
-/// A job among those that have one address.
+/// One version of a service. Each version is a separate job, and all versions share a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
-    /// Its tasks that have not ended for good.
+    /// The desired number of instances: the job's tasks that have not permanently finished.
     pub wanted: usize,
-    /// Those of them that run.
+    /// The instances that are currently running.
     pub copies: Vec<Running>,
 }
 
-/// What is to become of a version now.
+/// The next rollout actions for one version of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Turn {
-    /// So many of its copies may begin.
+    /// The number of additional instances that may start.
     pub may_start: usize,
-    /// These tasks leave.
+    /// The task indexes of the instances to stop.
     pub leave: Vec<u32>,
-    /// It is needed no more.
+    /// True if this version has been replaced and is no longer needed.
     pub is_over: bool,
 }
 
 impl Version {
-    /// How many of its copies are so.
+    /// Returns the number of instances that have the given health.
     #[must_use]
     pub fn count(&self, standing: Standing) -> usize {
         self.copies.iter().filter(|copy| copy.standing == standing).count()
     }
 }
 
-/// For each of the versions, which come the oldest first. At least `gone` old copies stay away: new ones need their room.
+/// Returns the next actions for each of `versions`, which are ordered oldest first. The second argument is
+/// the minimum number of old instances to keep stopped, because new instances need their resources.
 #[must_use]
 pub fn turns(versions: &[Version], gone: usize) -> Vec<Turn> {
     let mut turns = vec![Turn::default(); versions.len()];
@@ -66,7 +69,7 @@ pub fn turns(versions: &[Version], gone: usize) -> Vec<Turn> {
     }
     let healthy = new.count(Standing::Healthy);
     turns[old.len()].may_start = if old.iter().all(|version| version.count(Standing::Healthy) == 0) {
-        // Nothing is to be lost.
+        // No old instance is serving, so all new instances can start at once.
         new.wanted
     } else {
         usize::from(healthy == new.copies.len())
@@ -75,12 +78,13 @@ pub fn turns(versions: &[Version], gone: usize) -> Vec<Turn> {
     let had = old.iter().map(|version| version.wanted).max().unwrap_or(0);
     let mut kept = if is_whole { 0 } else { had.saturating_sub(healthy.max(gone)) };
     for (at, version) in old.iter().enumerate().rev() {
-        // Only the first one was ever whole: of those between, no more begins.
+        // Only the oldest version was ever fully rolled out. Intermediate versions start no further
+        // instances.
         let allowed = kept.min(if at == 0 { version.wanted } else { version.count(Standing::Healthy) });
         kept -= allowed;
         let mut staying: Vec<_> =
             version.copies.iter().filter(|copy| copy.standing != Standing::Leaving).collect();
-        // Those leave first that do not answer, and then those beside a new one.
+        // Stop unhealthy instances first, and then instances that share a worker with a new instance.
         let is_beside = |worker| new.copies.iter().any(|copy| copy.worker == worker);
         staying.sort_by_key(|copy| (copy.standing != Standing::Healthy, is_beside(copy.worker)));
         turns[at] = Turn {

@@ -4,10 +4,11 @@ use alloc::borrow::ToOwned;
 
 use kos_types::{Job, JobState, Time};
 
-/// Exit status of a job that was cancelled before it started: as after SIGTERM.
+/// The exit status of a job that was cancelled before it started. It is the status that SIGTERM produces.
 pub(super) const EXIT_CANCELLED: i32 = 128 + 15;
 
-/// Derive the state of a job whose file is closed.
+/// Recomputes a job's state from its tasks and dependencies. Does nothing if the job file is still open or
+/// the job has finished.
 pub(super) fn restate(job: &mut Job) {
     if job.state == JobState::New || job.state.is_ended() {
         return;
@@ -27,7 +28,8 @@ pub(super) fn ended(job: &mut Job, state: JobState, exit: i32, reason: &str, now
     job.ended = Some(now);
 }
 
-/// After the end of an attempt: end the job if no task runs or will run.
+/// Finishes the job if no task is running or left to run, and otherwise recomputes its state. `last` is the
+/// state of the task that just ended.
 pub(super) fn close(job: &mut Job, last: JobState, now: Time) {
     let tasks = job.tasks;
     let is_over = tasks.running == 0 && (job.cancel || tasks.begun == tasks.total && tasks.again == 0);

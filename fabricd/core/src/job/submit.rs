@@ -1,4 +1,4 @@
-//! Submission of jobs, and their records.
+//! Creates jobs from submitted job files, and stores job records.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -17,14 +17,15 @@ use crate::extents::{self, Puts};
 use crate::txn::Txn;
 use crate::{Tables, keys, namespace};
 
-/// The file in an actor's directory that takes its messages.
+/// The file in an actor's job directory that receives its messages.
 pub(super) const INBOX: &[u8] = b"inbox";
-/// The one that says where each part of a program runs.
+/// The file in a distributed job's directory that lists where each rank runs.
 pub(super) const HOSTS: &[u8] = b"hosts";
-/// The one that says where a service answers.
+/// The file in a service's job directory that holds the service's address.
 pub(super) const ADDRESS: &[u8] = b"address";
 
-/// Store a job's record, and update what depends on its state: views, counts and callbacks.
+/// Stores a job's record. If its state changed, also moves its symbolic link, updates the index of queued
+/// jobs, and submits any callback.
 pub(super) fn put<T: Tables>(txn: &mut Txn<'_, T>, job: Job) -> Result<Job> {
     let was = txn.tables.get(&keys::job(job.id))?.map(|record| decode(job.id, &record)).transpose()?;
     let was = was.map(|job| job.state);
@@ -41,7 +42,7 @@ pub(super) fn put<T: Tables>(txn: &mut Txn<'_, T>, job: Job) -> Result<Job> {
     Ok(job)
 }
 
-/// Refuse a job beyond the limits.
+/// Rejects a submission that would exceed the total job limit or the submitter's limit of queued jobs.
 pub(super) fn admit<T: Tables>(txn: &Txn<'_, T>, submitter: &Submitter) -> Result<()> {
     let Counters { kept, .. } = read::counters(&txn.tables)?;
     if kept >= limits::JOBS_MAX {
@@ -53,7 +54,7 @@ pub(super) fn admit<T: Tables>(txn: &Txn<'_, T>, submitter: &Submitter) -> Resul
     owners::admit(txn, submitter)
 }
 
-/// Create a job from a specification, without a check of limits.
+/// Creates a job and its directory from a specification, without checking the limits of `admit`.
 pub(super) fn submit<T: Tables>(
     txn: &mut Txn<'_, T>,
     dropped: &[u8],
@@ -89,10 +90,10 @@ pub(super) fn submit<T: Tables>(
         failures: 0,
         numbers,
     };
-    // Before the name links to it: it may depend on the last job of that name.
+    // Resolve dependencies before `by-name` points to this job, while the link still names the previous job.
     specify(txn, &mut job, &spec, (text, &submitter.env))?;
 
-    // Whoever may read the submitted file may read the job's files; only the owner may write.
+    // Users who can read the job file can also read the job's files. Only the owner can write to them.
     let file_mode = 0o600 | mode & 0o044;
     let dir_mode = file_mode | 0o100 | (mode & 0o044) >> 2;
     let cred = Cred { uid: submitter.uid, gid: submitter.gid };
@@ -114,7 +115,7 @@ pub(super) fn submit<T: Tables>(
     put(txn, job)
 }
 
-/// Apply a specification to a job.
+/// Validates a specification against the current metadata, and stores it for `job`.
 fn specify<T: Tables>(
     txn: &mut Txn<'_, T>,
     job: &mut Job,
@@ -126,14 +127,15 @@ fn specify<T: Tables>(
     image::check(&txn.tables, spec, &job.submitter)?;
     environment::keep(txn, job.id, spec, env)?;
     used::remember(txn, job.id, spec);
-    // A script is run from there.
+    // Store the normalized text, because scripts are executed from this record.
     txn.tables.put(keys::job_text(job.id), spec::plain(text)?.into_owned());
     job.name = spec.name.clone().map_or_else(|| job.dropped.clone(), String::into_bytes);
     job.tasks = Tasks { total: spec.array.batches(), ..Tasks::default() };
     Ok(())
 }
 
-/// Create what only some jobs have.
+/// Creates the extra file that some jobs have: `inbox` for an actor, `hosts` for ranks, or `address` for a
+/// service.
 fn furnish<T: Tables>(txn: &mut Txn<'_, T>, job: &Job, spec: &spec::Spec) -> Result<()> {
     let name = match (&spec.actor, &spec.ranks) {
         (Some(_), _) => INBOX,
@@ -155,8 +157,9 @@ fn furnish<T: Tables>(txn: &mut Txn<'_, T>, job: &Job, spec: &spec::Spec) -> Res
     Ok(())
 }
 
-/// Replace the specification: the file was written again before its last close. None when its tasks need numbers behind its own
-/// that others have: it needs another one.
+/// Replaces a job's specification after its file was rewritten before the last close. Returns `None` if the
+/// job now needs more task IDs but the following IDs are taken, in which case it must be submitted as a new
+/// job.
 pub(super) fn resubmit<T: Tables>(
     txn: &mut Txn<'_, T>,
     id: JobId,
@@ -174,7 +177,7 @@ pub(super) fn resubmit<T: Tables>(
             let last = id.0 + u64::from(spec.numbers());
             txn.tables.put(keys::JOBS.to_vec(), Counters { last, ..counters }.encode());
         }
-        // No number comes twice, so those that are not needed stay unused.
+        // Job IDs are never reused, so IDs that the job no longer needs stay unused.
         job.numbers = spec.numbers();
         specify(txn, &mut job, &spec, (text, env))?;
         furnish(txn, &job, &spec)?;

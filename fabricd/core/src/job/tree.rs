@@ -13,13 +13,14 @@ use crate::record::Inode;
 use crate::txn::Txn;
 use crate::{Tables, keys, namespace};
 
-/// As /tmp: everybody may submit jobs and add kernels, and remove only his own.
+/// The mode of /tmp: all users may submit jobs and add kernels, but may remove only their own.
 const TREE_MODE: u32 = 0o1777;
-/// For a node that runs as a user, which cannot run jobs of others. Also for the views: in a directory that everybody may write,
-/// Linux follows no symbolic link of another user (fs.protected_symlinks).
+/// The mode used if the node does not run as root, and so cannot run other users' jobs. The directories of
+/// symbolic links also use it, because Linux does not follow another user's link in a world-writable sticky
+/// directory (`fs.protected_symlinks`).
 const OWN_MODE: u32 = 0o755;
 
-/// The view that lists jobs of a state; none lists a job whose file is still open.
+/// Returns the directory that lists jobs in `state`. A job whose file is still open is not listed.
 const fn of(state: JobState) -> Option<Ino> {
     let [(_, queued), (_, running), (_, done), (_, failed)] = JOBS_VIEWS;
     match state {
@@ -31,7 +32,7 @@ const fn of(state: JobState) -> Option<Ino> {
     }
 }
 
-/// Move a job's link to the view of its new state; `is` is none for a removed job.
+/// Moves a job's symbolic link to the directory for its new state. The new state is `None` for a removed job.
 pub(super) fn follow<T: Tables>(
     txn: &mut Txn<'_, T>,
     job: &Job,
@@ -56,7 +57,8 @@ pub(super) fn follow<T: Tables>(
     Ok(())
 }
 
-/// Create the directories that are missing: all on a new node, or those that an older version did not have.
+/// Creates the built-in directories that are missing, because the filesystem is new or an older version
+/// created it.
 pub(super) fn make_tree<T: Tables>(txn: &mut Txn<'_, T>) -> Result<()> {
     let root = txn.inode(ROOT)?.attr;
     let mode = if root.uid == 0 { TREE_MODE } else { OWN_MODE };
@@ -76,7 +78,7 @@ pub(super) fn make_tree<T: Tables>(txn: &mut Txn<'_, T>) -> Result<()> {
     Ok(())
 }
 
-/// False when it exists.
+/// Creates a directory inode with a fixed number. Returns false if it already exists.
 fn make_dir<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, mode: u32, root: &Attr) -> Result<bool> {
     if txn.tables.get(&keys::inode(ino))?.is_some() {
         return Ok(false);
@@ -88,8 +90,8 @@ fn make_dir<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, mode: u32, root: &Attr) -
     Ok(true)
 }
 
-/// Create an inode beside others in one command: each takes a sequence number, because inode numbers and
-/// positions are made of them.
+/// Creates one of several inodes within a single command. Each consumes a sequence number, because inode
+/// numbers and directory positions are derived from it.
 pub(super) fn make<T: Tables>(
     txn: &mut Txn<'_, T>,
     parent: Ino,
@@ -100,7 +102,7 @@ pub(super) fn make<T: Tables>(
     namespace::create(txn, parent, name, new)
 }
 
-/// Remove a name, and with its last name the inode, which nobody has open.
+/// Unlinks `name`, if it exists, and frees its inode immediately. The inode must not be open.
 pub(super) fn take<T: Tables>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<()> {
     match namespace::unlink(txn, parent, name) {
         Ok(gone) => namespace::reap(txn, gone.ino),
@@ -109,7 +111,7 @@ pub(super) fn take<T: Tables>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8]) ->
     }
 }
 
-/// Remove the link `by-name/<dropped>`; with `only`, if it leads to that job.
+/// Removes the link `by-name/<dropped>`. If `only` is set, removes it only if it points to that job.
 pub(super) fn drop_link<T: Tables>(txn: &mut Txn<'_, T>, dropped: &[u8], only: Option<JobId>) -> Result<()> {
     if let Some(id) = only {
         let Some(dentry) = crate::read::dentry(&txn.tables, JOBS_BY_NAME, dropped)? else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! What tasks have had, and for how long: sums for each month, user and group, which stay when jobs are removed.
+//! Job accounting: resource usage summed by month, user and group. The totals remain after jobs are removed.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -11,34 +11,34 @@ use crate::record::Reader;
 use crate::txn::Txn;
 use crate::{Tables, keys};
 
-/// `2026-12` of a time.
+/// The length of the month prefix of a timestamp, such as `2026-12`.
 const MONTH: usize = 7;
 
-/// What attempts had that ended in a month. Resources are multiplied by milliseconds.
+/// The resource usage of the attempts that ended in one month.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Sums {
-    /// How many ended.
+    /// The number of attempts.
     pub attempts: u64,
-    /// Cores; one for a task that asks for none.
+    /// Core-milliseconds. A task that requests no cores counts as one core.
     pub core_ms: u64,
-    /// GPUs.
+    /// GPU-milliseconds.
     pub gpu_ms: u64,
-    /// Mebibytes: what a task asked for, else the most that it used.
+    /// MiB-milliseconds of memory, based on each task's request, or on its peak usage if it made none.
     pub mib_ms: u64,
 }
 
-/// Whose they are.
+/// The month, user and group to which usage is charged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Account {
-    /// As `2026-12`, in UTC.
+    /// The month in UTC, such as `2026-12`.
     pub month: String,
-    /// User.
     pub uid: u32,
-    /// His first group.
+    /// The user's primary group.
     pub gid: u32,
 }
 
-/// What each task of a job has: cores, GPUs and bytes of memory. An attempt's end need not read what was dropped for it.
+/// Stores the cores, GPUs and memory of each of a job's tasks, so that accounting does not have to parse the
+/// job file after every attempt.
 pub(super) fn remember<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spec) {
     txn.tables.put(keys::job_need(id), encode(need(spec)));
 }
@@ -47,15 +47,15 @@ fn need(spec: &Spec) -> [u64; 3] {
     [spec.cores().unwrap_or(1).into(), spec.gpus.into(), spec.mem_bytes.unwrap_or(0)]
 }
 
-/// An attempt ended now that began then.
+/// Charges the job's owner for an attempt that ran from `began` until now.
 pub(super) fn add<T: Tables>(txn: &mut Txn<'_, T>, job: &Job, began: Time, usage: Usage) -> Result<()> {
     let [cores, gpus, mem_bytes] = match txn.tables.get(&keys::job_need(job.id))? {
         Some(record) => decode(&record)?,
-        // An earlier version accepted it.
+        // An earlier version accepted this job without storing its resources.
         None => spec::parse(&read::text(&txn.tables, job.id)?).map_or([1, 0, 0], |spec| need(&spec)),
     };
     let millis = |time: Time| time.secs.saturating_mul(1000).saturating_add((time.nanos / 1_000_000).into());
-    // A clock that went back made it no shorter than nothing.
+    // If the clock went backwards, count the duration as zero.
     let ran_ms = u64::try_from(millis(txn.now).saturating_sub(millis(began))).unwrap_or(0);
     let mib = if mem_bytes > 0 { mem_bytes } else { usage.mem_bytes } >> 20;
     let key = keys::used(&utc(txn.now.secs)[..MONTH], job.submitter.uid, job.submitter.gid);
@@ -70,7 +70,7 @@ fn encode<const N: usize>(numbers: [u64; N]) -> Vec<u8> {
     numbers.iter().flat_map(|number| number.to_le_bytes()).collect()
 }
 
-/// Later versions may add numbers behind these.
+/// Decodes the first `N` numbers of a record, ignoring any that later versions append.
 fn decode<const N: usize>(record: &[u8]) -> Result<[u64; N]> {
     let (mut reader, mut numbers) = (Reader(record), [0; N]);
     for number in &mut numbers {
@@ -79,10 +79,10 @@ fn decode<const N: usize>(record: &[u8]) -> Result<[u64; N]> {
     Ok(numbers)
 }
 
-/// At most `max` accounts, those of the newest month first.
+/// Returns the usage of up to `max` accounts, newest month first.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn used<T: Tables>(tables: &T, max: usize) -> Result<Vec<(Account, Sums)>> {
     let (mut found, mut last) = (Vec::new(), keys::end_of(keys::USED));
     while found.len() < max
@@ -96,13 +96,13 @@ pub fn used<T: Tables>(tables: &T, max: usize) -> Result<Vec<(Account, Sums)>> {
     Ok(found)
 }
 
-/// Whose a key is, and the last one that can be below it.
+/// Decodes an accounting key. Also returns the largest possible key before it, for iterating backwards.
 fn account(key: &[u8]) -> Option<(Account, Vec<u8>)> {
     let (month, ids) = key.strip_prefix(keys::USED)?.split_at_checked(MONTH)?;
     let (uid, gid) = (*ids.first_chunk()?, keys::last_u32(key));
     let account =
         Account { month: String::from_utf8_lossy(month).into_owned(), uid: u32::from_be_bytes(uid), gid };
-    // All have the same length.
+    // All accounting keys have the same length, so subtracting one from the key gives its predecessor.
     let below = key.iter().rposition(|&byte| byte > 0)?;
     let below =
         key[..below].iter().copied().chain([key[below] - 1]).chain(key[below + 1..].iter().map(|_| u8::MAX));

@@ -1,20 +1,20 @@
-//! What a job is held to as a whole: one of Kubernetes to its deadline, and to the failures of all its tasks; so are the parts of one
-//! program.
+//! Limits that apply to a job as a whole: the deadline of a Kubernetes Job, and the total number of failures
+//! of a Kubernetes Job or a job with ranks.
 
 use kos_types::{Job, Time};
 
 use super::spec::Spec;
 
-/// Why it ends as failed now, whatever its tasks do.
+/// If the job has exceeded a job-wide limit and must fail, returns the reason.
 #[must_use]
 pub fn over(spec: &Spec, job: &Job, now: Time) -> Option<&'static str> {
     let deadline_secs = spec.kubernetes.as_ref().and_then(|asked| asked.deadline_secs);
-    // A year at most, as the schema has it.
+    // The cast is safe because the parser limits the deadline to `u32::MAX`.
     let until = deadline_secs.zip(job.started).map(|(secs, at)| Time { secs: at.secs + secs as i64, ..at });
     if until.is_some_and(|until| until <= now) {
         return Some("its time was over");
     }
-    // A single task fails by itself.
+    // A job with a single task fails through that task's own retry limit.
     if job.tasks.total == 1 || job.failures <= spec.retries {
         return None;
     }

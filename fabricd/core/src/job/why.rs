@@ -1,4 +1,4 @@
-//! Why a job does not run, in one line.
+//! Explains a job's status in one line, and classifies the reasons why jobs wait.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -10,15 +10,16 @@ use kos_types::{Job, JobId, JobState, Result};
 use super::{environment, lacks_image, read, sched, spec};
 use crate::Tables;
 
-/// Jobs named in the line.
+/// The maximum number of dependencies listed in an explanation.
 const NAMED_MAX: usize = 8;
 
-/// Why a job waits that the scheduler has not seen yet.
+/// The explanation for a job that the scheduler has not seen yet.
 pub const JUST_CAME: &str = "it has just come in and has not been scheduled yet";
-/// Words for the reasons why jobs wait.
+/// The categories of reasons why a job waits, as used in job filters.
 pub const WHY_KINDS: [&str; 9] =
     ["never", "quota", "room", "turn", "data", "retry", "after", "suspended", "open"];
-/// How lines of each kind begin, but for those of [`sched::is_nowhere`] and of tasks that stand in line.
+/// Maps the prefix of an explanation to its category. Queue positions and the explanations that
+/// [`sched::is_nowhere`] recognizes are classified separately.
 const BEGINNINGS: [(&str, &str); 8] = [
     ("sched/quotas: ", "quota"),
     ("it waits for ", "data"),
@@ -30,7 +31,8 @@ const BEGINNINGS: [(&str, &str); 8] = [
     ("it has just come", "turn"),
 ];
 
-/// The one of [`WHY_KINDS`] for the line that says why a job waits; none for that of a job that runs or has ended.
+/// Classifies an explanation as one of [`WHY_KINDS`]. Returns `None` if it describes a running or finished
+/// job.
 #[must_use]
 pub fn why_kind(line: &str) -> Option<&'static str> {
     let (first, rest) = line.split_once("; ").unwrap_or((line, ""));
@@ -45,7 +47,7 @@ pub fn why_kind(line: &str) -> Option<&'static str> {
     }
 }
 
-/// The same where the state says it.
+/// Returns the category of the wait reason if the job's state alone determines it.
 #[must_use]
 pub const fn state_kind(state: JobState) -> Option<&'static str> {
     match state {
@@ -56,7 +58,8 @@ pub const fn state_kind(state: JobState) -> Option<&'static str> {
     }
 }
 
-/// What the record tells. None for a job that only waits for its turn: the scheduler knows why.
+/// Explains a job's status from its record. Returns `None` for a ready job, because only the scheduler knows
+/// why it is waiting.
 #[must_use]
 pub fn why(job: &Job) -> Option<String> {
     let tasks = job.tasks;
@@ -91,14 +94,15 @@ pub fn why(job: &Job) -> Option<String> {
     })
 }
 
-/// What of a specification means nothing here, or has not come with the job: a line each.
+/// Returns a warning line for each part of the specification that has no effect: ignored Slurm options, an
+/// unknown environment, or a missing image.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn unmet<T: Tables>(tables: &T, id: JobId, text: &[u8]) -> Result<String> {
     const ENVIRONMENT: &str = "\n--export=ALL has no effect: the submitter's environment is unknown; \
         submit with `kos submit` or cp to pass it";
-    // Another version may have accepted what this one cannot read.
+    // Another kosfs version may have accepted a specification that this version cannot parse.
     let Ok(spec) = spec::parse(text) else { return Ok(String::new()) };
     let unused = spec.slurm.as_ref().map(|slurm| slurm.unused.join(", ")).unwrap_or_default();
     let mut unmet = if unused.is_empty() { unused } else { format!("\nignored Slurm options: {unused}") };

@@ -1,4 +1,4 @@
-//! How a leader begins, or has another machine lead.
+//! How a newly elected leader takes over, and how a leader transfers its leadership.
 
 use core::cmp::Reverse;
 
@@ -8,13 +8,16 @@ use super::{Effect, Leader, Line};
 use crate::cluster::{Copy, HAND_OVER, HEAR, HELD_MAX, Has, SURE};
 
 impl Leader {
-    /// Copies in sync that have answered.
+    /// Returns the in-sync replicas that have responded to this leader, with their progress.
     fn heard(&self) -> impl Iterator<Item = (NodeId, Has)> {
         self.in_sync.iter().filter_map(|node| Some((*node, self.peers.get(node)?.has?)))
     }
 
-    /// Get what any copy in sync has more, and begin. The own disk may have been set back, or have lost its end in a power cut; who
-    /// is sure has everything, and of the others one that does not answer yet may be.
+    /// Fetches missing changes from the most advanced in-sync replica, and then starts serving.
+    ///
+    /// The local replica may have been rolled back, or have lost its last changes in a power failure. Any
+    /// up-to-date replica has all acknowledged changes, so the wait for the others is short once such a
+    /// replica has responded, and long otherwise.
     pub(super) fn take_over(&mut self, now: u64, own: &Copy) -> Option<Effect> {
         let is_sure = self.heard().any(|(_, has)| has.is_sure);
         let patience = if is_sure { self.detection.scale(HEAR) } else { SURE };
@@ -29,7 +32,8 @@ impl Leader {
                 peer.ask(now, Line::Changes);
                 return Some(Effect::Fetch(best, after));
             }
-            // Where this takes long that one is to lead: the own disk may hang, or lack nearly everything.
+            // If the fetch is slow, transfer the leadership: the local disk may be stalled, or the local
+            // replica far behind.
             let is_slow = peer.owes(now, Line::Changes) > self.detection.scale(HELD_MAX);
             return if is_slow { self.hand_over(now) } else { None };
         }
@@ -41,7 +45,8 @@ impl Leader {
         Some(Effect::Begin { terms: self.term - after.term, is_lossy: !is_sure })
     }
 
-    /// Have another machine lead that is in sync and answers, or this one anew, if it has everything by now.
+    /// Transfers the leadership to an in-sync replica that has responded. The target can be this machine, in
+    /// a new term, if its replica is now the most advanced.
     pub(super) fn hand_over(&mut self, now: u64) -> Option<Effect> {
         if self.handed.is_some_and(|handed| now < handed + self.detection.scale(HAND_OVER)) {
             return None;

@@ -1,4 +1,4 @@
-//! What a leader is told, and what it says is to be done.
+//! The inputs (events) and outputs (effects) of the leader's state machine.
 
 use alloc::collections::BTreeSet;
 
@@ -6,81 +6,87 @@ use kos_types::NodeId;
 
 use crate::cluster::{At, Entry, Has, Request};
 
-/// What happened.
+/// An input to `Leader::step`.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// A tenth of a second has passed.
+    /// The periodic timer, which fires every 100 ms.
     Tick,
-    /// These machines are to have copies, and those are in sync, as the record says from now on.
+    /// Reports the replica sets of the current cluster state.
     Record {
-        /// All.
+        /// All machines that should hold a replica.
         copies: BTreeSet<NodeId>,
-        /// Some of them.
+        /// The machines whose replicas have every acknowledged change.
         in_sync: BTreeSet<NodeId>,
-        /// What this leader proposed last is in force, or was refused.
+        /// True if this leader's last proposal has been either applied or rejected.
         is_decided: bool,
     },
-    /// A copy has done what it was asked, the own one too, and is there now.
+    /// A replica, possibly the local one, has completed a request and reports its progress.
     Has(NodeId, Line, Has),
-    /// One has not answered in time, or refuses.
+    /// A request to a replica timed out or was rejected.
     Silent(NodeId, Line),
-    /// Somebody wants an answer; only once this leader has begun.
+    /// A response to a client needs permission to be sent. Valid only after this leader has started serving.
     Ask(Ask),
-    /// Whoever asked this is gone, or asks again.
+    /// Cancels the pending response with this ID, because its client has disconnected or is retrying.
     Forget(u64),
-    /// This copy is to lead: its machine reaches more of the others.
+    /// This machine should become the leader, because it can reach more of the other machines.
     Better(NodeId),
-    /// Most voters have answered what was sent then. Who votes alone says so all the time: others may vote one day.
+    /// A quorum has acknowledged a heartbeat that was sent at this time. A sole voter also reports this
+    /// continually, because voters may be added later.
     Heard(u64),
 }
 
-/// Requests of one kind: to each copy there is one at a time.
+/// A category of requests to a replica. Each replica has at most one request of each category in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Line {
-    /// All but the next.
+    /// Appends and resyncs.
     Changes,
-    /// These take longer.
+    /// Disk syncs, which are separate because they take longer.
     Syncs,
 }
 
-/// An answer that somebody waits for: of a change, a read or a sync.
+/// A response to a change, read or sync, which is held back until the changes that it reflects are
+/// replicated.
 #[derive(Debug, Clone, Copy)]
 pub struct Ask {
-    /// The caller's own name for it.
+    /// An ID chosen by the caller, and returned in `Effect::Answer`.
     pub id: u64,
-    /// The last change that it shows, by its number: the end of the own copy when that was read.
+    /// The number of the last change that the response reflects: the end of the local replica when it was
+    /// read.
     pub shows: u64,
-    /// What it shows has to survive a power cut.
+    /// True if the reflected changes must also be durable on disk.
     pub on_disk: bool,
-    /// Who asks.
+    /// The ID of the machine that sent the request.
     pub machine: u64,
-    /// When, by the clock there.
+    /// The time at which the request was sent, on the sender's clock.
     pub sent: u64,
 }
 
-/// What is to be done.
+/// An action that the caller of `Leader::step` must carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Ask a copy, the own one too. The message may have fewer changes than there are.
+    /// Send a request to a replica, possibly the local one. The caller may shorten an append to fewer
+    /// changes.
     Send(NodeId, Request),
-    /// Have another copy say what follows this change ([`Copy::next_for`]), and the own one do that. That the other one
-    /// [`Has`] something is said afterwards.
+    /// Fetch the changes after this position from another replica ([`Copy::next_for`]), and apply them
+    /// locally. Then report the other replica's progress with `Event::Has`.
     Fetch(NodeId, At),
-    /// This may be answered.
+    /// The pending response with this ID may now be sent.
     Answer(u64),
-    /// Propose an entry of the record.
+    /// Propose a change to the cluster state through Raft.
     Propose(Entry),
-    /// Programs may come.
+    /// Start serving clients.
     Begin {
-        /// Terms since that of the last change. In each a leader may have given out numbers that are lost, and that somebody still
-        /// knows: those of inodes, stripes and sessions skip ahead as often.
+        /// The number of terms since the term of the last change. The leader of each may have issued IDs that
+        /// clients still use but that were never replicated. The counters for inodes, stripes and sessions
+        /// therefore skip ahead once per term.
         terms: u64,
-        /// No copy was sure to have everything: what was not synced may be gone.
+        /// True if no replica was known to be up to date, so changes that were not synced may have been lost.
         is_lossy: bool,
     },
-    /// Have the voters say at once that they hear this leader.
+    /// Send a heartbeat now, to confirm that a quorum still follows this leader.
     Confirm,
-    /// Have this machine lead, and vote if it does not yet; where it is the own one, in another term. Voters elect it though they
-    /// have just heard another leader: so this one answers nothing any more.
+    /// Transfer the leadership to this machine, making it a voter if necessary. If it is the local machine,
+    /// start a new term. Voters elect the target without waiting for the leader's lease to expire, so this
+    /// leader stops serving for good.
     HandOver(NodeId),
 }

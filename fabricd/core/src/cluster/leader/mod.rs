@@ -1,8 +1,15 @@
-//! What the machine does that leads: it tells the copies of changes, answers when all in sync have what an answer shows, and says
-//! which are in sync.
+//! The leader's side of metadata replication.
 //!
-//! Every change that was answered is in every copy in sync. So any of them can lead next; and one that stays behind has to be out
-//! of sync, by the record, before anybody is answered without it.
+//! `Leader` is a state machine that turns events into effects. It sends changes to the replicas, releases a
+//! response once all in-sync replicas have the changes that it reflects, and proposes changes to the in-sync
+//! set.
+//!
+//! The invariant is that every in-sync replica has every acknowledged change, so any of them can take over in
+//! a failover. A lagging replica must therefore be removed from the set through Raft before a change is
+//! acknowledged without it.
+//!
+//! `event` defines the inputs and outputs, `begin` handles takeover and leadership transfer, `in_sync`
+//! maintains the set, and `peer` tracks each replica.
 
 mod begin;
 mod event;
@@ -19,39 +26,42 @@ use peer::Peer;
 
 use super::{At, Copy, LATE, Lease, Request};
 
-/// Time counts for no more between two ticks: this machine may have stood still itself.
+/// The most time that one tick can charge to a slow replica. A longer gap may mean that this machine itself
+/// was paused.
 const TICK_MAX: u64 = 2 * LATE;
 
-/// A machine that leads in one term.
+/// The leader's replication state machine for one term.
 #[derive(Debug)]
 pub struct Leader {
     own: NodeId,
     term: u64,
     since: u64,
-    /// It has everything.
+    /// True once the takeover is complete, and the local replica has caught up with the others.
     has_begun: bool,
     copies: BTreeSet<NodeId>,
     in_sync: BTreeSet<NodeId>,
-    /// What it proposed: that may be in force already.
+    /// The in-sync set of the pending proposal, which Raft may already have committed.
     next: Option<BTreeSet<NodeId>>,
     peers: BTreeMap<NodeId, Peer>,
-    /// Of changes up to this number anything may have been answered before it began.
+    /// The last change number at takeover. Earlier leaders may have acknowledged any change up to it.
     base: u64,
-    /// All that count have changes up to this number, and up to that on disk.
+    /// The change numbers that all awaited replicas have reached, as `[in memory, on disk]`.
     all_have: [u64; 2],
-    /// By what they show, those that are to be on disk apart; each with when this leader has to have been heard. There are no
-    /// more than calls under way.
+    /// Pending responses, as `[awaiting replication, awaiting sync]`. The key is the awaited change number
+    /// and the response's ID. The value is the time since which a quorum must have confirmed this leader. The
+    /// size is bounded by the number of calls in flight.
     waits: [BTreeMap<(u64, u64), u64>; 2],
     lease: Lease,
     ticked: u64,
-    /// When another one was to lead.
+    /// The time of the last attempt to transfer the leadership.
     handed: Option<u64>,
     detection: FailureTimeout,
 }
 
 impl Leader {
-    /// Begin once the own [`super::Entry::Leads`] of this term is in force: entries of the leader before may come into force until
-    /// then. What the record says is the first event.
+    /// Creates the leader of `term`. Call this only after the term's [`super::Entry::Leads`] has been
+    /// applied, because entries of the previous leader can take effect until then. The first event must be
+    /// `Event::Record`.
     #[must_use]
     pub fn new(own: NodeId, term: u64, now: u64) -> Self {
         Self {
@@ -63,7 +73,7 @@ impl Leader {
             in_sync: BTreeSet::new(),
             next: None,
             peers: BTreeMap::new(),
-            // Until it has begun nobody can be sure of anything.
+            // Until the takeover is complete, no replica may conclude that it has all acknowledged changes.
             base: u64::MAX,
             all_have: [0; 2],
             waits: Default::default(),
@@ -74,32 +84,34 @@ impl Leader {
         }
     }
 
-    /// The same leader, which waits longer for slow replicas.
+    /// Sets the failure timeout, which scales how long the leader waits for slow replicas.
     #[must_use]
     pub const fn with_failure_timeout(mut self, timeout: FailureTimeout) -> Self {
         self.detection = timeout;
         self
     }
 
-    /// Its term.
+    /// Returns the term for which this leader was elected.
     #[must_use]
     pub const fn term(&self) -> u64 {
         self.term
     }
 
-    /// Whether its copy has everything, and may be read.
+    /// Returns true once the takeover is complete and the local replica may be read.
     #[must_use]
     pub const fn has_begun(&self) -> bool {
         self.has_begun
     }
 
-    /// For how long it may answer what all have: nobody else can lead.
+    /// Returns the microseconds for which this leader may still serve, because no other leader can be
+    /// elected. Returns 0 if it may not serve.
     #[must_use]
     pub fn answers_for(&self, now: u64) -> u64 {
         if self.has_begun && self.may_answer() { self.lease.left(now) } else { 0 }
     }
 
-    /// What the own copy is asked for so many new changes; nothing where none may be made.
+    /// Returns the request that appends `count` new changes to the local replica, or `None` if this leader
+    /// may not make changes now.
     pub fn change(&mut self, now: u64, own: &Copy, count: u64) -> Option<Request> {
         let stays = self.next.as_ref().unwrap_or(&self.in_sync).contains(&self.own);
         if !self.has_begun || !stays || !self.may_answer() || own.has().ends {
@@ -111,12 +123,13 @@ impl Leader {
         Some(Request::Add { after, last, settled: self.settled()[0] })
     }
 
-    /// Once another machine was to lead it may do so at any time, and the lease does not tell.
+    /// Returns true if this leader is in sync and has not started a leadership transfer. After a transfer
+    /// starts, the target can take over at any time, regardless of the lease.
     fn may_answer(&self) -> bool {
         self.in_sync.contains(&self.own) && self.handed.is_none()
     }
 
-    /// Something happened; `own` is this machine's copy as it is now.
+    /// Handles `event`, given the current state of the local replica, and returns the effects to carry out.
     pub fn step(&mut self, now: u64, own: &Copy, event: Event) -> Vec<Effect> {
         let mut effects = Vec::new();
         match event {
@@ -182,12 +195,13 @@ impl Leader {
         }
     }
 
-    /// Ask copies where they are, and bring them further.
+    /// Sends each replica the probes, changes and syncs that are due.
     fn tell(&mut self, now: u64, own: &Copy, effects: &mut Vec<Effect>) {
         let (is_asked, settled) = (!self.waits[Line::Syncs as usize].is_empty(), self.settled()[0]);
         let awaited = self.awaited();
         for (&node, peer) in &mut self.peers {
-            // Until this leader has begun it only asks; its own copy is told where others have to be: that it is sure now.
+            // During takeover, only probe replicas whose progress is unknown. Afterwards the local replica
+            // needs a request from here only to learn that it is up to date.
             let is_told = match peer.has {
                 None => true,
                 Some(has) => self.has_begun && (node != self.own || !has.is_sure),
@@ -203,7 +217,8 @@ impl Leader {
         }
     }
 
-    /// Answer what all have that count, while nobody else can lead.
+    /// Releases the responses whose changes have reached all awaited replicas, provided that the leader's
+    /// lease is valid.
     fn answer(&mut self, now: u64, effects: &mut Vec<Effect>) {
         if !self.has_begun || !self.lease.lasts(now) {
             return;

@@ -1,49 +1,51 @@
-//! What a leader knows of one copy.
+//! The leader's view of one replica: its progress, its requests in flight, and how slow it is.
 
 use kos_types::FailureTimeout;
 
 use super::Line;
 use crate::cluster::{Copy, HELD_MAX, Has, LATE, PROBE, Request, SYNC};
 
-/// A copy that lacks no more changes than this is waited for, and so comes in sync.
+/// Once a replica lags by at most this many changes, responses start to wait for it, so that it can catch up
+/// and join the in-sync set.
 const NEAR: u64 = 1000;
 
-/// A copy, the own one too.
+/// The leader's state for one replica, which may be the local one.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
-    /// Where it was last, if it has answered this leader.
+    /// The replica's last reported progress, or `None` if it has not responded to this leader.
     pub(super) has: Option<Has>,
     pub(super) heard: u64,
-    /// It was to sync then.
+    /// The time at which the replica was last asked to sync.
     synced: u64,
     lines: [Pending; 2],
-    /// For how long it has held others up; that is forgiven half as fast.
+    /// The accumulated time for which the replica's responses were overdue. It decays at half speed while the
+    /// replica is on time.
     held: u64,
-    /// It is waited for, and not in sync yet.
+    /// True if responses already wait for this replica although it is not in the in-sync set yet.
     pub(super) comes: bool,
-    /// How often it was to lead.
+    /// How often this replica was offered the leadership or passed over. Transfers prefer the lowest count.
     pub(super) offered: u32,
 }
 
-/// Requests of one kind.
+/// The state of the requests on one channel to a replica.
 #[derive(Debug, Default, Clone, Copy)]
 struct Pending {
-    /// When the first one was sent that has no answer.
+    /// The time at which the oldest unanswered request was sent.
     since: Option<u64>,
-    /// The last one waits for its answer, or for the next tick.
+    /// True while a request is in flight, or has failed and will be retried at the next tick.
     is_busy: bool,
     has_failed: bool,
 }
 
 impl Peer {
-    /// It is asked something.
+    /// Records that a request was sent to the replica.
     pub(super) fn ask(&mut self, now: u64, line: Line) {
         let pending = &mut self.lines[line as usize];
         pending.since.get_or_insert(now);
         pending.is_busy = true;
     }
 
-    /// It has answered.
+    /// Records the replica's response and the progress that it reports.
     pub(super) fn answers(&mut self, now: u64, line: Line, has: Has) {
         (self.has, self.heard) = (Some(has), now);
         self.lines[line as usize] = Pending::default();
@@ -52,7 +54,7 @@ impl Peer {
         }
     }
 
-    /// It has not, and is asked again at the next tick.
+    /// Records that a request failed. It is retried at the next tick.
     pub(super) const fn fails(&mut self, line: Line) {
         self.lines[line as usize].has_failed = true;
     }
@@ -61,12 +63,13 @@ impl Peer {
         self.lines[line as usize].is_busy
     }
 
-    /// For how long it has owed an answer.
+    /// Returns the age of the oldest unanswered request on the channel, or 0 if there is none.
     pub(super) fn owes(&self, now: u64, line: Line) -> u64 {
         self.lines[line as usize].since.map_or(0, |since| now.saturating_sub(since))
     }
 
-    /// So much time has passed: see whether it holds others up. One that is slow does as much as one that is gone.
+    /// Updates the replica's accumulated delay after `passed` microseconds, and allows failed requests to be
+    /// retried. A slow replica delays clients just as a dead one does, so both are treated the same.
     pub(super) fn tick(&mut self, now: u64, passed: u64, detection: FailureTimeout) {
         let (late, passed) = (detection.scale(LATE), detection.unscale(passed));
         let is_late = [Line::Changes, Line::Syncs].into_iter().any(|line| self.owes(now, line) > late);
@@ -78,12 +81,12 @@ impl Peer {
         }
     }
 
-    /// Whether it is so slow that nobody is to wait for it.
+    /// Returns true if the replica is so slow that it should leave the in-sync set.
     pub(super) const fn is_slow(&self) -> bool {
         self.held >= HELD_MAX
     }
 
-    /// Whether it keeps up with the own copy, and so can come in sync soon.
+    /// Returns true if the replica is keeping up with the leader closely enough to join the in-sync set soon.
     pub(super) fn is_near(&self, own: &Copy) -> bool {
         let end = own.has().last.number;
         self.held == 0
@@ -92,14 +95,15 @@ impl Peer {
             })
     }
 
-    /// How far it has the same changes as the own copy, and how far those are on its disk.
+    /// Returns the change numbers that the replica has reached, as `[in memory, on disk]`. Both are 0 if it
+    /// has diverged or not responded.
     pub(super) fn reached(&self, own: &Copy) -> [u64; 2] {
         let has = self.has.filter(|has| own.history().has(has.last));
         has.map_or([0, 0], |has| [has.last.number, has.synced.min(has.last.number)])
     }
 
-    /// What brings it further, if there is something, or asks where it is. One that is waited for is not made anew: it has to be
-    /// out of sync before.
+    /// Returns the next append, resync or status probe for the replica, if one is due. A replica that
+    /// responses wait for is never resynced: it must leave the in-sync set first.
     pub(super) fn next(&self, now: u64, own: &Copy, settled: u64, is_awaited: bool) -> Option<Request> {
         if self.is_busy(Line::Changes) {
             return None;
@@ -114,7 +118,8 @@ impl Peer {
         (is_news || is_silent && matches!(next, Request::Add { .. })).then_some(next)
     }
 
-    /// Whether it is to sync: somebody waits for that, or it is time.
+    /// Returns true, and records the time, if the replica should sync now: a client is waiting, the replica
+    /// is joining, or the periodic sync is due.
     pub(super) fn is_to_sync(&mut self, now: u64, is_asked: bool) -> bool {
         let is_due = is_asked || self.comes || now >= self.synced + SYNC;
         let syncs =

@@ -1,5 +1,7 @@
-//! Usage and limits of users, groups and types of jobs during a round. Cores are shared in time: they count while a task runs. All
-//! else counts until the task ends, and no limit ends a task.
+//! Enforces the quotas of users, groups and job types during a scheduling round.
+//!
+//! Cores count only while a task runs, so a frozen task uses none. All other resources count until the task
+//! finishes. A quota never terminates a task.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -13,11 +15,11 @@ use crate::site::{Owner, Quotas, Sum};
 struct Account {
     most: Sum,
     holds: Sum,
-    /// Reserved for tasks that are served first and wait: later ones may not use it.
+    /// Quota reserved for waiting tasks that are earlier in the queue. Later tasks may not use it.
     kept: Sum,
 }
 
-/// Only owners that have a quota.
+/// The usage and limits of each user, group and job type that has a quota.
 #[derive(Debug, Default)]
 pub(super) struct Accounts<'a>(BTreeMap<Owner<'a>, Account>);
 
@@ -29,7 +31,7 @@ fn sum(Amount([cpus, mem, gpus]): Amount, tasks: i64) -> Sum {
     [cpus, mem, gpus, tasks]
 }
 
-/// What so many tasks need.
+/// Returns the total resources that `tasks` tasks of this request need.
 fn need_of(request: &Request, tasks: usize) -> Sum {
     let tasks = i64::try_from(tasks).unwrap_or(i64::MAX);
     sum(request.need.amount(), 1).map(|need| need.saturating_mul(tasks))
@@ -40,7 +42,7 @@ fn add(to: &mut Sum, more: Sum) {
 }
 
 impl Account {
-    /// Which resource would exceed its limit, if `taken` is in use: its index in the sums.
+    /// Returns the index of the first resource that would exceed its limit if `need` were added to `taken`.
     fn lack(&self, taken: Sum, need: Sum) -> Option<usize> {
         (0..need.len()).find(|&at| need[at] > 0 && taken[at].saturating_add(need[at]) > self.most[at])
     }
@@ -53,7 +55,7 @@ impl Account {
 }
 
 impl<'a> Accounts<'a> {
-    /// With all that tasks on nodes have.
+    /// Builds the accounts, and charges them for all tasks that are already on nodes.
     pub(super) fn new(quotas: &Quotas, items: &[Item<'a>], nodes: &'a [NodeView]) -> Self {
         let mut accounts = Self::default();
         if quotas.is_open() {
@@ -92,33 +94,36 @@ impl<'a> Accounts<'a> {
         }
     }
 
-    /// A task starts, or with -1 does not after all.
+    /// Charges the owners for starting `tasks` tasks. A negative count undoes the charge.
     pub(super) fn start(&mut self, request: &'a Request, tasks: i64) {
         self.hold(request, sum(request.need.amount(), 1).map(|need| need * tasks));
     }
 
-    /// Cores that a task on a node uses from now on, or with -1 no more.
+    /// Charges the owners for a task's cores (with 1), or refunds the cores (with -1).
     pub(super) fn turn(&mut self, request: &'a Request, turns: i64) {
         self.hold(request, [i64::from(request.need.cpus) * turns, 0, 0, 0]);
     }
 
-    /// Whether a task that has begun may use its cores now. It may when nobody else of its owner does, whatever he may have by now:
-    /// what has begun must come to its end.
+    /// Returns true if the quotas let an already started task use its cores. An owner that uses no cores may
+    /// always run one task, even above a lowered limit, so that started tasks can finish.
     pub(super) fn lets_go_on(&self, request: &Request) -> bool {
         let cpus = [i64::from(request.need.cpus), 0, 0, 0];
         let lets = |account: &Account| account.holds[0] <= 0 || account.lack(account.holds, cpus).is_none();
         owners(request).iter().filter_map(|owner| self.0.get(owner)).all(lets)
     }
 
-    /// Whether the limits could ever let so many tasks run together.
+    /// Returns true if the quotas would allow `tasks` tasks to run together when nothing else is running.
     pub(super) fn could_hold(&self, request: &Request, tasks: usize) -> bool {
         let need = need_of(request, tasks);
         let mut own = owners(request).into_iter().filter_map(|owner| self.0.get(&owner));
         own.all(|account| account.lack(Sum::default(), need).is_none())
     }
 
-    /// Whether so many tasks may start. If they have to wait for others to end, what they need is kept for them, or smaller ones
-    /// would pass them by for ever: by the first of their owners that has too little, and those before him. The others do not wait.
+    /// Returns true if the quotas allow `tasks` tasks to start now.
+    ///
+    /// If the tasks have to wait, their quota is reserved so that smaller tasks cannot starve them. The
+    /// accounts are checked in the order user, group, job type, and the reservation stops at the first one
+    /// that is short, so that it does not block the wider accounts.
     pub(super) fn let_start(&mut self, request: &'a Request, tasks: usize) -> bool {
         if self.0.is_empty() {
             return true;
@@ -133,12 +138,12 @@ impl<'a> Accounts<'a> {
         false
     }
 
-    /// They may start, and there is no room for them yet.
+    /// Reserves quota for tasks that are within their limits but are waiting for a free node.
     pub(super) fn keep(&mut self, request: &'a Request, tasks: usize) {
         self.keep_for(&owners(request), need_of(request, tasks));
     }
 
-    /// One that has begun waits for its turn.
+    /// Reserves quota for the cores of a frozen task that is waiting to resume.
     pub(super) fn keep_turn(&mut self, request: &'a Request) {
         self.keep_for(&owners(request), [request.need.cpus.into(), 0, 0, 0]);
     }
@@ -151,7 +156,7 @@ impl<'a> Accounts<'a> {
         }
     }
 
-    /// Which limit keeps a task from running, or so many that start together.
+    /// Describes the quota that keeps a task, or a gang of `tasks` tasks, from running.
     pub(super) fn why(&self, item: &Item<'_>, tasks: usize) -> Option<String> {
         let need = match item.state {
             State::Queued => need_of(item.request, tasks),

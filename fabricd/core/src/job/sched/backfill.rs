@@ -1,4 +1,5 @@
-//! Room that is kept for the first who finds none; a short task may use it that is gone in time (EASY backfill).
+//! EASY backfill: nodes are reserved for the first task that does not fit. A later task may use them only if
+//! it will finish before the reserving task could start.
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;
@@ -9,7 +10,7 @@ use super::view::{Act, Item, NodeView, Request, State};
 use super::walk::Walk;
 
 impl Walk<'_> {
-    /// There was no room for so many tasks of the job of this one.
+    /// Reserves nodes and quota for `tasks` tasks of item `at`'s job, which did not fit in this round.
     pub(super) fn keep(&mut self, at: usize, tasks: usize) {
         if !self.kept_until.contains(&None) {
             return;
@@ -22,7 +23,7 @@ impl Walk<'_> {
         let may: Vec<bool> = self.nodes.iter().enumerate().map(may).collect();
         let could = self.nodes.iter().zip(&may).filter(|(_, may)| **may);
         let could = could.map(|(view, _)| need.times_in(&view.capacity.amount()));
-        // What can never start keeps nothing, and a gang not for ever.
+        // Reserve nothing for a job that can never fit, or for a gang whose reservation has timed out.
         if could.sum::<usize>() < tasks || tasks > 1 && !gang::holds(self.policy, item, self.now_ms).0 {
             return;
         }
@@ -36,7 +37,8 @@ impl Walk<'_> {
         }
     }
 
-    /// When there will be room for all of them at once, if the others run as long as they may.
+    /// Returns the time at which all `tasks` tasks will fit, assuming that running tasks use their full time
+    /// limits. Returns `None` if that time is unknown.
     fn promise(&self, request: &Request, tasks: usize, may: &[bool]) -> Option<u64> {
         let ends = |item: &Item<'_>, since_ms: u64| {
             Some(since_ms + item.request.limit_ms?.saturating_sub(item.ran_ms))

@@ -1,5 +1,8 @@
-//! A task begins where most of its data is. Where that node is busy and another one is free, it waits for as long as the other would
-//! take to copy what it lacks, if there will be room by then. Nothing is kept free meanwhile.
+//! Data locality: a task prefers the node that has cached most of its input.
+//!
+//! If that node is busy and another is free, the task waits at most as long as the free node would need to
+//! fetch the missing data, and only if the busy node is expected to have capacity by then. No resources are
+//! reserved during the wait.
 
 use alloc::collections::{BTreeMap, BinaryHeap};
 use alloc::rc::Rc;
@@ -15,23 +18,25 @@ use super::view::{Act, Held, Item, Request, State};
 use super::walk::Walk;
 use super::why::left_ms;
 
-/// What each node has of a job's data, in the order of nodes; empty for a job without data. Asked when it could begin: a long queue
-/// costs nothing.
+/// Returns how much of a job's input each node has cached, indexed by node, or an empty list if the job has
+/// no input. It is called only for jobs that could start, so a long queue costs nothing.
 pub type DataOf<'a> = dyn Fn(&Request) -> Vec<Held> + 'a;
 
-/// Bytes that a node copies from others in a millisecond where nothing is known of it: by a link of 1 Gbit/s.
+/// The assumed transfer rate between nodes until one is measured, in bytes per millisecond. It corresponds to
+/// a 1 Gbit/s link.
 const COPIED: u64 = 100_000;
-/// Less draws nobody: it is there sooner than a task has begun.
+/// Less cached data than this does not influence placement, because fetching it is faster than starting a
+/// task.
 const BYTES_MIN: u64 = 1_000_000;
-/// Tasks that wait so at once: each is looked at in every round.
+/// The maximum number of tasks that wait for data locality at once. Each is examined again in every round.
 const WAITING_MAX: usize = 256;
 
-/// Where a job's data is.
+/// How a job's cached input is distributed across the nodes.
 #[derive(Clone)]
 pub(super) struct Places {
-    /// By node; empty where none draws it.
+    /// The cached input on each node, or empty if no node has enough to influence placement.
     pub(super) held: Rc<[Held]>,
-    /// What the node has that has most.
+    /// The largest number of bytes cached on any one node.
     most: u64,
 }
 
@@ -42,19 +47,20 @@ impl Places {
         Self { held: if is_drawn { held.into() } else { Rc::default() }, most }
     }
 
-    /// Whether a node has some of it, and no other one more.
+    /// Returns true if `node` has cached a significant amount of the input, and no node has more.
     pub(super) fn are_at(&self, node: usize) -> bool {
         self.most >= BYTES_MIN && self.held[node].there == self.most
     }
 }
 
-/// What a round knows of data.
+/// The data locality state of one scheduling round.
 pub(super) struct Data<'a> {
     of: &'a DataOf<'a>,
     pub(super) memory: &'a Memory,
-    /// Of whom it was asked for.
+    /// The input locations of the jobs that were already looked up in this round.
     places: BTreeMap<JobId, Places>,
-    /// By node, when there will be room, behind those who wait for it already. Made when somebody asks.
+    /// For each node, a forecast of its free resources that includes the tasks already waiting for it. Built
+    /// on first use.
     forecasts: Vec<Forecast>,
     pub(super) waits: Vec<(JobId, Wait)>,
 }
@@ -64,19 +70,21 @@ impl<'a> Data<'a> {
         Self { of, memory, places: BTreeMap::new(), forecasts: Vec::new(), waits: Vec::new() }
     }
 
-    /// Find out where a job's data is.
+    /// Returns where a job's input is cached, looking it up at most once per round.
     pub(super) fn places(&mut self, request: &Request) -> Places {
         self.places.entry(request.job).or_insert_with(|| Places::new((self.of)(request))).clone()
     }
 
-    /// Since when a job waits for its data.
+    /// Returns the time at which the job started waiting for data locality, or `now_ms` if it has not waited
+    /// yet.
     pub(super) fn waits_since_ms(&self, job: JobId, now_ms: u64) -> u64 {
         self.memory.waits.get(&job).map_or(now_ms, |wait| wait.since_ms)
     }
 }
 
 impl Walk<'_> {
-    /// Whether a task that could begin now on a free node is better off if it waits for one with more of its data.
+    /// Returns true, and records the wait, if item `at` should skip node `free` and wait for a node that has
+    /// cached more of its input.
     pub(super) fn waits_for_data(&mut self, at: usize, free: usize) -> bool {
         let (request, now_ms) = (self.items[at].request, self.now_ms);
         let held = self.data.places(request).held;
@@ -101,7 +109,8 @@ impl Walk<'_> {
         found.is_some()
     }
 
-    /// Whether a busy node will probably have room for a task by then. Who comes later waits behind it.
+    /// Returns true if a busy node is expected to have capacity for item `at` by `until_ms`. If so, adds the
+    /// task to the node's forecast, so that later tasks queue behind it.
     fn has_room_by(&mut self, at: usize, node: usize, until_ms: u64) -> bool {
         if self.data.forecasts.is_empty() {
             self.data.forecasts = self.forecasts();
@@ -117,7 +126,7 @@ impl Walk<'_> {
         is_soon
     }
 
-    /// One for each node, by how long others of the same workloads ran.
+    /// Builds a forecast for each node from the expected remaining run times of its tasks.
     fn forecasts(&self) -> Vec<Forecast> {
         let new = |free: &_| Forecast { now_ms: self.now_ms, free: vec![*free], ends: BinaryHeap::new() };
         let mut forecasts: Vec<_> = self.room.free.iter().map(new).collect();
@@ -140,13 +149,14 @@ impl Walk<'_> {
 }
 
 impl Memory {
-    /// A node has copied so much from others in so long.
+    /// Updates the moving average of the transfer rate, after a node has fetched `bytes` in `took_ms`.
     pub fn learn_copied(&mut self, bytes: u64, took_ms: u64) {
         let new = (bytes / took_ms.max(1)).max(1);
         self.copied = Some(self.copied.map_or(new, |known| (known * 3 + new) / 4));
     }
 
-    /// Keep who waits since when, until none of his tasks is queued any more: also while there is no room anywhere.
+    /// Records this round's locality waits. A job's wait is remembered for as long as it has queued tasks,
+    /// even through rounds in which no node is free.
     pub(super) fn note_waits(&mut self, now_ms: u64, items: &[Item<'_>], waits: Vec<(JobId, Wait)>) {
         self.waits.extend(waits);
         if self.waits.is_empty() {
@@ -160,7 +170,7 @@ impl Memory {
         self.waits.retain(|_, wait| wait.seen_ms == now_ms);
     }
 
-    /// For which node a job lets others go by, and until when at most.
+    /// Returns the node that a job is waiting for because of data locality, and the deadline of the wait.
     pub(super) fn waits_for(&self, job: JobId, now_ms: u64) -> Option<(&str, u64)> {
         let wait = self.waits.get(&job).filter(|wait| wait.until_ms > now_ms)?;
         Some((&wait.node, wait.until_ms))

@@ -1,6 +1,9 @@
-//! Fair share. Owners stand in a tree, groups above users (Slurm's Fair Tree): the group that used least for its shares
-//! goes first, and in it the user who did. Used is a task's dominant resource (DRF, NSDI 2011), as an average over
-//! the recent past in which the weight of a time halves with each half-life, and what runs now.
+//! Fair-share scheduling.
+//!
+//! Users form a tree below their groups, as in Slurm's Fair Tree. The group with the lowest usage relative to
+//! its shares goes first, and within it the user with the lowest. A task's usage is its share of its dominant
+//! resource (DRF, NSDI 2011). A user's usage is that of the running tasks plus an exponentially decaying
+//! average of the past.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -10,23 +13,27 @@ use alloc::vec::Vec;
 use super::resources::Amount;
 use super::view::{Item, NodeView, Request, State};
 
-/// The whole of all nodes, in usage.
+/// The fixed-point usage value that represents the whole cluster.
 const WHOLE: i64 = 1 << 32;
-/// Usage is aged in steps of a sixteenth of the half-life: 2^(-1/16) in 1/65536.
+/// Usage decays in this many steps per half-life. Each step multiplies it by `STEP_LEAVES` / 65536, which is
+/// 2^(-1/16).
 const STEPS: u64 = 16;
 const STEP_LEAVES: u128 = 62_757;
 
-/// Who is to get how much.
+/// The settings of the fair-share policy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Fair {
-    /// 0 looks only at what runs now, which is DRF.
+    /// The half-life of past usage. With 0, only running tasks count, which is plain Dominant Resource
+    /// Fairness.
     pub half_life_ms: u64,
-    /// Shares of `UID`, of a group, and of `GROUP/UID` in its group; 1 where nothing is said.
+    /// The weights, keyed by `UID`, `GROUP`, or `GROUP/UID` for a user within a group. The default weight is
+    /// 1.
     pub shares: BTreeMap<String, u64>,
 }
 
 impl Fair {
-    /// The keys under which a user's shares stand: his own, and that of the top of the tree, his group's if he has one.
+    /// Returns a user's keys in `shares`, as `[user, top level]`. The top level is the user's group, or the
+    /// user if there is no group.
     fn keys(&self, uid: u32) -> [String; 2] {
         let uid = uid.to_string();
         let member = |key: &&String| key.split_once('/').is_some_and(|(_, member)| member == uid);
@@ -41,11 +48,12 @@ impl Fair {
     }
 }
 
-/// What each user has used: parts of the whole times milliseconds, aged.
+/// Each user's decayed past usage, measured as a fraction of the cluster multiplied by milliseconds.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Usage {
     users: BTreeMap<u32, u128>,
-    /// What each uses since the last round: what has ended by the next one is not among its items.
+    /// Each user's usage since the last round. It is stored because tasks that finish are missing from the
+    /// next round's input.
     running: BTreeMap<u32, u128>,
     aged_ms: u64,
 }
@@ -58,7 +66,7 @@ impl Usage {
         let step_ms = (terms.half_life_ms / STEPS).max(1);
         let steps = now_ms.saturating_sub(self.aged_ms) / step_ms;
         self.aged_ms += steps * step_ms;
-        // After 64 half-lives nothing is left.
+        // Cap the loop at 64 half-lives, after which any usage is negligible.
         for _ in 0..steps.min(64 * STEPS) {
             self.users.values_mut().for_each(|used| *used = (*used * STEP_LEAVES) >> 16);
         }
@@ -68,7 +76,7 @@ impl Usage {
         }
     }
 
-    /// Those run from now on.
+    /// Records the tasks that run from this round on, so that the next round can charge their users.
     pub(super) fn note<'a>(&mut self, running: impl Iterator<Item = &'a Item<'a>>, nodes: &[NodeView]) {
         let whole = whole(nodes);
         self.running.clear();
@@ -77,14 +85,15 @@ impl Usage {
         }
     }
 
-    /// As if that had been used at all times: a constant use of `x` sums up to x * half-life / ln 2.
+    /// Returns the constant usage that is equivalent to a user's decayed total. A constant usage `x`
+    /// accumulates to `x * half_life / ln 2`.
     fn average(&self, terms: &Fair, uid: u32) -> u128 {
         let used = self.users.get(&uid).copied().unwrap_or(0);
         (used * 693 / 1000).checked_div(terms.half_life_ms.into()).unwrap_or(0)
     }
 
-    /// Put those that wait, first come first, in the order of fairness. What goes first counts as used for what comes
-    /// behind it, so that owners take turns within one round.
+    /// Sorts `order` from submission order into fair-share order. Each task counts as usage for its owner's
+    /// later tasks, so owners alternate within one round.
     pub(super) fn sort(&self, terms: &Fair, items: &[Item<'_>], nodes: &[NodeView], order: &mut [usize]) {
         let whole = whole(nodes);
         let mut users: BTreeMap<u32, (u128, [String; 2])> = BTreeMap::new();
@@ -96,7 +105,8 @@ impl Usage {
             }
         }
         let mut turns = vec![0; items.len()];
-        // Groups come last, so that they count most; a user's tasks, and a group's users, keep their order in it.
+        // Sort by user and then by group. The sort is stable, so groups take precedence and the order within
+        // each group is preserved.
         for level in [0, 1] {
             let mut used: BTreeMap<&str, u128> = BTreeMap::new();
             for (own, keys) in users.values() {
@@ -117,7 +127,7 @@ fn whole(nodes: &[NodeView]) -> Amount {
     nodes.iter().fold(Amount::default(), |sum, node| sum + node.capacity.amount())
 }
 
-/// The largest of its parts of the whole.
+/// Returns the task's dominant share: its largest fraction of any of the cluster's resources.
 fn dominant(request: &Request, whole: Amount) -> u128 {
     let parts: Vec<_> = request.need.amount().parts(whole, WHOLE).into();
     parts.into_iter().max().and_then(|part| u128::try_from(part).ok()).unwrap_or(0)

@@ -1,4 +1,4 @@
-//! When there is room, if tasks end when they are expected to.
+//! Predicts when queued tasks can start, assuming that running tasks finish when expected.
 
 use alloc::collections::BinaryHeap;
 use alloc::vec::Vec;
@@ -6,18 +6,19 @@ use core::cmp::Reverse;
 
 use super::resources::Amount;
 
-/// Nodes as they will be.
+/// A simulation of the nodes' free resources over time.
 #[derive(Debug, Clone)]
 pub(super) struct Forecast {
     pub(super) now_ms: u64,
-    /// By node.
+    /// The free resources of each node at the simulated time `now_ms`.
     pub(super) free: Vec<Amount>,
-    /// Ends: when, where, and what is free then.
+    /// Expected task completions as `(time, node, resources released)`, earliest first.
     pub(super) ends: BinaryHeap<Reverse<(u64, usize, Amount)>>,
 }
 
 impl Forecast {
-    /// When the next task starts: never before those that were asked about earlier. None if that is not known.
+    /// Simulates starting one more task, and returns its start time, or `None` if that cannot be predicted. A
+    /// task never starts before tasks that were simulated earlier.
     pub(super) fn start(
         &mut self,
         need: Amount,

@@ -9,7 +9,7 @@ use super::accounts::Accounts;
 use super::policy::{Order, Policy};
 use super::view::{Item, NodeView, Request, State};
 
-/// The tasks of each gang that wait, and whether others of it are on nodes.
+/// For each gang: the item indexes of its queued tasks, and whether any of its tasks are already on nodes.
 pub(super) type Gangs = BTreeMap<JobId, (Vec<usize>, bool)>;
 
 pub(super) fn is_gang(policy: &Policy, item: &Item<'_>) -> bool {
@@ -30,7 +30,8 @@ pub(super) fn gangs(
             State::Running { .. } | State::Frozen { .. } => *begun = true,
         }
     }
-    // Where the policy makes it one, a job that the nodes cannot hold at once, or its owner may not, runs one by one.
+    // A job that is a gang only because of the policy is scheduled task by task if it exceeds the cluster's
+    // capacity or its owner's quota.
     let stays = |waiting: &[usize]| match waiting {
         [] | [_] => true,
         [first, ..] => {
@@ -42,13 +43,14 @@ pub(super) fn gangs(
     gangs
 }
 
-/// Whether empty nodes could hold so many tasks at once.
+/// Returns true if `nodes` could run `tasks` tasks at once when idle.
 pub(super) fn fits(request: &Request, tasks: usize, nodes: &[NodeView]) -> bool {
     let need = request.need.amount();
     nodes.iter().map(|node| need.times_in(&node.capacity.amount())).sum::<usize>() >= tasks
 }
 
-/// The least number of nodes that could hold a part each, if that is more than one. `of` says what each of so many parts asks for.
+/// Returns the smallest number of nodes across which a job can be split, or `None` if one node is enough or
+/// no split fits. `of(n)` gives the request of each part in an `n`-way split.
 pub fn least_nodes(of: impl Fn(u32) -> Option<Request>, nodes: &[NodeView]) -> Option<u32> {
     (1..)
         .zip(nodes)
@@ -64,8 +66,8 @@ pub fn least_nodes(of: impl Fn(u32) -> Option<Request>, nodes: &[NodeView]) -> O
         .filter(|&count| count > 1)
 }
 
-/// A gang that does not fit yet keeps room from others, but not for ever: after the time-out it lets them go first for
-/// as long, and so on in turns. Answers whether it holds room now, and until when that stays so.
+/// Returns whether a waiting gang may currently reserve nodes, and the time at which that changes. So that it
+/// cannot block the cluster forever, a gang alternates between reserving and yielding, for one timeout each.
 pub(super) fn holds(policy: &Policy, item: &Item<'_>, now_ms: u64) -> (bool, u64) {
     let timeout_ms = policy.gang_timeout_ms.max(1);
     let turns = now_ms.saturating_sub(item.request.submitted_ms) / timeout_ms;

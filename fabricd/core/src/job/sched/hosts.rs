@@ -1,4 +1,4 @@
-//! Nodes go by the names of their machines too, where such a name is one node's alone.
+//! Lets jobs select a node by its machine's host name, if that name is unambiguous.
 
 use alloc::format;
 use alloc::string::String;
@@ -6,11 +6,12 @@ use alloc::vec::Vec;
 
 use super::view::NodeView;
 
-/// What a node is labelled with: its own name, and that of its machine.
+/// The prefixes of the labels that hold a node's name and its machine's host name.
 const NODE: &str = "node=";
 const HOST: &str = "host=";
 
-/// Have `node=HOST` mean the node on that machine, unless there are several or another one is called so.
+/// Adds the label `node=HOST` to each node, unless several nodes share the host name or a node already has
+/// that label.
 pub fn name_by_host(nodes: &mut [NodeView]) {
     let hosts: Vec<Option<String>> = nodes.iter().map(|node| host(node).map(String::from)).collect();
     for (at, host) in hosts.iter().enumerate() {
@@ -27,7 +28,8 @@ fn host(node: &NodeView) -> Option<&str> {
     node.labels.iter().find_map(|label| label.strip_prefix(HOST))
 }
 
-/// Which nodes a label may mean that none has, as their machines have one name.
+/// Returns the nodes whose host name matches a `node=HOST` label. Used to explain that the label is
+/// ambiguous.
 pub(super) fn meant<'a>(label: &str, nodes: &'a [NodeView]) -> Vec<&'a str> {
     let Some(said) = label.strip_prefix(NODE) else { return Vec::new() };
     nodes.iter().filter(|node| host(node) == Some(said)).map(|node| node.name.as_str()).collect()

@@ -1,5 +1,5 @@
-//! What the scheduler remembers between rounds. All of it is soft: without it tasks begin at the top level, owners
-//! without usage, and estimates are missing, until it is learned again.
+//! The state that the scheduler keeps between rounds. It is safe to lose: tasks return to the top queue
+//! level, fair-share usage restarts at zero, and run-time estimates are learned again.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -12,36 +12,38 @@ use super::mlfq::Seat;
 use super::policy::{Order, Policy};
 use super::view::{Act, Decision, Item, NodeView};
 
-/// A job lets free nodes go by for one that has its data.
+/// A job's wait for a node that has cached its input, during which it declines other free nodes.
 #[derive(Debug, Clone)]
 pub(super) struct Wait {
-    /// Since its first task did.
+    /// The time at which the first of the job's tasks started waiting.
     pub(super) since_ms: u64,
     pub(super) until_ms: u64,
     pub(super) node: String,
     pub(super) seen_ms: u64,
 }
 
-/// Run times kept: more of them than anybody has in use.
+/// The maximum number of workloads whose run times are remembered. It is well above the number normally in
+/// use.
 const LEARNED_MAX: usize = 4096;
 
-/// See the module.
+/// The scheduler's state between rounds: queue levels, fair-share usage, run-time estimates and locality
+/// waits.
 #[derive(Debug, Clone, Default)]
 pub struct Memory {
-    /// The last round.
+    /// The time of the last round.
     pub(super) last_ms: u64,
     pub(super) seats: BTreeMap<(JobId, u32), Seat>,
     pub(super) boosted_ms: u64,
     pub(super) usage: Usage,
     learned: BTreeMap<String, u64>,
-    /// Jobs that wait for a node that has their data.
+    /// The jobs that are waiting for a node that has cached their input.
     pub(super) waits: BTreeMap<JobId, Wait>,
-    /// Bytes that a node copied from others in a millisecond.
+    /// The measured transfer rate between nodes, in bytes per millisecond.
     pub(super) copied: Option<u64>,
 }
 
 impl Memory {
-    /// A task of that workload ended by itself, after so long.
+    /// Updates a workload's average run time with a task that exited on its own after `ran_ms`.
     pub fn learn(&mut self, workload: &str, ran_ms: u64) {
         if let Some(known) = self.learned.get_mut(workload) {
             *known = (*known * 3 + ran_ms) / 4;
@@ -53,18 +55,18 @@ impl Memory {
         self.learned.insert(workload.to_owned(), ran_ms);
     }
 
-    /// How long tasks of that workload ran.
+    /// Returns the average run time of a workload's tasks, if any has finished.
     #[must_use]
     pub fn learned_ms(&self, workload: &str) -> Option<u64> {
         self.learned.get(workload).copied()
     }
 
-    /// The clock went on by so much while nothing ran.
+    /// Discounts a clock jump of `ms` during which nothing ran.
     pub const fn skip(&mut self, ms: u64) {
         self.last_ms += ms;
     }
 
-    /// Book the time since the last round.
+    /// Charges the time since the last round to fair-share usage or to time slices, depending on the policy.
     pub(super) fn account(&mut self, policy: &Policy, now_ms: u64, items: &[Item<'_>]) {
         match &policy.order {
             Order::Fair(terms) => self.usage.account(terms, self.last_ms, now_ms),
@@ -73,12 +75,13 @@ impl Memory {
         }
     }
 
-    /// How often a task was ended for others.
+    /// Returns how often a task has been preempted and requeued.
     pub(super) fn requeued(&self, item: &Item<'_>) -> u32 {
         self.seats.get(&item.id()).map_or(0, |seat| seat.requeued)
     }
 
-    /// Keep what concerns those that are still there. `runs` says who does from now on.
+    /// Records the outcome of a round, and forgets tasks that no longer exist. `runs[i]` is true if item `i`
+    /// runs after this round.
     pub(super) fn note(
         &mut self,
         now_ms: u64,

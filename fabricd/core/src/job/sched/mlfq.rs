@@ -1,19 +1,21 @@
-//! Multi-level feedback queues (Corbató 1962; OSTEP, chapter 8). What uses up its quantum goes down a level, behind
-//! the others there; the top level goes first; from time to time all rise. With one level this is round-robin.
+//! Multi-level feedback queues (Corbató 1962; OSTEP, chapter 8).
+//!
+//! Higher levels run first. A task that uses up its time slice (quantum) moves to the back of the next lower
+//! level, and a periodic boost returns all tasks to the top. With one level this is round-robin.
 
 use super::memory::Memory;
 use super::view::{Item, State};
 
-/// How the levels work.
+/// The settings of the multi-level feedback queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mlfq {
-    /// How many levels there are.
+    /// The number of queue levels.
     pub levels: u32,
-    /// How long a task may run at the top level, in all; twice as long at each further one.
+    /// The total time that a task may run at the top level. It doubles at each lower level.
     pub quantum_ms: u64,
-    /// All tasks rise to the top this often; 0 for never.
+    /// The interval at which all tasks return to the top level, or 0 for never.
     pub boost_ms: u64,
-    /// A task that waited for so long rises by one level; 0 for never.
+    /// The waiting time after which a task moves up one level, or 0 for never.
     pub aging_ms: u64,
 }
 
@@ -23,17 +25,17 @@ impl Mlfq {
     }
 }
 
-/// What is known of one task.
+/// A task's scheduling history: its queue level and how often it was preempted.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Seat {
     level: u32,
-    /// How long it ran at this level, however often it gave way meanwhile.
+    /// The task's run time at this level, accumulated across preemptions.
     used_ms: u64,
-    /// Since when it stands in the level's queue.
+    /// The time at which the task joined this level's queue.
     joined_ms: u64,
-    /// Its quantum has just ended: it goes on only if nobody waits.
+    /// True if the task's quantum has just expired, so it must yield to waiting tasks.
     spent: bool,
-    /// How often it was ended for others.
+    /// How often the task has been preempted and requeued.
     pub(super) requeued: u32,
     pub(super) seen_ms: u64,
 }
@@ -65,14 +67,15 @@ impl Memory {
         }
     }
 
-    /// Lower goes first: those in the middle of their quantum, then the level's queue.
+    /// Returns a task's sort key; lower keys run first. Within a level, running tasks with quantum left
+    /// precede the queue.
     pub(super) fn turn(&self, item: &Item<'_>) -> (u64, u64) {
         let seat = self.seats.get(&item.id()).copied().unwrap_or_default();
         let runs = matches!(item.state, State::Running { .. }) && !seat.spent;
         (u64::from(seat.level), if runs { 0 } else { 1 + seat.joined_ms })
     }
 
-    /// When the quantum of one that runs from now on ends.
+    /// Returns the time at which a task's quantum expires if the task runs from `now_ms` on.
     pub(super) fn quantum_ends(&self, terms: &Mlfq, now_ms: u64, item: &Item<'_>) -> u64 {
         let seat = self.seats.get(&item.id()).copied().unwrap_or_default();
         now_ms.saturating_add(terms.quantum_at(seat.level).saturating_sub(seat.used_ms).max(1))

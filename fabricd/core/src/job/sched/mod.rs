@@ -1,5 +1,13 @@
-//! The scheduler: which task runs where, which is preempted, and why one still waits. Each event decides anew from the current
-//! tasks and nodes. It starts nothing and reads no clock.
+//! The job scheduler: decides which task runs on which node and which tasks are preempted, and explains why a
+//! task is waiting.
+//!
+//! Each *round* computes its decisions from the current tasks and nodes. The scheduler performs no I/O and
+//! reads no clock, and the state that it keeps between rounds (`Memory`) is safe to lose.
+//!
+//! `view` defines the input and output. `order` sorts the tasks according to the `policy`, and `walk` then
+//! assigns cores, memory and GPUs in that order. It uses `place` to choose nodes, `accounts` to enforce
+//! quotas, `data` for data locality, and `backfill` to keep large tasks from starving. `sim` runs the
+//! scheduler on a simulated cluster.
 
 mod accounts;
 mod backfill;
@@ -43,7 +51,8 @@ pub use why::{is_nowhere, left_ms, reasons, span, why};
 
 pub use crate::site::{Owner, PRESETS, Preset, Quotas, USER, with_numbers};
 
-/// Run one round: when a task was submitted or ended, when a node joined or left, and when the last round asked for it.
+/// Runs one scheduling round, ignoring data locality. A round is due when a task is submitted or finishes,
+/// when a node joins or leaves, and at the time that the previous round requested.
 pub fn round(
     policy: &Policy,
     memory: &mut Memory,
@@ -54,7 +63,7 @@ pub fn round(
     round_near(policy, memory, now_ms, items, nodes, &|_| Vec::new())
 }
 
-/// The same where jobs have data, which nodes have copies of.
+/// Like `round`, but prefers the nodes that have cached a job's input, as reported by `data`.
 pub fn round_near(
     policy: &Policy,
     memory: &mut Memory,

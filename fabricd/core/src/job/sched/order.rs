@@ -1,4 +1,5 @@
-//! In which order tasks are served. Those that run stand in it too if they may have to give way: to all before them.
+//! Sorts tasks into scheduling order. The order includes preemptible running tasks, which any task ahead of
+//! them may displace.
 
 use alloc::vec::Vec;
 
@@ -7,10 +8,10 @@ use super::memory::Memory;
 use super::policy::{Order, Policy};
 use super::view::{Item, NodeView, Preempt, State};
 
-/// A task that was ended so often for others keeps its place: it would never get done.
+/// A task that has been requeued this often is no longer preempted, so that it can eventually finish.
 const REQUEUES_MAX: u32 = 3;
 
-/// Items that wait or may have to give way, by their turn.
+/// Returns the indexes of all waiting and preemptible tasks, in the order in which they get resources.
 pub(super) fn order(
     policy: &Policy,
     memory: &Memory,
@@ -40,7 +41,7 @@ pub(super) fn order(
     order
 }
 
-/// Whether a running task may have to give way.
+/// Returns true if a running task may be preempted.
 fn yields(policy: &Policy, memory: &Memory, item: &Item<'_>) -> bool {
     let lets = match (&policy.order, item.request.preempt) {
         (Order::Fifo | Order::Gang | Order::Fair(_), _) | (_, Preempt::Never) => false,
@@ -49,14 +50,15 @@ fn yields(policy: &Policy, memory: &Memory, item: &Item<'_>) -> bool {
             terms.preemptive && memory.requeued(item) < REQUEUES_MAX
         }
         (Order::Mlfq(_), Preempt::Freeze) => true,
-        // It would begin anew at each quantum.
+        // The task would restart from the beginning after every quantum.
         (Order::Mlfq(_), Preempt::Requeue) => false,
     };
-    // A part of a gang is of no use.
+    // Never preempt a gang's task, because the rest of the gang is useless without it.
     lets && !item.request.gang
 }
 
-/// When the order changes by itself. `runs` says who runs from now on.
+/// Returns the next time at which a timer, such as an expiring quantum, could change the decisions. `runs[i]`
+/// is true if item `i` runs after this round.
 pub(super) fn again(
     policy: &Policy,
     memory: &Memory,

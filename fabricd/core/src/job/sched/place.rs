@@ -1,4 +1,4 @@
-//! What is free on which node, and which node suits a task best.
+//! Tracks the free resources of each node during a round, and chooses the best node for a task.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -11,37 +11,39 @@ use super::reserve::Hold;
 use super::resources::Amount;
 use super::view::{Held, Item, NodeView, Request, State};
 
-/// Which of the nodes with room is taken.
+/// The strategy for choosing among the nodes on which a task fits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placement {
-    /// The one that is used least: tasks disturb each other least.
+    /// Choose the least utilized node, to minimize interference between tasks.
     Spread,
-    /// The one that is used most: whole nodes stay free for large tasks.
+    /// Choose the most utilized node, to keep whole nodes free for large tasks.
     Pack,
-    /// The one on which least is left: as pack, where nodes are of different sizes.
+    /// Choose the node with the fewest free resources in absolute terms. This differs from `Pack` only if
+    /// nodes differ in size.
     BestFit,
 }
 
-/// Scores are sums of parts in so many.
+/// The fixed-point scale of the resource fractions that are summed into a node's score.
 const SCALE: i64 = 1 << 20;
 
-/// The nodes as they are filled in a round.
+/// The free resources and affinity counts of all nodes, updated as a round places tasks.
 #[derive(Debug)]
 pub(super) struct Room<'a> {
     placement: Placement,
     now_ms: u64,
     nodes: &'a [NodeView],
     pub(super) free: Vec<Amount>,
-    /// Nodes with free cores, the best first.
+    /// The nodes that have free cores, as `(score, node)` with the best first.
     ranked: BTreeSet<(i128, usize)>,
     largest: Amount,
     holds: Vec<Hold<'a>>,
-    /// How many tasks of a job are on a node, where somebody has a wish about it.
+    /// The number of tasks for each job name and node. Maintained only if some job has affinity or
+    /// anti-affinity rules.
     beside: BTreeMap<(&'a str, usize), i32>,
-    /// How many tasks on a node want no task of that job there.
+    /// For each job name and node, the number of tasks on the node that refuse to share it with that job.
     shuns: BTreeMap<(&'a str, usize), i32>,
     watched: bool,
-    /// Jobs that have a task on a node, of those whose tasks are to be spread or scattered.
+    /// The number of tasks for each job and node, for jobs that set `spread` or `scatter`.
     spread: BTreeMap<(JobId, usize), i32>,
 }
 
@@ -92,7 +94,7 @@ impl<'a> Room<'a> {
         if self.placement == Placement::Spread { -free } else { free }
     }
 
-    /// Take from a node, or give back what is below zero.
+    /// Allocates `amount` on `node`. A negative amount releases resources.
     pub(super) fn take(&mut self, request: &Request, node: usize, amount: Amount) {
         self.ranked.remove(&(self.score(node), node));
         self.free[node] -= amount;
@@ -104,7 +106,7 @@ impl<'a> Room<'a> {
         }
     }
 
-    /// Count tasks that came to a node, or left it.
+    /// Updates the affinity counts when `tasks` tasks arrive on `node`, or leave it if negative.
     pub(super) fn settle(&mut self, request: &'a Request, node: usize, tasks: i32) {
         if request.wishes.spread || request.wishes.scatter {
             *self.spread.entry((request.job, node)).or_default() += tasks;
@@ -117,7 +119,8 @@ impl<'a> Room<'a> {
         }
     }
 
-    /// The best node that has room and where the task may go. `data` says what each has of its data.
+    /// Returns the best eligible node on which the task fits. `data` gives the task's cached input on each
+    /// node.
     pub(super) fn best(
         &self,
         request: &Request,
@@ -136,7 +139,7 @@ impl<'a> Room<'a> {
                 .min_by_key(|&node| (own(node), Reverse(self.draws(request, data, node)), self.score(node)));
         }
         if need.0[0] == 0 {
-            // Nodes without a free core are not ranked.
+            // A task that needs no cores can also use the nodes that `ranked` omits for having none free.
             return (0..self.nodes.len())
                 .filter(suits)
                 .min_by_key(|&node| (Reverse(self.draws(request, data, node)), self.score(node)));
@@ -148,19 +151,21 @@ impl<'a> Room<'a> {
         nodes.min_by_key(|&node| Reverse(self.draws(request, data, node)))
     }
 
-    /// What draws a task to a node: its data, then tasks it wants to be beside.
+    /// Returns how strongly a task prefers `node`: first by cached input, then by the number of tasks that it
+    /// wants to run with.
     fn draws(&self, request: &Request, data: &[Held], node: usize) -> (u64, i32) {
         let beside = request.wishes.together.iter().filter_map(|name| self.beside.get(&(name, node)));
         (data.get(node).map_or(0, |held| held.draws()), beside.sum())
     }
 
-    /// What must be free for a task: its need, and what is reserved for others.
+    /// Returns the resources that must be free on `node` for the task to start: its own, plus the cores
+    /// reserved for other users.
     pub(super) fn needs(&self, request: &Request, node: usize) -> Amount {
         let kept = self.holds.iter().map(|hold| hold.kept_from(request, node, self.now_ms)).sum();
         request.need.amount() + Amount([kept, 0, 0])
     }
 
-    /// Whether a task may start on a node on which so much is free.
+    /// Returns true if the task fits into `free`, and `node` satisfies its placement constraints.
     pub(super) fn admits(&self, request: &Request, node: usize, free: Amount) -> bool {
         let (wishes, labels) = (&request.wishes, &self.nodes[node].labels);
         let none =

@@ -1,4 +1,5 @@
-//! The policy as a text: TOML, with the keys that the chosen order has. It is printed as it is read.
+//! The scheduling policy and its TOML format. The valid keys depend on the chosen ordering. A printed policy
+//! can be parsed again.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -21,32 +22,33 @@ use crate::site::value::{Millis, Said, millis, number, refused, string, yes};
 /// How tasks are ordered and placed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Policy {
-    /// Who goes first, and who gives way.
+    /// The algorithm that orders and preempts tasks.
     pub order: Order,
-    /// Which node is taken.
+    /// The strategy for choosing a task's node.
     pub placement: Placement,
-    /// Short tasks may go ahead of the first one that finds no room, if they end before it could start.
+    /// True if short tasks may overtake the first task that does not fit, provided that they finish before it
+    /// could start.
     pub backfill: bool,
-    /// How long a gang may keep room that it cannot use yet.
+    /// How long a waiting gang may reserve nodes before it lets other tasks use them.
     pub gang_timeout_ms: u64,
-    /// Cores kept for somebody.
+    /// Cores reserved for particular users.
     pub reservations: Vec<Reservation>,
-    /// Who may have how much at once. They are a text of their own.
+    /// Limits on concurrent resource use. They come from a separate file, not from the policy's text.
     pub quotas: Arc<Quotas>,
 }
 
-/// Who goes first, and who gives way.
+/// The algorithm that orders and preempts tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Order {
     /// First come, first served.
     Fifo,
-    /// So too, and all tasks of any job start together.
+    /// First come, first served, with all tasks of each job starting together.
     Gang,
-    /// By priority.
+    /// Tasks with a higher priority run first.
     Priority(Priority),
-    /// By feedback: what ran long goes last. With one level, round-robin.
+    /// Multi-level feedback queues: tasks that have run long go last. With one level this is round-robin.
     Mlfq(Mlfq),
-    /// By fair share.
+    /// Users with the lowest usage relative to their shares go first.
     Fair(Fair),
 }
 
@@ -68,7 +70,7 @@ const KEYS: &str = "policy, placement, backfill, gang_timeout, reservation; for 
      quantum, boost, aging; for priority preemptive, aging; for fair half_life, shares";
 
 impl Order {
-    /// The order of that name, with its defaults.
+    /// Returns the ordering called `name`, with its default settings.
     fn named(name: &str) -> Said<Self> {
         Ok(match name {
             "fifo" => Self::Fifo,
@@ -94,16 +96,16 @@ impl Order {
 }
 
 impl Policy {
-    /// Read the text; an empty one is the default.
+    /// Parses a policy from TOML. Empty text gives the default policy.
     ///
     /// # Errors
-    /// `Invalid`, with the line and what is wrong with it.
+    /// `Invalid`, with the line number and the problem.
     pub fn parse(text: &str) -> Result<Self> {
         let refused = |at: usize, why: &str| refused(text, at, why);
         let table =
             DeTable::parse(text).map_err(|e| refused(e.span().map_or(0, |span| span.start), e.message()))?;
         let mut policy = Self::default();
-        // It decides which other keys there are.
+        // Parse `policy` first, because it determines which other keys are valid.
         if let Some(value) = table.get_ref().get("policy") {
             let order = string("policy", value.get_ref()).and_then(Order::named);
             policy.order = order.map_err(|why| refused(value.span().start, &why))?;
@@ -137,7 +139,7 @@ fn set(policy: &mut Policy, key: &str, value: &DeValue<'_>) -> Said<()> {
             let tables = tables.iter().map(|value| Reservation::read(value.get_ref()));
             policy.reservations = tables.collect::<Said<_>>()?;
         }
-        // Each quantum costs two signals to all processes of two tasks.
+        // Require at least 10 ms, because each switch signals all processes of two tasks.
         ("quantum", Order::Mlfq(terms)) => terms.quantum_ms = millis(key, value, 10)?,
         ("levels", Order::Mlfq(terms)) if terms.levels > 1 => terms.levels = number(key, value, 2..=16)?,
         ("boost", Order::Mlfq(terms)) if terms.levels > 1 => terms.boost_ms = millis(key, value, 0)?,
@@ -184,7 +186,7 @@ impl fmt::Display for Policy {
         }
         writeln!(f, "placement = \"{placement}\"\nbackfill = {}", self.backfill)?;
         writeln!(f, "gang_timeout = {}", Millis(self.gang_timeout_ms))?;
-        // Tables come last in TOML.
+        // TOML requires tables to come after all top-level keys.
         if let Order::Fair(Fair { shares, .. }) = &self.order
             && !shares.is_empty()
         {

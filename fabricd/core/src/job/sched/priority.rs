@@ -1,21 +1,22 @@
-//! Higher priorities first, and within one first come, first served.
+//! Priority scheduling: higher priorities run first, and equal priorities run in submission order.
 
 use super::view::Item;
 
-/// How priorities are meant.
+/// The settings of the priority policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Priority {
-    /// Tasks of lower priority give way.
+    /// True if tasks may preempt running tasks of lower priority.
     pub preemptive: bool,
-    /// A task that waited for so long rises by one; 0 for never, and then a low priority may wait for ever.
+    /// The waiting time that raises a task's priority by one. 0 disables aging, so low priorities can starve.
     pub aging_ms: u64,
 }
 
-/// The highest one.
+/// The highest priority.
 pub(super) const TOP: u64 = 10;
 
 impl Priority {
-    /// Lower goes first. It stays as it is while the task runs, so that two do not displace each other in turns.
+    /// Returns a task's sort key; lower keys run first. A running task keeps the priority that it gained by
+    /// waiting, so that two tasks do not keep preempting each other.
     pub(super) fn turn(&self, now_ms: u64, item: &Item<'_>) -> u64 {
         let risen = item.waited_ms(now_ms).checked_div(self.aging_ms).unwrap_or(0);
         TOP.saturating_sub(u64::from(item.request.priority).saturating_add(risen))

@@ -1,4 +1,4 @@
-//! Reservations: cores that are kept for some users during some time.
+//! Reservations, which set cores aside for particular users during a time window.
 
 use alloc::format;
 use alloc::string::String;
@@ -11,29 +11,29 @@ use toml::de::DeValue;
 use super::view::{NodeView, Request};
 use crate::site::value::{Moment, Said, moment, number, string};
 
-/// The errors of a reservation that later lines of the file can complete.
+/// The error messages for an incomplete reservation, which later lines of the file could still complete.
 pub(crate) const NEEDS_RESOURCES: &str = "set `node`, `cpus` or both";
 pub(crate) const NEEDS_END: &str = "`until` is required and must be later than `from`";
 
-/// Cores kept for somebody.
+/// Cores set aside for particular users during a time window.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reservation {
-    /// What it is for.
+    /// A label that describes the reservation's purpose.
     pub name: String,
-    /// On which node; on any, the first ones first, where none is named.
+    /// The node whose cores are reserved. If `None`, cores are taken from the nodes in order.
     pub node: Option<String>,
-    /// How many; all of the node where nothing is said.
+    /// The number of reserved cores, or `None` for all cores of the node.
     pub cpus: Option<u32>,
-    /// From when.
+    /// The start of the reservation, in Unix milliseconds.
     pub from_ms: u64,
-    /// Until when.
+    /// The end of the reservation, in Unix milliseconds.
     pub until_ms: u64,
-    /// For whom.
+    /// The users who may use the reserved cores.
     pub uids: Vec<u32>,
 }
 
 impl Reservation {
-    /// A table of the policy's text.
+    /// Parses a `[[reservation]]` table of the policy file.
     pub(super) fn read(value: &DeValue<'_>) -> Said<Self> {
         let table =
             value.as_table().ok_or("reservation: start each reservation with a [[reservation]] line")?;
@@ -83,11 +83,11 @@ impl fmt::Display for Reservation {
     }
 }
 
-/// A reservation laid out over the nodes.
+/// A reservation whose cores have been assigned to specific nodes for one round.
 #[derive(Debug)]
 pub(super) struct Hold<'a> {
     of: &'a Reservation,
-    /// By node: cores kept, and cores that its users have already.
+    /// For each node: the reserved cores, and the cores that the reservation's users already occupy.
     cpus: Vec<(i64, i64)>,
 }
 
@@ -107,14 +107,14 @@ impl<'a> Hold<'a> {
         self.of.uids.contains(&request.uid)
     }
 
-    /// A task came to a node, or left it (cores below zero).
+    /// Records that a task takes `cpus` cores on `node`, or releases them if negative.
     pub(super) fn settle(&mut self, request: &Request, node: usize, cpus: i64) {
         if self.is_for(request) {
             self.cpus[node].1 += cpus;
         }
     }
 
-    /// Cores of a node that a task may not have if it begins now.
+    /// Returns the number of cores on `node` that this reservation withholds from a task that starts now.
     pub(super) fn kept_from(&self, request: &Request, node: usize, now_ms: u64) -> i64 {
         let ends = request.limit_ms.map_or(u64::MAX, |limit| now_ms.saturating_add(limit));
         let meets = now_ms < self.of.until_ms && self.of.from_ms < ends;

@@ -1,15 +1,15 @@
-//! What tasks need and nodes have, and sums of it.
+//! Quantities of cores, memory and GPUs, and arithmetic on them.
 
 use core::ops::{Add, AddAssign, Sub, SubAssign};
 
-/// What one task needs, or a node has.
+/// The resources that a task needs or a node offers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Resources {
-    /// Cores; a task needs at least one.
+    /// The number of CPU cores.
     pub cpus: u32,
     /// Bytes of memory.
     pub mem_bytes: u64,
-    /// GPUs.
+    /// The number of GPUs.
     pub gpus: u32,
 }
 
@@ -20,7 +20,8 @@ impl Resources {
     }
 }
 
-/// Cores, bytes and GPUs in sums. Below zero where a node has less than it once had.
+/// A signed vector of `[cores, memory bytes, GPUs]`. A node's free amount is negative if its capacity has
+/// shrunk below its usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(super) struct Amount(pub(super) [i64; 3]);
 
@@ -29,18 +30,19 @@ impl Amount {
         Self([self.0[0], 0, 0])
     }
 
-    /// What it does not need cannot be missing.
+    /// Returns true if this amount fits into the available one. Resources that are not needed are ignored,
+    /// even if they are overcommitted.
     pub(super) fn fits(&self, room: &Self) -> bool {
         self.0.iter().zip(&room.0).all(|(need, room)| *need <= 0 || need <= room)
     }
 
-    /// How often it fits.
+    /// Returns how many times this amount fits into the available one.
     pub(super) fn times_in(&self, room: &Self) -> usize {
         let times = self.0.iter().zip(&room.0).filter(|(need, _)| **need > 0).map(|(need, room)| room / need);
         times.min().and_then(|times| usize::try_from(times).ok()).unwrap_or(0)
     }
 
-    /// Its parts of `whole`, each in 1/`scale`.
+    /// Returns each resource as a fraction of `whole`, multiplied by `scale`.
     pub(super) fn parts(self, whole: Self, scale: i64) -> [i128; 3] {
         let part = |at: usize| i128::from(self.0[at]) * i128::from(scale) / i128::from(whole.0[at].max(1));
         [part(0), part(1), part(2)]

@@ -1,5 +1,5 @@
-//! A cluster in virtual time, on which policies are compared and tested: tasks need what they ask for and end when
-//! their run time is over; all else is decided by the scheduler itself.
+//! A simulated cluster with a virtual clock, for testing and comparing policies. Tasks use exactly the
+//! resources that they request and finish after a fixed run time. The real scheduler makes all decisions.
 
 use alloc::vec::Vec;
 
@@ -9,74 +9,73 @@ use super::resources::Resources;
 use super::round;
 use super::view::{Act, Item, NodeView, Request, Round, State};
 
-/// Rounds without anything that runs or comes: what waits still would wait for ever.
+/// After this many rounds with no running or future tasks, the simulation concludes that the queued tasks
+/// will never start.
 const IDLE_MAX: u32 = 1000;
 
-/// One job of a workload.
+/// A job in the simulated workload.
 #[derive(Debug, Clone)]
 pub struct Load {
-    /// What it asks for.
+    /// The job's scheduling request.
     pub request: Request,
-    /// How many tasks it has.
+    /// The number of tasks in the job.
     pub tasks: u32,
-    /// How long each runs.
+    /// The run time of each task.
     pub run_ms: u64,
 }
 
-/// A task of the workload.
+/// The state of a simulated task.
 #[derive(Debug, Clone)]
 pub struct Task {
-    /// Which job of the workload.
+    /// The index of the task's job in the workload.
     pub load: usize,
-    /// Its number in the job.
+    /// The task's index in its job.
     pub index: u32,
-    /// Where it is.
+    /// Whether the task is queued, running or frozen.
     pub state: State,
-    /// How long it ran before.
+    /// The run time accumulated before the task was last started or thawed.
     pub ran_ms: u64,
-    /// When it first ran.
+    /// The time at which the task first started.
     pub began_ms: Option<u64>,
-    /// When it ended.
+    /// The time at which the task finished.
     pub ended_ms: Option<u64>,
 }
 
-/// A time in which a task ran.
+/// An interval during which a task ran without interruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
-    /// Which task.
+    /// The task's index in `Sim::tasks`.
     pub task: usize,
-    /// Where.
+    /// The index of the node that ran the task.
     pub node: usize,
-    /// From when.
     pub from_ms: u64,
-    /// Until when.
     pub until_ms: u64,
 }
 
-/// See the module.
+/// A simulated cluster that runs a workload in virtual time.
 #[derive(Debug, Clone)]
 pub struct Sim<'a> {
     loads: &'a [Load],
-    /// The nodes; one that is lost has no capacity.
+    /// The nodes. A failed node stays in the list with zero capacity.
     pub nodes: Vec<NodeView>,
-    /// In the order in which they come.
+    /// All tasks, in submission order.
     pub tasks: Vec<Task>,
-    /// Those that came and have not ended.
+    /// The indexes of the tasks that have been submitted and have not finished.
     pub active: Vec<usize>,
     arrived: usize,
-    /// The time.
+    /// The current virtual time.
     pub now_ms: u64,
     again_ms: Option<u64>,
-    /// What the scheduler remembers.
+    /// The scheduler's state between rounds.
     pub memory: Memory,
-    /// What ran when.
+    /// The log of which task ran where and when.
     pub spans: Vec<Span>,
-    /// How often a task gave way to another.
+    /// The number of preemptions so far.
     pub switches: usize,
 }
 
 impl<'a> Sim<'a> {
-    /// Before anything came.
+    /// Creates a simulation at time 0, before any job is submitted.
     #[must_use]
     pub fn new(loads: &'a [Load], nodes: Vec<NodeView>) -> Self {
         let task = |load, index| Task {
@@ -106,7 +105,7 @@ impl<'a> Sim<'a> {
         }
     }
 
-    /// Run to the end. False if something waits that will never run.
+    /// Runs the workload to completion. Returns false if some task can never start.
     pub fn run(&mut self, policy: &Policy) -> bool {
         let mut decide = |memory: &mut Memory, now_ms, items: &[Item<'_>], nodes: &[NodeView]| {
             round(policy, memory, now_ms, items, nodes)
@@ -123,7 +122,7 @@ impl<'a> Sim<'a> {
         &self.loads[self.tasks[task].load]
     }
 
-    /// When a running task will have ended.
+    /// Returns the time at which a task will finish, or `None` if it is not running.
     fn end_ms(&self, task: usize) -> Option<u64> {
         match self.tasks[task].state {
             State::Running { since_ms, .. } => {
@@ -133,7 +132,8 @@ impl<'a> Sim<'a> {
         }
     }
 
-    /// Go on to the next event, or to `until_ms`, and do what is decided then. False if nothing will happen before.
+    /// Advances to the next event, runs a round with `decide`, and applies the decisions. Returns false if no
+    /// event is due by `until_ms`.
     pub fn step(
         &mut self,
         until_ms: u64,
@@ -185,14 +185,14 @@ impl<'a> Sim<'a> {
                 self.stop(task, State::Queued);
                 self.tasks[task].ran_ms = 0;
                 self.switches += 1;
-                // Its end is an event.
+                // The exit of a requeued task triggers another round.
                 self.again_ms = Some(now_ms);
             }
             (act, state) => unreachable!("{act:?} of a task that is {state:?}"),
         }
     }
 
-    /// It does not run any more.
+    /// Moves a task to the non-running `state`, and records the interval for which it ran.
     fn stop(&mut self, task: usize, state: State) {
         if let State::Running { node, since_ms } = self.tasks[task].state {
             self.tasks[task].ran_ms += self.now_ms - since_ms;
@@ -201,7 +201,7 @@ impl<'a> Sim<'a> {
         self.tasks[task].state = state;
     }
 
-    /// A node is gone, with all that was on it.
+    /// Simulates the failure of a node. Its tasks lose their progress and are queued again.
     pub fn lose(&mut self, node: usize) {
         for task in self.active.clone() {
             match self.tasks[task].state {
@@ -216,13 +216,13 @@ impl<'a> Sim<'a> {
         self.again_ms = Some(self.now_ms);
     }
 
-    /// A node came (back).
+    /// Simulates a node joining or returning with `capacity`.
     pub fn join(&mut self, node: usize, capacity: Resources) {
         self.nodes[node].capacity = capacity;
         self.again_ms = Some(self.now_ms);
     }
 
-    /// How it went.
+    /// Returns the statistics of the simulation so far.
     #[must_use]
     pub fn report(&self) -> Report {
         let done = self.tasks.iter().filter_map(|task| {
@@ -257,23 +257,23 @@ impl<'a> Sim<'a> {
     }
 }
 
-/// Averages over all tasks.
+/// The statistics of a simulation. Averages are over the finished tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// Tasks that ended.
+    /// The number of finished tasks.
     pub ended: usize,
-    /// Time in which it did not run.
+    /// The mean time that a task spent not running, between submission and completion.
     pub wait_ms: u64,
-    /// So much at most for 95 of 100 tasks.
+    /// The 95th percentile of the tasks' waiting times.
     pub wait_p95_ms: u64,
-    /// Time until it first ran.
+    /// The mean time from a task's submission to its first start.
     pub response_ms: u64,
-    /// Time from its coming to its end.
+    /// The mean time from a task's submission to its completion.
     pub turnaround_ms: u64,
-    /// Time from the first coming to the last end.
+    /// The time from the first submission to the last completion.
     pub makespan_ms: u64,
-    /// How often a task gave way to another.
+    /// The number of preemptions.
     pub switches: usize,
-    /// The part of all cores' time that was used, in thousandths.
+    /// The utilization of all cores, in thousandths.
     pub busy_permille: u64,
 }

@@ -1,16 +1,18 @@
-//! Tasks of one kind that stand behind each other change places: where one could begin that has its data elsewhere, another one begins
-//! that has its own there. No core is idle for that, and nobody else waits longer.
+//! Swaps equivalent tasks that are adjacent in the queue, to improve data locality. If the next task's input
+//! is not cached on the free node, a later task whose input is cached there starts instead. No core stays
+//! idle, and unrelated tasks are not delayed.
 
 use super::memory::Wait;
 use super::view::{Request, State};
 use super::walk::Walk;
 
-/// Tasks behind one that are looked at.
+/// The number of following tasks that are considered for a swap.
 const LOOKED_AT_MAX: usize = 64;
-/// A task lets others go first for so many times as long as one runs; then it begins wherever there is room.
+/// A task can be overtaken for at most this multiple of its expected run time. After that it starts on any
+/// free node.
 const TURNS_MAX: u64 = 2;
 
-/// Whether jobs differ in nothing but their data, as far as anybody can tell.
+/// Returns true if two jobs look identical to the scheduler, apart from their input data.
 fn is_alike(one: &Request, other: &Request) -> bool {
     let names = |of: &Request| (of.name == one.name, of.workload == one.workload, of.of_type == one.of_type);
     let kind = |of: &Request| (of.uid, of.gid, of.need, of.priority, of.limit_ms, of.preempt);
@@ -18,7 +20,8 @@ fn is_alike(one: &Request, other: &Request) -> bool {
 }
 
 impl Walk<'_> {
-    /// Have another task begin on a free node, if its data is there and that of the one whose turn it is elsewhere. Whether there was one.
+    /// Starts a later task on node `free` instead of item `at`, if only the later task's input is cached
+    /// there. Returns true if it started one.
     pub(super) fn lets_go_first(&mut self, at: usize, free: usize) -> bool {
         let Some((other, wait)) = self.nearer(at, free) else { return false };
         self.data.waits.push((self.items[at].request.job, wait));
@@ -27,7 +30,8 @@ impl Walk<'_> {
         true
     }
 
-    /// Another task whose data is on a free node, while this one's is elsewhere.
+    /// Finds an equivalent later task whose input is cached on node `free`, if item `at`'s input is cached
+    /// elsewhere. Returns it with the wait to record for item `at`.
     fn nearer(&mut self, at: usize, free: usize) -> Option<(usize, Wait)> {
         let (request, items, now_ms) = (self.items[at].request, self.items, self.now_ms);
         let places = self.data.places(request);
@@ -35,7 +39,7 @@ impl Walk<'_> {
         let runs_ms = self.data.memory.learned_ms(&request.workload).filter(|_| !places.are_at(free))?;
         let since_ms = self.data.waits_since_ms(request.job, now_ms);
         let until_ms = since_ms + runs_ms * TURNS_MAX;
-        // Behind one of another kind nobody is asked: he would wait for them all.
+        // Stop at the first task of a different kind, which would be delayed if tasks behind it moved ahead.
         let others = self.later.iter().take(if now_ms < until_ms { LOOKED_AT_MAX } else { 0 });
         let others = others.take_while(|&&other| {
             items[other].state == State::Queued && is_alike(request, items[other].request)

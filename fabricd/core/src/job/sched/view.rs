@@ -1,4 +1,4 @@
-//! The scheduler's input, tasks and nodes, and its output, decisions.
+//! The scheduler's input (tasks and nodes) and output (decisions).
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -8,159 +8,159 @@ use kos_types::JobId;
 
 use super::resources::{Amount, Resources};
 
-/// What a job asks for each of its tasks.
+/// A job's scheduling requirements, which apply to each of its tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// The job.
     pub job: JobId,
-    /// The name by which others refer to it.
+    /// The job's name, which other jobs' affinity rules refer to.
     pub name: String,
-    /// The name under which its run time is learned.
+    /// The key under which the run times of similar jobs are averaged.
     pub workload: String,
-    /// Whose it is.
+    /// The user who submitted the job.
     pub uid: u32,
-    /// The first group of its user.
+    /// The submitter's primary group.
     pub gid: u32,
-    /// Of which type it is: its quota.
+    /// The job's type, which selects a quota.
     pub of_type: String,
-    /// What each task needs.
+    /// The resources that each task needs.
     pub need: Resources,
-    /// From 1 to 10; 10 goes first.
+    /// The priority, from 1 (lowest) to 10 (highest).
     pub priority: u8,
-    /// When it was accepted. All times are milliseconds since 1970.
+    /// The submission time. All of the scheduler's timestamps are Unix milliseconds.
     pub submitted_ms: u64,
-    /// How long each task may run.
+    /// The limit on each task's run time.
     pub limit_ms: Option<u64>,
-    /// Its tasks start together or not at all.
+    /// True if the job's tasks must start together or not at all.
     pub gang: bool,
-    /// How its tasks are preempted.
+    /// How the job's tasks may be preempted.
     pub preempt: Preempt,
-    /// Where it wants to run.
+    /// The constraints on which nodes run the job.
     pub wishes: Wishes,
 }
 
 /// How a task is preempted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Preempt {
-    /// It is stopped and later continued on the same node; it keeps its memory and GPUs.
+    /// The task is suspended, and later resumes on the same node. It keeps its memory and GPUs.
     Freeze,
-    /// It is ended, and later restarted on any node.
+    /// The task is terminated, and later restarts on any node.
     Requeue,
-    /// Not at all.
+    /// The task is never preempted.
     Never,
 }
 
-/// Where a job wants to run.
+/// A job's constraints and preferences for choosing nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Wishes {
     /// Labels that a node must have.
     pub labels: Vec<String>,
-    /// Labels that it must not have.
+    /// Labels that a node must not have.
     pub avoid: Vec<String>,
-    /// Names of jobs it would like to be beside.
+    /// Affinity: the names of jobs whose nodes are preferred.
     pub together: Vec<String>,
-    /// Names of jobs that must not be on its node; its own name spreads its tasks.
+    /// Anti-affinity: the names of jobs that must not share a node with this job. Listing the job's own name
+    /// puts its tasks on separate nodes.
     pub apart: Vec<String>,
-    /// Each of its tasks on another node.
+    /// True if each of the job's tasks must run on a different node.
     pub spread: bool,
-    /// Each of its tasks on a node that has the fewest of them.
+    /// True if each task should go to the node that runs the fewest of the job's tasks.
     pub scatter: bool,
 }
 
-/// One task that has not ended.
+/// An unfinished task, as input to a scheduling round.
 #[derive(Debug, Clone, Copy)]
 pub struct Item<'a> {
-    /// Its job's request.
+    /// The requirements of the task's job.
     pub request: &'a Request,
-    /// Its number in the job.
+    /// The task's index in its job.
     pub index: u32,
-    /// Where it is.
+    /// Whether the task is queued, running or frozen.
     pub state: State,
     /// How long this attempt ran before it was last started or thawed.
     pub ran_ms: u64,
 }
 
-/// Where a task is. A node is its index in the list of nodes; a task whose node is gone is queued.
+/// A task's scheduling state. Nodes are identified by their index in the round's node list. A task whose node
+/// has failed is queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
-    /// Nowhere.
+    /// The task is waiting for a node.
     Queued,
-    /// On a node, and running.
+    /// The task is running on a node.
     Running {
-        /// The node.
         node: usize,
-        /// Since it was last started or thawed.
+        /// The time at which the task was last started or thawed.
         since_ms: u64,
     },
-    /// On a node, and stopped.
+    /// The task is suspended on a node, where it keeps its memory and GPUs.
     Frozen {
-        /// The node.
         node: usize,
     },
 }
 
-/// A node that is up.
+/// An available node, as the scheduler sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeView {
-    /// Its name.
     pub name: String,
-    /// What it has, for all tasks together.
+    /// The total resources that the node offers to tasks.
     pub capacity: Resources,
-    /// Its labels.
+    /// The labels by which jobs select nodes, such as `arch=x86_64`.
     pub labels: Vec<String>,
-    /// It takes no new tasks.
+    /// True if the node accepts no new tasks.
     pub draining: bool,
-    /// What paused and ending tasks hold there, beside its capacity: it counts for their owners.
+    /// The resources of paused and terminating tasks. They are excluded from `capacity`, but still count
+    /// against their owners' quotas.
     pub held: Vec<(Arc<Request>, Resources)>,
 }
 
-/// Of a job's data, in bytes.
+/// How much of a job's input data one node has cached or could cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Held {
-    /// What a node has, or is about to have.
+    /// The bytes that the node has cached or is currently fetching.
     pub there: u64,
-    /// What it has room to keep of the rest, once a task has read that there.
+    /// The further bytes that would fit in the node's cache once a task reads them there.
     pub room: u64,
 }
 
 impl Held {
-    /// What draws a task there: bytes that need not be copied now, and to a lesser degree those that need not be copied again.
+    /// Returns the node's locality score. Cached bytes count fully. Cacheable bytes count half, because they
+    /// save only later transfers.
     pub(super) const fn draws(self) -> u64 {
         self.there.saturating_add(self.room / 2)
     }
 }
 
-/// One thing to do.
+/// An action that the scheduler has chosen for one task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Decision {
-    /// The index of the item.
+    /// The task's index in the round's input.
     pub item: usize,
-    /// The action.
     pub act: Act,
 }
 
-/// What is done to a task.
+/// An action that the scheduler can take on a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Act {
-    /// Start it on a node.
+    /// Start the task on a node.
     Start {
-        /// Which one.
+        /// The node's index in the round's node list.
         node: usize,
     },
-    /// Stop it, to go on later.
+    /// Suspend the task, so that it can resume later.
     Freeze,
-    /// Let it go on.
+    /// Resume a frozen task.
     Thaw,
-    /// End it, and queue it again. It counts as queued at once, so whatever starts in its place must wait for its end.
+    /// Terminate the task and queue it again. The scheduler treats its resources as free immediately, so the
+    /// caller must wait for it to exit before starting a replacement.
     Requeue,
 }
 
-/// The decisions of one round.
+/// The result of one scheduling round.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Round {
-    /// In this order: room is made before it is used.
+    /// The decisions, which must be applied in order so that resources are released before they are reused.
     pub decisions: Vec<Decision>,
-    /// When to run the next round if nothing happens before.
+    /// The time at which to run the next round, unless an event triggers one earlier.
     pub again_ms: Option<u64>,
 }
 
@@ -169,13 +169,13 @@ impl Item<'_> {
         (self.request.job, self.index)
     }
 
-    /// What it needs to start or to continue.
+    /// Returns the resources that the task needs to start or, if it is frozen, to resume.
     pub(super) fn missing(&self) -> Amount {
         let need = self.request.need.amount();
         if matches!(self.state, State::Frozen { .. }) { need.cpus() } else { need }
     }
 
-    /// How long it ran since `last_ms`.
+    /// Returns how long the task has run since `last_ms`, or 0 if it is not running.
     pub(super) fn ran_since(&self, last_ms: u64, now_ms: u64) -> u64 {
         match self.state {
             State::Running { since_ms, .. } => now_ms.saturating_sub(since_ms.max(last_ms)),
@@ -183,7 +183,7 @@ impl Item<'_> {
         }
     }
 
-    /// How long it has waited in all.
+    /// Returns the time since submission during which the task did not run.
     pub(super) fn waited_ms(&self, now_ms: u64) -> u64 {
         let ran = self.ran_ms + self.ran_since(0, now_ms);
         now_ms.saturating_sub(self.request.submitted_ms).saturating_sub(ran)

@@ -1,5 +1,7 @@
-//! One way through those that want to run, in their order: each gets what is free, or what those behind it must give
-//! back, or keeps room for itself and lets others by only where they are gone in time.
+//! The main pass of a scheduling round, which visits the tasks in scheduling order.
+//!
+//! Each task takes free resources, or preempts tasks that are later in the order. If neither is enough, it
+//! reserves nodes, which later tasks may use only for backfill.
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec;
@@ -16,12 +18,13 @@ use super::policy::Policy;
 use super::resources::Amount;
 use super::view::{Act, Decision, Item, NodeView, Preempt, Request, State, Wishes};
 
-/// What decides whether there is room: need, limit, the user if cores are reserved, the job if it has wishes or is
-/// a gang; not where its data is. Ten thousand tasks have few shapes.
+/// The properties that determine whether a task fits: its resources, its time limit, its user (if
+/// reservations exist) and its job (if it has constraints or is a gang). Data locality is irrelevant. Even a
+/// long queue has few distinct shapes, so failures are cached by shape.
 type Shape = (Amount, Option<u64>, Option<u32>, Option<JobId>);
 
-/// With so many that stand still on a node nobody else is frozen there for one that is yet to begin: each is a process, with all
-/// its memory.
+/// Once a node has this many frozen tasks, no more are frozen there to start new tasks, because each frozen
+/// task keeps its processes and memory.
 const FROZEN_MAX: usize = 512;
 
 pub(super) struct Walk<'a> {
@@ -33,19 +36,20 @@ pub(super) struct Walk<'a> {
     pub(super) accounts: Accounts<'a>,
     pub(super) data: Data<'a>,
     pub(super) gangs: Gangs,
-    /// By item, its place in the order.
+    /// Each running task's position in the scheduling order, indexed by item.
     places: Vec<usize>,
-    /// By node, those that run and stand further behind in the order: they give way, the last first.
+    /// For each node, the running tasks that are later in the order than the current task. They can be
+    /// preempted, last first.
     behind: Vec<VecDeque<usize>>,
-    /// By node, what they would give back.
+    /// For each node, the resources that preempting all tasks in `behind` would release.
     spare: Vec<Amount>,
-    /// By node, how many stand still there.
+    /// The number of frozen tasks on each node.
     frozen: Vec<usize>,
-    /// By node, whether somebody waits for it: only what ends by then may still start there.
+    /// For each node that is reserved for a waiting task, the time by which a backfilled task must finish.
     pub(super) kept_until: Vec<Option<u64>>,
-    /// For these there is no room any more.
+    /// The task shapes that are known not to fit on any node.
     missed: BTreeSet<Shape>,
-    /// Those that come later in the order, and who has begun before his turn.
+    /// The tasks that this pass has not visited yet.
     pub(super) later: &'a [usize],
     pub(super) begun: BTreeSet<usize>,
     pub(super) decisions: Vec<Decision>,
@@ -101,12 +105,12 @@ pub(super) fn walk<'a>(
             State::Queued => walk.queued(at),
         }
     }
-    // Cores are given back before they are used.
+    // Put freezes first, so that cores are released before they are reused.
     walk.decisions.sort_by_key(|decision| decision.act != Act::Freeze);
     (walk.decisions, walk.data.waits)
 }
 
-/// What is free when a task gave way.
+/// Returns the resources that preempting a task releases. A frozen task releases only its cores.
 fn freed(request: &Request) -> Amount {
     match request.preempt {
         Preempt::Freeze => request.need.amount().cpus(),
@@ -124,7 +128,8 @@ impl Walk<'_> {
         self.decisions.push(Decision { item, act });
     }
 
-    /// A part of it was lost: it begins anew, when there is room for all of it.
+    /// Returns true if a running gang has lost a task. The whole gang must then be requeued and restart
+    /// together.
     fn is_broken(&self, request: &Request) -> bool {
         let gang = self.gangs.get(&request.job).filter(|_| request.gang);
         gang.is_some_and(|(waiting, begun)| *begun && !waiting.is_empty())
@@ -136,7 +141,8 @@ impl Walk<'_> {
         self.decisions = rest.map(|item| Decision { item, act: Act::Requeue }).collect();
     }
 
-    /// It keeps its place, unless somebody before it took it, or the cores that its owner may have.
+    /// Visits a running task. Unless an earlier task has preempted it, it keeps running, or is frozen if its
+    /// owner's core quota is used up.
     fn pass(&mut self, at: usize, node: usize) {
         if self.behind[node].front() != Some(&at) {
             return;
@@ -170,7 +176,8 @@ impl Walk<'_> {
             self.decide(at, Act::Thaw);
             return;
         }
-        // Others that are frozen may still go on: it could be their memory that somebody waits for.
+        // The reservation blocks only new tasks. Other frozen tasks may still resume, because a waiting task
+        // may need them to finish and free their memory.
         self.accounts.keep_turn(request);
         if is_let {
             self.kept_until[node].get_or_insert(0);
@@ -182,7 +189,7 @@ impl Walk<'_> {
         if self.is_broken(request) {
             return;
         }
-        // All of a gang at the turn of its first.
+        // Schedule all of a gang's tasks when the pass reaches its first task.
         let tasks =
             self.gangs.get_mut(&request.job).map_or_else(|| vec![at], |gang| core::mem::take(&mut gang.0));
         let alone = tasks.len() == 1 && request.wishes == Wishes::default();
@@ -203,7 +210,8 @@ impl Walk<'_> {
         }
     }
 
-    /// Start a task, or if it is alone let it wait for its data. False when there is no room.
+    /// Starts a task. A task outside a gang may instead be left waiting for data locality. Returns false only
+    /// if the task fits nowhere.
     fn start(&mut self, at: usize, is_alone: bool) -> bool {
         let request = self.items[at].request;
         let mut free = self.free_node(request);
@@ -222,7 +230,7 @@ impl Walk<'_> {
         true
     }
 
-    /// There is room for it.
+    /// Allocates resources for item `at` on `node`, where it must fit, and records the decision to start it.
     pub(super) fn begin(&mut self, at: usize, node: usize) {
         let request = self.items[at].request;
         self.room.take(request, node, request.need.amount());
@@ -231,13 +239,14 @@ impl Walk<'_> {
         self.decide(at, Act::Start { node });
     }
 
-    /// Whether nobody waits for a node, or the task has ended by then.
+    /// Returns true if `node` is not reserved, or the task would finish before the reservation is needed.
     pub(super) fn may(&self, request: &Request, node: usize) -> bool {
         let ends_ms = request.limit_ms.map(|limit| self.now_ms.saturating_add(limit));
         self.kept_until[node].is_none_or(|until| ends_ms.is_some_and(|ends| ends <= until))
     }
 
-    /// The best node on which there is room for a task. Only if there is any it matters where its data is.
+    /// Returns the best node on which the task fits without preemption. Data locality is looked up only if
+    /// such a node exists.
     pub(super) fn free_node(&mut self, request: &Request) -> Option<usize> {
         let any = self.room.best(request, &[], |node| self.may(request, node))?;
         let held = self.data.places(request).held;
@@ -247,7 +256,8 @@ impl Walk<'_> {
         self.room.best(request, &held, |node| self.may(request, node))
     }
 
-    /// The node on which those stand last who would have to give way.
+    /// Among the nodes on which preemption would make the task fit, returns the node whose first victim is
+    /// latest in the order.
     fn weakest(&self, request: &Request) -> Option<usize> {
         let has_room = |&node: &usize| {
             let free = self.room.free[node] + self.spare[node];
@@ -261,12 +271,12 @@ impl Walk<'_> {
             .max_by_key(|&node| self.behind[node].back().map(|&at| self.places[at]))
     }
 
-    /// Whether the first to give way there would stand still.
+    /// Returns true if the first task to be preempted on `node` would be frozen rather than requeued.
     fn freezes(&self, node: usize) -> bool {
         self.behind[node].back().is_some_and(|&at| self.items[at].request.preempt == Preempt::Freeze)
     }
 
-    /// Make room on a node; there is enough to be had.
+    /// Preempts tasks on `node` until `need` fits. The caller has checked that enough can be released.
     fn displace(&mut self, node: usize, need: Amount) {
         while !need.fits(&self.room.free[node]) {
             let Some(at) = self.behind[node].pop_back() else { return };
@@ -279,12 +289,12 @@ impl Walk<'_> {
                 self.room.settle(request, node, -1);
                 self.decide(at, Act::Requeue);
             }
-            // More may have become free than was needed.
+            // The preemption may have released more than was needed, so shapes that did not fit may fit now.
             self.missed.clear();
         }
     }
 
-    /// Take back what was decided since `before`.
+    /// Rolls back the decisions from index `before` on, for a gang that fits only partly.
     fn undo(&mut self, before: usize) {
         for Decision { item: at, act } in self.decisions.split_off(before).into_iter().rev() {
             let request = self.items[at].request;

@@ -1,4 +1,4 @@
-//! Why a task does not run yet, in one line.
+//! Produces a one-line explanation of why each waiting task is not running.
 
 use alloc::collections::{BTreeMap, BinaryHeap};
 use alloc::format;
@@ -19,18 +19,18 @@ use super::resources::Amount;
 use super::view::{Item, NodeView, State};
 use super::{gang, order};
 
-/// What each line begins with that says of a task: no node can run it as things are.
+/// The prefixes of the explanations which mean that no current node can run the task.
 const NOWHERE: [&str; 3] = ["there is no node", "it needs a GPU, and no node", "no node "];
-/// Or what it ends with, of tasks that start together.
+/// The suffix of the explanation for a gang that is too large for the cluster.
 const TOO_SMALL: &str = ", and the nodes are too small for that";
 
-/// Whether a line of [`why`] says that no node can run the task as things are.
+/// Returns true if an explanation from [`why`] means that no current node can run the task.
 #[must_use]
 pub fn is_nowhere(line: &str) -> bool {
     NOWHERE.iter().any(|begins| line.starts_with(begins)) || line.ends_with(TOO_SMALL)
 }
 
-/// The same for one of the items.
+/// Returns the explanation that `reasons` gives for item `at`.
 #[must_use]
 pub fn why(
     policy: &Policy,
@@ -43,8 +43,9 @@ pub fn why(
     reasons(policy, memory, now_ms, items, nodes).swap_remove(at)
 }
 
-/// For each item, as `queued with 3 ahead of it; needs 4 cpus, 2 are free on n1; expected to start in about 40 s`.
-/// The estimates are there if it is known how long those ahead of it run, and itself. None for a task that runs.
+/// Returns an explanation for each item, or `None` for running tasks. An example is `queued with 3 ahead of
+/// it; needs 4 cpus, 2 are free on n1; expected to start in about 40 s`. Estimates appear only if the
+/// relevant run times are known.
 #[must_use]
 pub fn reasons(
     policy: &Policy,
@@ -69,7 +70,7 @@ pub fn reasons(
         };
         let best =
             (0..nodes.len()).filter(|&node| may(node)).max_by_key(|&node| (room.free[node], Reverse(node)));
-        // Whoever comes later waits for them, but not for those that no node can run.
+        // Add the task to the forecast so that it delays later tasks, unless no node can run it.
         let starts_ms = best.and_then(|_| forecast.start(item.missing(), left_ms(memory, now_ms, item), may));
         let together = if item.request.gang { tasks[&item.request.job] } else { 1 };
         reasons[at] = Some(if item.request.gang && !gang::fits(item.request, together, nodes) {
@@ -91,7 +92,8 @@ pub fn reasons(
     reasons
 }
 
-/// That of a task which some node could run.
+/// Formats the explanation for a task that some node could run: its queue position, missing resources and
+/// time estimates.
 fn turn(
     ahead: usize,
     item: &Item<'_>,
@@ -118,7 +120,7 @@ fn turn(
     line
 }
 
-/// No node could ever run it as things are.
+/// Explains why none of the current nodes could run the task, even when idle.
 fn nowhere(item: &Item<'_>, nodes: &[NodeView]) -> String {
     let need = item.request.need.amount();
     let Some(largest) = nodes.iter().max_by_key(|node| node.capacity) else {
@@ -151,7 +153,7 @@ fn nowhere(item: &Item<'_>, nodes: &[NodeView]) -> String {
     }
 }
 
-/// What there is too little of.
+/// Describes the first resource for which `need` exceeds `free`.
 fn lack(need: Amount, free: Amount) -> Option<String> {
     let at = (0..3).find(|&at| need.0[at] > free.0[at].max(0))?;
     let (need, free) = (need.0[at], free.0[at].max(0));
@@ -161,7 +163,7 @@ fn lack(need: Amount, free: Amount) -> Option<String> {
     })
 }
 
-/// When those that run will probably have ended.
+/// Returns the expected completion time, node and resources of each running task that has an estimate.
 fn ends(memory: &Memory, now_ms: u64, items: &[Item<'_>]) -> BinaryHeap<Reverse<(u64, usize, Amount)>> {
     let end = |item: &Item<'_>| match item.state {
         State::Running { node, .. } => {
@@ -172,14 +174,14 @@ fn ends(memory: &Memory, now_ms: u64, items: &[Item<'_>]) -> BinaryHeap<Reverse<
     items.iter().filter_map(end).collect()
 }
 
-/// How long it will still run: as others of its workload did, else as long as it may.
+/// Estimates a task's remaining run time from its workload's average, or else from its time limit.
 #[must_use]
 pub fn left_ms(memory: &Memory, now_ms: u64, item: &Item<'_>) -> Option<u64> {
     let whole = memory.learned_ms(&item.request.workload).or(item.request.limit_ms)?;
     Some(whole.saturating_sub(item.ran_ms + item.ran_since(0, now_ms)))
 }
 
-/// A time as people say it.
+/// Formats a duration for users, rounded up to seconds, minutes or hours.
 #[must_use]
 pub fn span(ms: u64) -> String {
     match ms.div_ceil(1000) {

@@ -1,4 +1,4 @@
-//! The tasks of an array job, and how they are written.
+//! Array jobs: the numbering of their tasks, and the syntax of the `array` key.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -9,41 +9,42 @@ use kos_types::limits;
 
 use crate::units::digits;
 
-/// The tasks of one job: `first`, `first + step`, … up to `last`.
+/// The task numbers of an array job: `count` numbers starting at `first`, `step` apart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Array {
     /// The number of the first task.
     pub first: u32,
-    /// Between one number and the next.
+    /// The difference between consecutive task numbers.
     pub step: u32,
-    /// How many there are.
+    /// The number of tasks in the array.
     pub count: u32,
     /// How many processes may run at once.
     pub at_once: u32,
-    /// How many of them one process runs, one after another: for everybody but their program those are one task.
+    /// The number of array elements that one process handles in sequence. The scheduler and the job's records
+    /// treat each batch as a single task.
     pub batch: u32,
-    /// Their numbers where no step leads from one to the next.
+    /// The explicit task numbers, if they were given as a list instead of a single range.
     pub listed: Option<Arc<[u32]>>,
 }
 
 impl Array {
-    /// What a job is that asks for no array.
+    /// The value for a job that is not an array: a single task.
     pub const ONE: Self = Self { first: 0, step: 1, count: 1, at_once: 1, batch: 1, listed: None };
 
-    /// How many batches there are.
+    /// Returns the number of batches, which is the number of tasks that the scheduler sees.
     #[must_use]
     pub const fn batches(&self) -> u32 {
         self.count.div_ceil(self.batch)
     }
 
-    /// The number of the first task of the batch at a position.
+    /// Returns the first task number in batch `index`.
     #[must_use]
     pub fn number(&self, index: u32) -> u32 {
         let counted = || self.first + index * self.batch * self.step;
         self.listed.as_ref().map_or_else(counted, |listed| listed[index as usize])
     }
 
-    /// The position of the batch that has the task of a number.
+    /// Returns the index of the batch that contains task `number`.
     #[must_use]
     pub fn index(&self, number: u32) -> Option<u32> {
         if let Some(listed) = &self.listed {
@@ -53,7 +54,7 @@ impl Array {
         Some(beyond / self.step).filter(|&at| at < self.count).map(|at| at / self.batch)
     }
 
-    /// The number of the last one of that batch.
+    /// Returns the last task number in batch `index`.
     #[must_use]
     pub fn last(&self, index: u32) -> u32 {
         let end = self.count.min((index + 1) * self.batch);
@@ -62,7 +63,7 @@ impl Array {
     }
 }
 
-/// `FIRST-LAST`, with `:STEP` and `%AT_ONCE` behind it; or a count, for tasks from 0 on.
+/// Parses `FIRST-LAST[:STEP][%AT_ONCE]`, or a plain count of tasks numbered from 0.
 pub(super) fn parse(value: &str) -> Result<Array, String> {
     let (range, at_once) = value.split_once('%').map_or((value, None), |(range, n)| (range, Some(n)));
     let (range, step) = range.split_once(':').map_or((range, "1"), |(range, step)| (range, step));
@@ -84,7 +85,8 @@ pub(super) fn parse(value: &str) -> Result<Array, String> {
     Ok(Array { first, step, count: beyond_first + 1, at_once, ..Array::ONE })
 }
 
-/// As Slurm has it: numbers and ranges with commas between them, and a single number is that of the one task.
+/// Parses Slurm's array syntax: comma-separated numbers and ranges. A single number is a task number, not a
+/// count.
 pub(super) fn parse_list(value: &str) -> Result<Array, String> {
     let (ranges, at_once) = value.split_once('%').map_or((value, None), |(ranges, n)| (ranges, Some(n)));
     let range = |one: &str| {
@@ -98,7 +100,7 @@ pub(super) fn parse_list(value: &str) -> Result<Array, String> {
     let (mut numbers, mut count, mut at_once) = (BTreeSet::new(), 0_u32, 1);
     for one in ranges.split(',') {
         let array = range(one)?;
-        // Those that are named twice are counted twice, so that a short text takes no long time.
+        // Count duplicates against the limit too, so that repeating a large range cannot make parsing slow.
         count += array.count;
         if count > limits::JOB_TASKS_MAX {
             return Err(format!("{value}: an array can have at most {} tasks", limits::JOB_TASKS_MAX));
@@ -107,7 +109,7 @@ pub(super) fn parse_list(value: &str) -> Result<Array, String> {
         at_once = array.at_once;
     }
     let listed: Arc<[u32]> = numbers.into_iter().collect();
-    // No more than was counted.
+    // The cast is safe because the length is at most `JOB_TASKS_MAX`.
     let count = listed.len() as u32;
     Ok(Array { first: listed[0], count, at_once, listed: Some(listed), ..Array::ONE })
 }

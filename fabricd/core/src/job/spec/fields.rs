@@ -1,4 +1,4 @@
-//! What a job may ask for.
+//! The fields of a job specification.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -13,133 +13,138 @@ use super::service::Service;
 use super::slurm::Slurm;
 use crate::job::sched::Preempt;
 
-/// A job as it was asked for.
+/// A parsed job specification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Spec {
-    /// The name it gives itself.
+    /// The job's name. It defaults to the name of the job file.
     pub name: Option<String>,
-    /// The program and its first arguments; none for a script, which is its own program, and without words that of its image.
+    /// The program and its first arguments. `None` runs the job file itself, such as a script. An empty list
+    /// runs the image's default command.
     pub command: Option<Vec<String>>,
-    /// The root of its files, in place of the machine's: a directory or an archive.
+    /// A directory or archive that replaces the machine's root filesystem for the job.
     pub image: Option<String>,
-    /// Its program is a module of WebAssembly.
+    /// True if the program is a WebAssembly module.
     pub is_wasm: bool,
-    /// Instructions that each task in wasm may run.
+    /// The maximum number of WebAssembly instructions that each task may execute.
     pub fuel: Option<u64>,
-    /// The kernel to run in place of a program.
+    /// The compute kernel to run instead of a program.
     pub kernel: Option<Kernel>,
-    /// Further arguments, or those of the kernel.
+    /// Further arguments for the command, or the arguments of the compute kernel.
     pub args: Vec<String>,
-    /// Variables of its environment.
+    /// Environment variables as `(name, value)` pairs.
     pub env: Vec<(String, String)>,
-    /// Seconds that a task may run.
+    /// The limit on each task's run time.
     pub time_secs: Option<u64>,
-    /// Cores of each task, which it is held to. Without, it is counted as one and may use what is idle.
+    /// The core limit of each task. If unset, a task is scheduled as one core and may also use idle cores.
     pub cpus: Option<u32>,
-    /// Bytes of memory of each task.
+    /// The memory limit of each task.
     pub mem_bytes: Option<u64>,
-    /// GPUs of each task.
+    /// The number of GPUs for each task.
     pub gpus: u32,
-    /// From 1 to 10, which goes first; without, its type says it.
+    /// The priority, from 1 (lowest) to 10 (highest). It defaults to the priority of the job's type.
     pub priority: Option<u8>,
-    /// Which quota it is under.
+    /// The job's type, which selects a quota.
     pub of_type: Option<String>,
-    /// Its tasks.
+    /// The number and numbering of the job's tasks.
     pub array: Array,
     /// Start all tasks together, or none.
     pub gang: bool,
-    /// Its tasks are parts of one program.
+    /// Set if the tasks are the ranks of one distributed program.
     pub ranks: Option<Ranks>,
-    /// It stays, and its tasks are copies of a program that answers at a port.
+    /// Set if the job is a service, whose tasks are long-running instances that listen on a port.
     pub service: Option<Service>,
-    /// Processes and threads of a task at once.
+    /// The maximum number of processes and threads in each task.
     pub pids: Option<u32>,
-    /// Files and directories that it may read; with `writes`, what it may open of the mount. Without both, what its
-    /// submitter may.
+    /// The files and directories that the job may read. If `reads` or `writes` is set, the job can open
+    /// nothing else on the mount. Otherwise it has its submitter's access.
     pub reads: Vec<String>,
-    /// Files and directories that it may read and write.
+    /// The files and directories that the job may read and write.
     pub writes: Vec<String>,
-    /// It reaches the network.
+    /// True if the job has network access.
     pub network: bool,
-    /// How far it is kept apart from the machine.
+    /// How strongly the job is isolated from the host.
     pub sandbox: Sandbox,
-    /// Jobs that end before it begins, by number or name.
+    /// The job's dependencies: the required outcome, and the ID or name of the other job.
     pub after: Vec<(After, String)>,
-    /// Times that a task that failed is started again.
+    /// The maximum number of retries of a failed task.
     pub retries: u32,
-    /// Seconds before the first of those times; it doubles each time.
+    /// The delay before the first retry. It doubles with each further retry.
     pub backoff_secs: u64,
-    /// Start a task again when its node or worker ended while it ran.
+    /// True if a task restarts after its node or worker fails.
     pub restart: bool,
-    /// The region that is its state: it stays, answers the messages in its inbox, and is started again whenever it fails or is lost.
+    /// Set if the job is an actor, to the path of its state file. An actor keeps running, handles the
+    /// messages in its inbox, and restarts whenever it fails or is lost.
     pub actor: Option<String>,
-    /// A further file for what a task prints, by Slurm's patterns; with `error`, without its errors.
+    /// An additional file for each task's output, named with Slurm's `%` patterns. It also receives stderr
+    /// unless `error` is set.
     pub output: Option<String>,
-    /// A further file for its errors.
+    /// An additional file for each task's stderr.
     pub error: Option<String>,
-    /// Where its end is posted.
+    /// The URL to which the job's outcome is posted when it finishes.
     pub callback: Option<String>,
-    /// Have a task save what it has.
+    /// When and how tasks are signalled to write a checkpoint.
     pub checkpoint: Option<Checkpoint>,
-    /// What may be done to it for others that go first.
+    /// How the job's tasks may be preempted.
     pub preempt: Preempt,
-    /// Labels of the nodes it may run on; with `!` in front, of those it may not.
+    /// The labels that a node must have to run the job. A leading `!` excludes nodes with that label.
     pub on: Vec<String>,
-    /// Names of jobs on whose nodes it is to run.
+    /// The names of jobs whose nodes this job prefers.
     pub with: Vec<String>,
-    /// Names of jobs on whose nodes it may not run.
+    /// The names of jobs that must not share a node with this job.
     pub apart: Vec<String>,
-    /// What only Slurm has; none for a script without its lines.
+    /// Slurm-specific options, or `None` if the job has no `#SBATCH` lines.
     pub slurm: Option<Slurm>,
-    /// What only a Job of Kubernetes has.
+    /// Kubernetes-specific options, or `None` if the job file is not a Kubernetes Job.
     pub kubernetes: Option<Kubernetes>,
 }
 
 impl Spec {
-    /// Whether its command begins with the path of a module.
+    /// Returns true if the command's first word is the path of a `.wasm` file.
     pub(super) fn names_wasm(&self) -> bool {
         let program = self.command.as_ref().and_then(|command| command.first());
         program.is_some_and(|program| program.contains('/') && program.ends_with(".wasm"))
     }
 
-    /// Whether it is started again whenever it fails or is lost.
+    /// Returns true for services and actors, which restart whenever they fail or are lost.
     #[must_use]
     pub const fn stays(&self) -> bool {
         self.actor.is_some() || self.service.is_some()
     }
 
-    /// How many numbers of jobs its tasks have: each its own in an array of Slurm's, where scripts name files by them.
+    /// Returns the number of extra job IDs that the job needs. Each task of a Slurm array gets its own ID,
+    /// because scripts use it in file names.
     #[must_use]
     pub fn numbers(&self) -> u32 {
         let is_array = self.array != Array::ONE && self.ranks.is_none();
         if self.slurm.is_some() && is_array { self.array.batches() } else { 0 }
     }
 
-    /// Cores that a task is given room for, where it says so.
+    /// Returns the cores to schedule for each task, if specified. A Kubernetes request takes precedence over
+    /// the limit.
     #[must_use]
     pub fn cores(&self) -> Option<u32> {
         self.kubernetes.as_ref().and_then(|asked| asked.cpus).or(self.cpus)
     }
 }
 
-/// When a task is told to save what it has, in `work/`, where the next attempt finds it.
+/// A schedule for signalling a task to save its state in `work/`, where the next attempt can find it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// The signal that its program gets.
+    /// The signal to send to the task's program.
     pub signal: i32,
-    /// Seconds that it runs between two of them.
+    /// The run time between two signals.
     pub every_secs: u64,
-    /// There is no second one.
+    /// True if the signal is sent only once.
     pub is_once: bool,
 }
 
-/// How another job must have ended.
+/// The outcome that a job requires of a job it depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum After {
-    /// In any way.
+    /// The other job has finished, with any outcome.
     End,
-    /// Done.
+    /// The other job has succeeded.
     Done,
-    /// In any other way.
+    /// The other job has failed, or was cancelled or lost.
     NotDone,
 }

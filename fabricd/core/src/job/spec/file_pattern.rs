@@ -1,30 +1,30 @@
-//! The names of files that Slurm has a job print to, with patterns such as `%x-%j.out`.
+//! Expands Slurm's patterns for output file names, such as `%x-%j.out`.
 
 use alloc::format;
 use alloc::string::{String, ToString};
 
-/// Digits that a number may be filled up to, as Slurm has it.
+/// The maximum width to which a number is zero-padded, as in Slurm.
 const WIDTH_MAX: usize = 10;
 const PATTERNS: &str = "%j %A %a %x %u %N %n %t %s %J %b, or %% for a percent sign";
 
-/// Which task a name is for.
+/// The values that are substituted into a task's output file name.
 #[derive(Debug, Clone, Copy)]
 pub struct Printer<'a> {
-    /// Its job's number.
+    /// The job's ID (`%A`).
     pub job: u64,
-    /// Its own number, where the tasks of its job have some; else the job's.
+    /// The task's own job ID in a Slurm array, and otherwise the job's ID (`%j`).
     pub id: u64,
-    /// Its number, in an array.
+    /// The task's number in an array job (`%a`).
     pub task: Option<u32>,
-    /// The job's name.
+    /// The job's name (`%x`).
     pub name: &'a str,
-    /// Its user.
+    /// The submitter's user name (`%u`).
     pub user: &'a str,
-    /// Where it runs.
+    /// The name of the node that runs the task (`%N`).
     pub node: &'a str,
 }
 
-/// Whether every pattern in it is known.
+/// Checks that `file` is a valid file name and uses only known patterns.
 pub(super) fn check(file: &str) -> Result<(), String> {
     if file.is_empty() || file.contains('\0') {
         return Err(format!("{file:?}: expected a file name"));
@@ -33,7 +33,7 @@ pub(super) fn check(file: &str) -> Result<(), String> {
     fill(file, &nobody).map(drop).ok_or_else(|| format!("{file}: unknown % pattern; use {PATTERNS}"))
 }
 
-/// The name of the file for one task; none when a pattern is not known.
+/// Expands the patterns in `file` for one task. Returns `None` if a pattern is unknown.
 #[must_use]
 pub fn fill(file: &str, of: &Printer<'_>) -> Option<String> {
     // A backslash anywhere turns patterns off.
@@ -46,13 +46,13 @@ pub fn fill(file: &str, of: &Printer<'_>) -> Option<String> {
         let pattern = part.trim_start_matches(|c: char| c.is_ascii_digit());
         let width: usize = part[..part.len() - pattern.len()].parse().unwrap_or(0);
         let Some(letter) = pattern.chars().next() else {
-            // Two percent signs: the second one begins a part that is plain text.
+            // `%%` is a literal percent sign, so the text after it is not a pattern.
             out.push('%');
             out.push_str(parts.next()?);
             continue;
         };
         let number = |number: u64| format!("{number:0width$}", width = width.min(WIDTH_MAX));
-        // Slurm has this number for none.
+        // Slurm prints this value for a job that is not an array.
         let task = of.task.unwrap_or(u32::MAX - 1);
         match letter {
             'j' => out.push_str(&number(of.id)),

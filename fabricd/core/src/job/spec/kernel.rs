@@ -11,29 +11,31 @@ use super::fields::Spec;
 use super::refused::Refused;
 use super::tree::{Item, Value};
 
-/// Those that only jobs of kernels have.
+/// The keys that are valid only in kernel jobs.
 pub const KEYS: [&str; 6] = ["kernel", "grid", "threads", "block", "device", "parts"];
 const BLOCK: [u32; 3] = [256, 1, 1];
-/// Threads of one block, as GPUs have it.
+/// The maximum number of threads in a block, which matches the limit of GPUs.
 const BLOCK_MAX: u64 = 1024;
 
-/// What a kernel is run as.
+/// The launch configuration of a compute kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kernel {
-    /// A directory of `/kos/kernels`, or one that is built in.
+    /// The name of a directory in `/kos/kernels`, or of a built-in kernel.
     pub name: String,
-    /// Blocks in each direction; built-in kernels need none.
+    /// The number of blocks in each dimension. Built-in kernels do not need a grid.
     pub grid: Option<[u32; 3]>,
-    /// Threads of a block in each direction.
+    /// The number of threads per block in each dimension.
     pub block: [u32; 3],
-    /// Where it may run.
+    /// The kind of device that the kernel may run on.
     pub device: Device,
-    /// Tasks that its blocks are divided among; none: as many as there is room for when it begins.
+    /// The number of tasks across which the blocks are split. `None` means as many as fit when the job
+    /// starts.
     pub parts: Option<u32>,
 }
 
 impl Kernel {
-    /// What a task that has so many GPUs runs on: where the kernel took less time before, if both are known, else a GPU.
+    /// Chooses the device for a task that has `gpus` GPUs. `Auto` picks a GPU if there is one, unless earlier
+    /// runs on both devices show that the CPU is faster.
     #[must_use]
     pub fn choose(&self, gpus: u32, learned_ms: impl Fn(&str) -> Option<u64>) -> Device {
         let learned_ms = |device| learned_ms(&self.workload(device));
@@ -47,7 +49,8 @@ impl Kernel {
         }
     }
 
-    /// Under which its run times on a device are learned: a kernel takes about as long for as many threads, to a power of two.
+    /// Returns the key under which this kernel's run times on `device` are averaged. It includes the thread
+    /// count rounded down to a power of two, because launches of similar size take similar time.
     #[must_use]
     pub fn workload(&self, device: Device) -> String {
         let extents = self.grid.iter().flatten().chain(&self.block).map(|&extent| u64::from(extent));
@@ -57,21 +60,19 @@ impl Kernel {
     }
 }
 
-/// What a kernel may run on.
+/// The kind of device that runs a compute kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Device {
-    /// Whatever is there.
+    /// Let `Kernel::choose` pick the CPU or a GPU.
     Auto,
-    /// Processors.
     Cpu,
-    /// A GPU.
     Gpu,
 }
 
 impl Device {
     const ALL: [Self; 3] = [Self::Auto, Self::Cpu, Self::Gpu];
 
-    /// As specifications have it.
+    /// Returns the device's name as written in job files.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -82,7 +83,7 @@ impl Device {
     }
 }
 
-/// The program of a job that runs a kernel, with its arguments. None for other jobs.
+/// Returns the command line with which `program` runs the job's kernel, or `None` if the job has no kernel.
 #[must_use]
 pub fn kernel_argv(program: &str, spec: &Spec) -> Option<Vec<String>> {
     let kernel = spec.kernel.as_ref()?;
@@ -92,7 +93,7 @@ pub fn kernel_argv(program: &str, spec: &Spec) -> Option<Vec<String>> {
     Some(words.into_iter().chain(spec.args.iter().cloned()).collect())
 }
 
-/// The kernel that a table names.
+/// Parses the kernel keys of a job file. Returns `None` if the file names no kernel.
 pub(super) fn take(table: &[(String, Item)]) -> Result<Option<Kernel>, Refused> {
     let find = |key: &str| table.iter().find(|(name, _)| name == key).map(|(_, item)| item);
     let Some(name) = find("kernel") else {
@@ -151,7 +152,7 @@ fn word(name: &Item) -> Result<String, Refused> {
     Ok(word.to_owned())
 }
 
-/// One to three numbers; what is left out is 1.
+/// Parses one to three dimensions. Omitted dimensions are 1.
 fn extents(item: &Item) -> Result<[u32; 3], Refused> {
     let one = core::slice::from_ref(item);
     let list = if matches!(item.value, Value::List(_)) { item.as_list()? } else { one };

@@ -1,4 +1,4 @@
-//! The schema: every key that a job may have, in whatever form it is written.
+//! The schema of job specifications: parses and validates each key, for all file formats.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -19,14 +19,14 @@ use super::tree::{Item, Value};
 use crate::job::sched::Preempt;
 use crate::units;
 
-/// All of them, for refusals and for those who ask for a job by options.
+/// The names of all keys, for error messages and for tools that build a job from command-line options.
 pub const KEYS: &str = "name, command, args, image, env, time, cpus, mem, fuel, gpus, priority, type, array, batch, gang, ranks, after, afterok, \
                                afternotok, retries, backoff, restart, checkpoint, preempt, on, with, apart, reads, writes, network, pids, sandbox, \
                                actor, port, health, copies, output, error, callback, kernel, grid, threads, block, device, parts";
 const CPUS_MAX: u32 = 4096;
 const PIDS_MAX: u32 = 1 << 22;
 const URL_BYTES_MAX: usize = 2048;
-/// Those that programs save at, by the numbers that Linux gives them on all our machines.
+/// The signals that can request a checkpoint. Their numbers are the same on all supported architectures.
 const SIGNALS: [(&str, i32); 5] = [("HUP", 1), ("INT", 2), ("USR1", 10), ("USR2", 12), ("TERM", 15)];
 const BACKOFF_SECS: u64 = 1;
 
@@ -93,7 +93,7 @@ pub(super) fn set_all(spec: &mut Spec, table: &[(String, Item)]) -> Result<(), R
     serves.map_or(Ok(()), |(_, item)| service::settle(spec, item.line))
 }
 
-/// Whether there is something to be run in batches, which that line asks for.
+/// Checks that a job which sets `batch` is an array with a single range. Errors refer to `line`.
 pub(super) fn check_batch(spec: &Spec, line: usize) -> Result<(), Refused> {
     if spec.array.listed.is_some() {
         return Err(refused(line, "`batch` needs an array with a single range: use array = \"FIRST-LAST\""));
@@ -104,7 +104,7 @@ pub(super) fn check_batch(spec: &Spec, line: usize) -> Result<(), Refused> {
     Err(refused(line, "`batch` applies only to array jobs: add array = COUNT"))
 }
 
-/// Put one key in force. A script may repeat `args`, `env` and the lists.
+/// Applies one key to `spec`. Repeating `args`, `env` or a list key appends to its value.
 pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused> {
     let said = |why: String| item.refused(format!("{key}={why}"));
     match key {
@@ -130,7 +130,7 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
                 Some(fuel.ok_or_else(|| item.refused("fuel: expected a positive number of instructions"))?);
         }
         "gpus" => spec.gpus = item.as_number(0..=CPUS_MAX)?,
-        // The range fits.
+        // The cast is safe because the value is at most 10.
         "priority" => spec.priority = Some(item.as_number(1..=10)? as u8),
         "type" => spec.of_type = Some(name(item)?),
         "array" => {
@@ -186,7 +186,7 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
     Ok(())
 }
 
-/// `SIGNAL:TIME`, or a table of `signal` and `every`.
+/// Parses `checkpoint`, which is either `SIGNAL:TIME` or a table with `signal` and `every`.
 fn checkpoint(item: &Item) -> Result<Checkpoint, Refused> {
     let wrong = "checkpoint: expected a signal and an interval, such as USR1:10m or { signal = \"USR1\", \
         every = \"10m\" }";
@@ -207,7 +207,7 @@ fn checkpoint(item: &Item) -> Result<Checkpoint, Refused> {
     Ok(Checkpoint { signal, every_secs, is_once: false })
 }
 
-/// By its name, or its number.
+/// Parses a checkpoint signal, given by name or number.
 pub(super) fn signal(item: &Item, name: &str) -> Result<i32, Refused> {
     let is_it =
         |&&(own, number): &&(&str, i32)| own == name.trim_start_matches("SIG") || name.parse() == Ok(number);
@@ -225,7 +225,8 @@ fn follow(spec: &mut Spec, how: After, item: &Item) -> Result<(), Refused> {
     Ok(())
 }
 
-/// A script names one a time, as a path may hold commas.
+/// Parses one absolute path or a list of them. A string is not split at commas, because paths may contain
+/// commas.
 fn paths(item: &Item) -> Result<Vec<String>, Refused> {
     let paths = match &item.value {
         Value::Text(_) => vec![item.as_text()?.to_owned()],
@@ -241,7 +242,7 @@ fn path_of(item: &Item, path: &str) -> Result<String, Refused> {
     Err(item.refused(format!("{path:?}: expected an absolute path, such as /kos/mem/data")))
 }
 
-/// A file that tasks print to, too.
+/// Parses the file name pattern of `output` or `error`.
 fn printed(item: &Item) -> Result<String, Refused> {
     let file = item.as_text()?;
     file_pattern::check(file).map_err(|why| item.refused(why))?;
@@ -279,7 +280,7 @@ fn command(item: &Item) -> Result<Vec<String>, Refused> {
     }
 }
 
-/// A table, or `NAME=VALUE`.
+/// Parses `env`, which is either a table or one `NAME=VALUE` string.
 fn environment(spec: &mut Spec, item: &Item) -> Result<(), Refused> {
     if let Value::Text(text) = &item.value {
         let (name, value) =

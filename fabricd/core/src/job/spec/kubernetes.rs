@@ -1,5 +1,5 @@
-//! A Job of Kubernetes (`batch/v1`). No image is fetched: where nobody has put it on the mount, the program runs with the node's own
-//! files.
+//! Parses a Kubernetes Job (`batch/v1`). Images are never pulled: if the image is not stored on the mount,
+//! the command runs on the node's own root filesystem.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -10,10 +10,10 @@ use super::refused::Refused;
 use super::tree::{Item, Value};
 use super::{keys, quantity, ranks};
 
-/// What Kubernetes takes where a Job says nothing.
+/// The default `backoffLimit` in Kubernetes.
 const BACKOFF_LIMIT: u32 = 6;
 const CPUS_MAX: u64 = 4096;
-/// How a cluster starts pods and ends them.
+/// Pod fields that are accepted but ignored, because they only affect how Kubernetes starts and stops pods.
 const CLUSTERS: [&str; 11] = [
     "dnsPolicy",
     "schedulerName",
@@ -28,22 +28,24 @@ const CLUSTERS: [&str; 11] = [
     "tolerations",
 ];
 
-/// What only a Job of Kubernetes has. Its `retries` are those of all tasks together, and one more failure ends it.
+/// The options specific to a Kubernetes Job. For such a job, `Spec::retries` limits the failures of all tasks
+/// together, and exceeding it fails the job.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Kubernetes {
-    /// Cores that a task is given room for, if not those it is held to.
+    /// The cores from `resources.requests`, which are used for scheduling instead of the limit.
     pub cpus: Option<u32>,
-    /// Bytes of memory that a task is given room for, if not those it is held to.
+    /// The memory from `resources.requests`, which is used for scheduling instead of the limit.
     pub mem_bytes: Option<u64>,
-    /// Seconds from the begin of the first task to the end of the whole job.
+    /// The time limit for the whole job, counted from the start of its first task.
     pub deadline_secs: Option<u64>,
-    /// The name of its image.
+    /// The name of the container image.
     pub image: Option<String>,
 }
 
 type Table = [(String, Item)];
 
-/// Give each entry to `set`, which answers false for what it does not know. What holds nothing says nothing.
+/// Calls `set` for each entry of `table`, skipping null and empty values. If `set` returns false, the field
+/// is reported as unsupported.
 fn each(
     table: &Table,
     place: &str,
@@ -78,7 +80,7 @@ pub(super) fn set(spec: &mut Spec, job: &Table) -> Result<(), Refused> {
                     item.refused("the only supported Kubernetes object is a Job with apiVersion batch/v1")
                 );
             }
-            // The rest of it is the cluster's, as is the status.
+            // Only the name is used. The other metadata and the status matter only to Kubernetes.
             "metadata" => {
                 let name = item.as_table()?.iter().find(|(key, _)| key == "name");
                 name.map_or(Ok(()), |(_, name)| keys::set(spec, "name", name))?;
@@ -94,7 +96,7 @@ pub(super) fn set(spec: &mut Spec, job: &Table) -> Result<(), Refused> {
 fn job_spec(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
     each(table, "spec.", |key, item| {
         match key {
-            // Below.
+            // These two fields are handled together, after this loop.
             "completions" | "parallelism" => (),
             "completionMode" if matches!(item.as_text()?, "Indexed" | "NonIndexed") => (),
             "backoffLimit" => keys::set(spec, "retries", item)?,
@@ -119,13 +121,13 @@ fn job_spec(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
     let find =
         |wanted| table.iter().find(|(key, item)| key == wanted && !is_empty(item)).map(|(_, item)| item);
     let at_once = find("parallelism").map(|item| item.as_number(1..=u32::MAX)).transpose()?;
-    // Where no number is to be completed, there are as many tasks as run at once.
+    // Without `completions`, the number of tasks equals `parallelism`.
     if let Some(count) = find("completions").or_else(|| find("parallelism")) {
         keys::set(spec, "array", count)?;
     }
     spec.array.at_once = at_once.unwrap_or(1);
     let is_indexed = find("completionMode").is_some_and(|mode| mode.as_text() == Ok("Indexed"));
-    // Without numbers their names would be nobody's.
+    // `subdomain` applies only to Indexed jobs, because a pod's host name contains its index.
     let template = find("template").and_then(|item| item.as_table().ok()).unwrap_or_default();
     let pod = template.iter().find(|(key, _)| key == "spec").and_then(|(_, item)| item.as_table().ok());
     let subdomain = pod.unwrap_or_default().iter().find(|(key, _)| key == "subdomain").filter(|_| is_indexed);
@@ -137,7 +139,7 @@ fn job_spec(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
 fn pod(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
     each(table, "spec.template.spec.", |key, item| {
         match key {
-            // Above.
+            // `job_spec` handles this field.
             "subdomain" => (),
             "restartPolicy" if matches!(item.as_text()?, "Never" | "OnFailure") => (),
             "activeDeadlineSeconds" => keys::set(spec, "time", item)?,
@@ -157,7 +159,7 @@ fn pod(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
     })
 }
 
-/// The label of our agents that says the same; none where every one has it.
+/// Translates a `nodeSelector` entry to a kosfs node label. Returns `None` if every node matches.
 fn node_label(label: &str, value: &Item) -> Result<Option<String>, Refused> {
     let word = value.as_word()?;
     Ok(Some(match label.strip_prefix("beta.").unwrap_or(label) {
@@ -192,7 +194,7 @@ fn container(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
     })
 }
 
-/// The name of an image, as `docker pull` takes it.
+/// Validates an image name in the form that `docker pull` accepts.
 fn reference(item: &Item) -> Result<String, Refused> {
     let name = item.as_text()?;
     let is_known = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
@@ -215,7 +217,7 @@ fn environment(spec: &mut Spec, item: &Item) -> Result<(), Refused> {
     }
 }
 
-/// Limits are what a task is held to; requests only place it.
+/// Parses a container's `resources`. Limits are enforced, whereas requests only affect scheduling.
 fn resources(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
     let mut asked = spec.kubernetes.take().unwrap_or_default();
     each(table, "resources.", |place, item| {
@@ -241,7 +243,7 @@ fn resources(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Whole processors: thousandths are rounded up.
+/// Parses a CPU quantity, rounding it up to whole cores.
 fn cpus(item: &Item) -> Result<u32, Refused> {
     let cpus = quantity::thousandths(item)?.div_ceil(1000);
     if cpus > CPUS_MAX {

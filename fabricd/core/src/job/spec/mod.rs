@@ -1,5 +1,10 @@
-//! What a dropped file asks for: a script with `#KOS` or `#SBATCH` lines, TOML, YAML, JSON, a Job of Kubernetes, or a program.
-//! One schema is behind all of them, in `keys.rs`. Pure, and every refusal names its line.
+//! Parses job files into a `Spec`.
+//!
+//! A job file is a script with `#KOS` or `#SBATCH` lines (`script`, `slurm`), a TOML, YAML or JSON document
+//! (`toml`, `yaml`), a Kubernetes Job (`kubernetes`), or a binary (`program`). The text formats produce the
+//! common values of `tree`, and share the schema in `keys`.
+//!
+//! Parsing depends only on the file's bytes. Errors in syntax or in a single key report their line number.
 
 mod array;
 mod fields;
@@ -40,10 +45,11 @@ fn invalid(refused: &Refused) -> Error {
     Error::new(Kind::Invalid, format!("line {}: {}", refused.line, refused.why))
 }
 
-/// A file as it can be run, however it was saved.
+/// Normalizes a job file to UTF-8 with Unix line endings and no byte order mark. Binaries are returned
+/// unchanged.
 ///
 /// # Errors
-/// `Invalid`, with the line and what is wrong with it.
+/// `Invalid`, with the line number and the problem.
 pub fn plain(text: &[u8]) -> Result<Cow<'_, [u8]>> {
     if program::is_program(text) {
         return Ok(Cow::Borrowed(text));
@@ -51,8 +57,10 @@ pub fn plain(text: &[u8]) -> Result<Cow<'_, [u8]>> {
     plain_text(text).map_err(|(line, why)| invalid(&refused(line, why)))
 }
 
+/// Detects the format of a job file, and parses and validates it.
+///
 /// # Errors
-/// `Invalid`, with the line and what is wrong with it.
+/// `Invalid`, with the problem and, where possible, its line number.
 pub fn parse(text: &[u8]) -> Result<Spec> {
     if text.len() > limits::JOB_SPEC_BYTES_MAX {
         let max = limits::JOB_SPEC_BYTES_MAX >> 20;
@@ -106,7 +114,7 @@ pub fn parse(text: &[u8]) -> Result<Spec> {
     Ok(spec)
 }
 
-/// A tree of values, in one of the forms that have them.
+/// Parses a TOML, YAML or JSON job file, including a Kubernetes Job, into `spec`.
 fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<(), Refused> {
     let text = core::str::from_utf8(text).map_err(|e| {
         let line = 1 + text[..e.valid_up_to()].iter().filter(|&&byte| byte == b'\n').count();
@@ -121,7 +129,7 @@ fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<(), Refused> {
     }
     let of_kubernetes = spec.kubernetes.as_ref().and_then(|asked| asked.image.as_ref());
     if spec.kernel.is_none() && spec.image.as_ref().or(of_kubernetes).is_some() {
-        // Its own program.
+        // An empty command selects the image's default command.
         spec.command.get_or_insert_default();
     }
     match (&spec.command, &spec.kernel) {
@@ -134,7 +142,8 @@ fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<(), Refused> {
     }
 }
 
-/// YAML begins with `key:` or `---`, JSON with a brace; TOML has neither.
+/// Distinguishes YAML and JSON from TOML by the first significant line: YAML starts with `key:` or `---`, and
+/// JSON with a brace.
 fn is_yaml(text: &str) -> bool {
     let begins = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
     begins.is_some_and(|line| {

@@ -1,4 +1,4 @@
-//! Programs that are dropped as they are, without any key: modules of WebAssembly, and executables of Linux.
+//! Job files that are binaries and so have no options: WebAssembly modules and Linux executables.
 
 use alloc::format;
 use alloc::vec;
@@ -7,20 +7,22 @@ use kos_types::{Error, Kind, Result};
 
 use super::Spec;
 
-/// How modules of WebAssembly begin.
+/// The magic number of a WebAssembly module.
 const MODULE: &[u8] = b"\0asm";
-/// How executables of Linux begin that are of 64 bits, the lower byte first. Jobs run no others.
+/// The first bytes of a 64-bit little-endian ELF file, the only kind of executable that jobs can run.
 const EXECUTABLE: &[u8] = b"\x7fELF\x02\x01";
-/// The machines that nodes are, as their label `arch` says it.
+/// The supported ELF machine types, each with the matching value of the node label `arch`.
 const MACHINES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
 
-/// Whether a file is one. It stays as it is, byte by byte.
+/// Returns true if the file is a WebAssembly or ELF binary, which must not be normalized as text.
 pub(super) fn is_program(file: &[u8]) -> bool {
     file.starts_with(MODULE) || file.starts_with(&EXECUTABLE[..4])
 }
 
+/// Returns the specification for running a binary. An executable is restricted to nodes of its architecture.
+///
 /// # Errors
-/// `Invalid` for an executable that no node could run, and for libraries and parts of programs.
+/// `Invalid` for an unsupported architecture, a library or an object file.
 pub(super) fn parse(file: &[u8]) -> Result<Spec> {
     if file.starts_with(MODULE) {
         return Ok(Spec { is_wasm: true, ..Spec::default() });
@@ -33,7 +35,8 @@ pub(super) fn parse(file: &[u8]) -> Result<Spec> {
             "the program was built for an unsupported platform: build it for x86_64 or aarch64 Linux",
         );
     };
-    // As it is loaded: at its own address or at any. Libraries are too, and begin nowhere.
+    // Accept the ELF types `ET_EXEC` (2) and `ET_DYN` (3). Libraries are also `ET_DYN`, but have no entry
+    // point.
     let begins = file.get(24..32).is_some_and(|entry| entry != [0; 8]);
     if !(matches!(word(16), Some(2 | 3)) && begins) {
         return refused("the file is a library or an object file: submit a linked executable instead");

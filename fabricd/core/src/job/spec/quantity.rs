@@ -1,14 +1,14 @@
-//! Quantities as Kubernetes has them: decimals, with a suffix.
+//! Parses Kubernetes resource quantities, such as `0.5`, `500m` or `512Mi`.
 
 use alloc::format;
 
 use super::refused::Refused;
 use super::tree::Item;
 
-/// Places behind the point.
+/// The maximum number of decimal places.
 const PLACES_MAX: usize = 9;
 
-/// Thousandths, rounded up.
+/// Parses a positive quantity, and returns it in thousandths of a unit, rounded up.
 pub(super) fn thousandths(item: &Item) -> Result<u64, Refused> {
     let word = item.as_word()?;
     let found = read(word).and_then(|found| u64::try_from(found).ok()).filter(|&found| found > 0);
@@ -27,7 +27,7 @@ fn read(word: &str) -> Option<u128> {
         "M" => 1_000_000_000,
         "G" => 1_000_000_000_000,
         "T" => 1_000_000_000_000_000,
-        // Kubernetes has no K.
+        // Kubernetes does not define the suffix `K`. It is accepted here as `Ki`.
         "K" | "Ki" => 1000 << 10,
         "Mi" => 1000 << 20,
         "Gi" => 1000 << 30,

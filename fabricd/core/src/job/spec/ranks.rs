@@ -1,4 +1,5 @@
-//! Parts of one program that reach each other by network: a task for each, and all begin and fail together.
+//! Distributed jobs. Each rank is a task; the ranks communicate over the network, and all start and fail
+//! together.
 
 use alloc::format;
 use alloc::string::String;
@@ -9,21 +10,23 @@ use super::array::Array;
 use super::fields::Spec;
 use super::slurm::Slurm;
 
-/// Parts of one job: each is told of all others.
+/// The maximum number of ranks in a job. It is limited because each rank receives a list of all the others.
 pub const RANKS_MAX: u32 = 1024;
 
-/// See the module.
+/// The options of a distributed job.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ranks {
-    /// How many there are.
+    /// The number of ranks.
     pub count: u32,
-    /// The first one runs a script of Slurm's, on a machine for each; the others begin its steps.
+    /// True for a multi-node Slurm job, which has one rank per machine. Rank 0 runs the script, and the other
+    /// ranks launch its steps.
     pub has_steps: bool,
-    /// In a Job of Kubernetes, the domain in which each has a name.
+    /// For a Kubernetes Job, the DNS subdomain in which each rank has a host name.
     pub subdomain: Option<String>,
 }
 
-/// What it means for the rest of a specification.
+/// Validates a job that has ranks or several Slurm nodes, and turns it into a gang with network access and
+/// one task per rank.
 pub(super) fn settle(spec: &mut Spec) -> Result<()> {
     let nodes = spec.slurm.as_ref().map_or(1, Slurm::nodes);
     if spec.ranks.is_none() && nodes > 1 {
@@ -49,7 +52,8 @@ pub(super) fn settle(spec: &mut Spec) -> Result<()> {
     Ok(())
 }
 
-/// A script of Slurm's that has more tasks than a machine has room for, as it is on several; none for any other job.
+/// Splits a Slurm job that is too large for one machine across `count` machines. Returns `None` if the job
+/// cannot be split that way.
 #[must_use]
 pub fn on_machines(spec: &Spec, count: u32) -> Option<Spec> {
     let slurm = spec.slurm.as_ref().filter(|_| spec.ranks.is_none() && spec.array == Array::ONE)?;
@@ -57,7 +61,8 @@ pub fn on_machines(spec: &Spec, count: u32) -> Option<Spec> {
     settle(&mut spec).ok().map(|()| spec)
 }
 
-/// The same of a Job of Kubernetes, where `completions` and `parallelism` have said how many.
+/// Turns the pods of a Kubernetes Job that has a `subdomain` into ranks. `completions` and `parallelism` must
+/// already be applied.
 pub(super) fn of_kubernetes(spec: &mut Spec, subdomain: &str) -> core::result::Result<(), String> {
     let Array { count, at_once, .. } = spec.array;
     if at_once < count || count > RANKS_MAX {

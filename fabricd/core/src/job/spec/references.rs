@@ -1,8 +1,9 @@
-//! `$(NAME)` in the arguments and variables of a Job of Kubernetes.
+//! Expands `$(NAME)` in the arguments and environment variables of a Kubernetes Job.
 
 use alloc::string::String;
 
-/// With the values of the variables in place of their names. An unknown name stays as it is, and `$$` is a dollar sign.
+/// Replaces each `$(NAME)` with the variable's value. Unknown names are left unchanged, and `$$` becomes a
+/// dollar sign.
 #[must_use]
 pub fn expand<'a>(text: &str, value: impl Fn(&str) -> Option<&'a str>) -> String {
     let (mut out, mut rest) = (String::new(), text);

@@ -1,4 +1,4 @@
-//! Options among the comments at a script's head: `#KOS --key=value`, and Slurm's `#SBATCH`.
+//! Parses the options in a script's leading comments: `#KOS --key=value` and Slurm's `#SBATCH`.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -41,7 +41,7 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), Refused> {
         } else {
             ours_all(spec, number, &words)?;
         }
-        // The array may be in a later line.
+        // Validate `batch` only at the end, because `array` may be set on a later line.
         batch = words.iter().any(|word| word.starts_with("--batch=")).then_some(number).or(batch);
         serves = serves.or_else(|| spec.service.as_ref().map(|_| number));
     }
@@ -60,7 +60,8 @@ fn ours_all(spec: &mut Spec, line: usize, words: &[String]) -> Result<(), Refuse
     })
 }
 
-/// Split at blanks outside of quotes, up to a comment. Only Slurm knows single ones.
+/// Splits a line into words at unquoted whitespace, stopping at a comment. Single quotes are recognized only
+/// in `#SBATCH` lines.
 fn words(line: &str, is_slurm: bool) -> Result<Vec<String>, String> {
     let (mut words, mut word, mut quote, mut begun) = (Vec::new(), String::new(), None, false);
     for c in line.chars() {
@@ -81,7 +82,7 @@ fn words(line: &str, is_slurm: bool) -> Result<Vec<String>, String> {
         }
     }
     match quote {
-        // An apostrophe.
+        // An unclosed single quote is an apostrophe, so split again without single quoting.
         Some('\'') => return self::words(line, false),
         Some(_) => return Err("a double quote is not closed".to_owned()),
         None => {}

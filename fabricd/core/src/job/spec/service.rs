@@ -1,4 +1,4 @@
-//! A program that stays and answers at a port: a task for each of its copies.
+//! The options of a service: a long-running program that listens on a port. Each instance is a task.
 
 use alloc::format;
 use alloc::string::String;
@@ -11,28 +11,28 @@ use super::refused::{Refused, refused};
 use super::tree::Item;
 use crate::job::sched::Preempt;
 
-/// Those that make a job a service.
+/// The keys that make a job a service.
 pub(super) const KEYS: [&str; 3] = ["port", "health", "copies"];
-/// Copies of one service: every machine is told of each.
+/// The maximum number of instances of a service. It is limited because every machine receives the full list.
 pub const COPIES_MAX: u32 = 64;
 const PATH_BYTES_MAX: usize = 1024;
 
-/// See the module.
+/// The options of a service job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
-    /// Where each copy listens, in its own network.
+    /// The port on which each instance listens, inside its own network namespace.
     pub port: u16,
-    /// What a healthy one answers by HTTP; without, it is healthy when it takes connections.
+    /// The URL path of the HTTP health check. Without one, an instance is healthy if it accepts connections.
     pub health: Option<String>,
-    /// How many there are.
+    /// The number of instances to run.
     pub copies: u32,
 }
 
-/// Put one of [`KEYS`] in force.
+/// Applies one of [`KEYS`] to `spec`.
 pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused> {
     let service = spec.service.get_or_insert(Service { port: 0, health: None, copies: 1 });
     match key {
-        // The range fits.
+        // The cast is safe because the value is at most `u16::MAX`.
         "port" => service.port = item.as_number(1..=u16::MAX.into())? as u16,
         "copies" => service.copies = item.as_number(1..=COPIES_MAX)?,
         _ => {
@@ -49,7 +49,8 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
     Ok(())
 }
 
-/// What it means for the rest of a specification, which has the first of [`KEYS`] in that line.
+/// Validates a service against the rest of the specification, and gives it one task per instance. Errors
+/// refer to `line`, the line of the first service key.
 pub(super) fn settle(spec: &mut Spec, line: usize) -> Result<(), Refused> {
     let Some(Service { port, copies, .. }) = spec.service else { return Ok(()) };
     let is_program = spec.kernel.is_none() && !spec.names_wasm() && spec.actor.is_none();
@@ -63,7 +64,7 @@ pub(super) fn settle(spec: &mut Spec, line: usize) -> Result<(), Refused> {
         "a service cannot use #SBATCH lines: write its options in #KOS lines"
     } else {
         spec.array = Array { count: copies, at_once: copies, ..Array::ONE };
-        // One that stands still answers nobody.
+        // Never freeze a service, because a frozen instance cannot respond to its clients.
         if spec.preempt == Preempt::Freeze {
             spec.preempt = Preempt::Never;
         }

@@ -1,5 +1,7 @@
-//! Slurm's options, as `#SBATCH` lines have them. What concerns a cluster's queues means nothing here and is taken; what would
-//! change the result is refused, all of it at once.
+//! Parses Slurm's `#SBATCH` options.
+//!
+//! Options that only concern Slurm's queues are accepted and ignored. Unsupported options that could change
+//! the job's result are rejected, and are all reported together.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -13,7 +15,8 @@ use super::tree::Item;
 use super::{array, keys};
 use crate::units::{self, digits};
 
-/// With a value, or with one behind `=` at the most.
+/// Ignored options that require a value. The options in `UNUSED_FLAGS` are ignored too, but take a value only
+/// after `=`.
 const UNUSED: &str = " partition p account A qos q mail-type mail-user comment wckey reservation clusters M priority tmp hint \
      distribution m threads-per-core cores-per-socket sockets-per-node ntasks-per-core ntasks-per-socket mincpus mem-bind \
      cpu-freq acctg-freq profile power switches time-min deadline delay-boot propagate prefer kill-on-invalid-dep \
@@ -22,52 +25,52 @@ const UNUSED_FLAGS: &str = " exclusive nice oversubscribe s overcommit O contigu
      verbose v quiet Q ";
 const CPUS_MAX: u32 = 4096;
 
-/// What only Slurm's lines ask for.
+/// The Slurm options that have no equivalent field in `Spec`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slurm {
-    /// Processes that the script starts itself, where it says how many; and those of one machine.
+    /// `--ntasks`: the total number of processes that the script launches.
     ntasks: Option<u32>,
     per_node: Option<u32>,
-    /// On so many machines, where it says so.
+    /// `--nodes`: the number of machines.
     nodes: Option<u32>,
-    /// Cores of each.
+    /// The number of cores for each process.
     pub cpus_per_task: u32,
     /// Bytes of memory for each core.
     pub mem_per_cpu: Option<u64>,
-    /// GPUs for each process, and those of all machines.
+    /// The number of GPUs for each process. In contrast, `gpus` is the total across all machines.
     gpus_per_task: u32,
     gpus: Option<u32>,
-    /// Where it begins, seen from where it begins without.
+    /// `--chdir`: the job's working directory. A relative path is resolved against the default one.
     pub chdir: Option<String>,
-    /// Its steps append to the files that they print to.
+    /// True if job steps append to their output files instead of truncating them.
     pub appends: bool,
-    /// What comes along of its submitter's environment.
+    /// The variables that the job inherits from its submitter's environment.
     pub export: Export,
-    /// What its steps are told before its time is over, or the script.
+    /// `--signal`: the signal that warns the job before its time limit.
     pub signal: Option<Warning>,
-    /// Options that mean nothing here.
+    /// The options that were accepted but ignored, so that they can be reported to the user.
     pub unused: Vec<String>,
 }
 
-/// A signal before the time is over.
+/// A signal that is sent shortly before a job reaches its time limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Warning {
-    /// Its number.
+    /// The signal number.
     pub signal: i32,
-    /// So many seconds before.
+    /// How long before the time limit the signal is sent.
     pub before_secs: u64,
-    /// For the script alone; else for what its steps run.
+    /// True to signal only the batch script, and false to signal the processes of its steps.
     pub to_script: bool,
 }
 
-/// What of a submitter's environment his job finds.
+/// The variables that a job inherits from its submitter's environment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Export {
-    /// All but what is of his session.
+    /// All variables, except the ones that describe the submitter's login session.
     All,
-    /// These variables; at least one.
+    /// Only the listed variables. The list is never empty.
     Named(Vec<String>),
-    /// None of it.
+    /// No variables are inherited.
     Nothing,
 }
 
@@ -90,7 +93,8 @@ impl Default for Slurm {
     }
 }
 
-/// Put the options of one line in force: `--key=value`, `--key value`, `-k value`, `-kvalue`. What is refused goes to `all`.
+/// Applies the options of one `#SBATCH` line, written as `--key=value`, `--key value`, `-k value` or
+/// `-kvalue`. Errors are appended to `all`.
 pub(super) fn set(spec: &mut Spec, line: usize, words: &[String], all: &mut Vec<Refused>) {
     let mut slurm = spec.slurm.take().unwrap_or_default();
     let mut words = words.iter().map(String::as_str).peekable();
@@ -145,7 +149,7 @@ impl Slurm {
             "cpus-per-task" | "c" => self.cpus_per_task = item.as_number(1..=CPUS_MAX)?,
             "ntasks" | "n" => self.ntasks = Some(item.as_number(1..=CPUS_MAX)?),
             "ntasks-per-node" => self.per_node = Some(item.as_number(1..=CPUS_MAX)?),
-            // At least so many: the others would only be waited for.
+            // For a range `MIN-MAX`, use the minimum: asking for more nodes would only lengthen the wait.
             "nodes" | "N" => {
                 let least = value.split('-').next().unwrap_or_default();
                 self.nodes = Some(Item::text(line, least).as_number(1..=RANKS_MAX)?);
@@ -165,7 +169,7 @@ impl Slurm {
             "dependency" | "d" => dependency(spec, line, value)?,
             "output" | "o" => keys::set(spec, "output", &item)?,
             "error" | "e" => keys::set(spec, "error", &item)?,
-            // The job's own files are new with each job, or grow; its steps are told.
+            // This affects only job steps. The job's own output files are either new or appended to.
             "open-mode" if matches!(value, "append" | "truncate") => self.appends = value == "append",
             "chdir" | "D" => self.chdir = Some(item.as_text()?.to_owned()),
             "export" => self.export = export(spec, line, value)?,
@@ -181,7 +185,7 @@ impl Slurm {
             }
         }
         if matches!(key, "cpus-per-task" | "c" | "ntasks" | "n" | "ntasks-per-node") {
-            // What is more than a machine has is refused.
+            // Go through the `cpus` key, so that its limit on the cores per machine applies.
             let cpus = self.on_node().saturating_mul(self.cpus_per_task);
             keys::set(spec, "cpus", &Item::text(line, &cpus.to_string()))?;
         }
@@ -189,10 +193,10 @@ impl Slurm {
         Ok(())
     }
 
-    /// What of it each machine is asked for.
+    /// Computes the cores, memory and GPUs needed on each machine, and stores them in `spec`.
     fn place(&self, spec: &mut Spec) {
         let cpus = self.on_node().saturating_mul(self.cpus_per_task);
-        // Where it says nothing of tasks it may use what is idle.
+        // A script that sets no task or core count gets no core limit, so it may use idle cores.
         if self.nodes() > 1 && spec.cpus.is_some() {
             spec.cpus = Some(cpus);
         }
@@ -207,7 +211,8 @@ impl Slurm {
         }
     }
 
-    /// What each of so many machines would be asked for, if the script leaves their number open; none where it does not.
+    /// Returns the per-machine specification for running on `count` machines. Returns `None` if the script
+    /// fixes the number of machines, or `count` is not between 2 and its number of processes.
     pub(super) fn on_machines(&self, spec: &Spec, count: u32) -> Option<Spec> {
         let is_open = self.nodes.is_none() && self.per_node.is_none() && (2..=self.ntasks()).contains(&count);
         let mut spec = is_open.then(|| spec.clone())?;
@@ -217,25 +222,25 @@ impl Slurm {
         Some(spec)
     }
 
-    /// Processes in all.
+    /// Returns the total number of processes across all machines.
     #[must_use]
     pub fn ntasks(&self) -> u32 {
         self.ntasks.unwrap_or_else(|| self.per_node.unwrap_or(1).saturating_mul(self.nodes.unwrap_or(1)))
     }
 
-    /// Machines: no more than there are processes.
+    /// Returns the number of machines, which never exceeds the number of processes.
     #[must_use]
     pub fn nodes(&self) -> u32 {
         self.nodes.unwrap_or(1).min(self.ntasks())
     }
 
-    /// Processes of one machine: the first ones have one more where they cannot be divided.
+    /// Returns the number of processes per machine, rounded up if they do not divide evenly.
     #[must_use]
     pub fn on_node(&self) -> u32 {
         self.ntasks().div_ceil(self.nodes())
     }
 
-    /// `N`, or `TYPE:N`: of which type they are means nothing.
+    /// Parses a GPU count written as `N` or `TYPE:N`. The GPU type is ignored.
     fn gpus_of(&mut self, key: &str, value: &str, line: usize) -> Result<u32, Refused> {
         let (of_type, count) = match value.rsplit_once(':') {
             None if digits(value).is_none() => (value, "1"),
@@ -248,7 +253,8 @@ impl Slurm {
     }
 }
 
-/// `USR2@90`, with `B:` in front for the script; a minute before the end where no time is said.
+/// Parses `--signal=[B:]SIGNAL[@SECONDS]`. `B:` targets the batch script, and the default is 60 seconds
+/// before the time limit.
 fn warning(item: &Item, value: &str) -> Result<Warning, Refused> {
     let (to_script, signal) = value.strip_prefix("B:").map_or((false, value), |signal| (true, signal));
     let (signal, before) = signal.split_once('@').unwrap_or((signal, "60"));
@@ -258,7 +264,8 @@ fn warning(item: &Item, value: &str) -> Result<Warning, Refused> {
     Ok(Warning { signal: keys::signal(item, signal)?, before_secs: before, to_script })
 }
 
-/// Once all lines are read: before its time is over a task is told once to save what it has.
+/// Converts `--signal` into a one-time checkpoint signal before the time limit. Call this after all lines are
+/// parsed.
 pub(super) fn warn(spec: &mut Spec) {
     let Some(warning) = spec.slurm.as_ref().and_then(|slurm| slurm.signal) else { return };
     let after = spec.time_secs.map(|time| time.saturating_sub(warning.before_secs).max(1));
@@ -266,7 +273,7 @@ pub(super) fn warn(spec: &mut Spec) {
         after.map(|every_secs| Checkpoint { signal: warning.signal, every_secs, is_once: true });
 }
 
-/// `ALL`, `NONE`, or variables, with their values or without.
+/// Parses `--export`: `ALL`, `NONE`, or a list of `NAME` and `NAME=VALUE` items.
 fn export(spec: &mut Spec, line: usize, value: &str) -> Result<Export, Refused> {
     let (mut names, mut is_all) = (Vec::new(), false);
     for one in value.split(',') {
@@ -301,7 +308,8 @@ fn dependency(spec: &mut Spec, line: usize, value: &str) -> Result<(), Refused> 
     })
 }
 
-/// `MINUTES`, `MINUTES:SECONDS`, `HH:MM:SS`, `DAYS-HH`, `DAYS-HH:MM`, `DAYS-HH:MM:SS`; none where it may run for ever.
+/// Parses a time limit: `MINUTES`, `MINUTES:SECONDS`, `HH:MM:SS`, `DAYS-HH`, `DAYS-HH:MM` or `DAYS-HH:MM:SS`.
+/// Returns `None` for an unlimited time.
 fn seconds(value: &str) -> Result<Option<u64>, String> {
     if matches!(value, "0" | "UNLIMITED" | "INFINITE") {
         return Ok(None);
@@ -324,7 +332,7 @@ fn seconds(value: &str) -> Result<Option<u64>, String> {
     })
 }
 
-/// Megabytes, or with a unit in letters of any size.
+/// Parses a memory size. The unit is case-insensitive and defaults to megabytes.
 fn bytes(value: &str) -> Result<u64, String> {
     let word = value.to_ascii_uppercase();
     let unit = |word: &str| word.ends_with(['K', 'M', 'G', 'T']);

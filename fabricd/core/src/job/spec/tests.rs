@@ -142,7 +142,8 @@ fn a_kernel() {
     assert_eq!(kernel.workload(Device::Cpu), "scale with 2^17 threads on Cpu");
     let spec = good("kernel = \"scale\"\nthreads = 9\nparts = 3\ndevice = \"gpu\"\n");
     assert_eq!((spec.array.count, spec.gpus), (3, 1), "each part has a GPU");
-    // It left the device open: the faster one, as far as that is known, and never a GPU that it has not.
+    // With `device = "auto"`, the faster device is chosen if both times are known. A task without a GPU
+    // always uses the CPU.
     let times =
         |cpu_ms, gpu_ms| move |workload: &str| if workload.ends_with("Cpu") { cpu_ms } else { gpu_ms };
     let chosen = [(None, None), (Some(5), None), (Some(5), Some(9)), (Some(9), Some(5))]

@@ -1,4 +1,4 @@
-//! TOML.
+//! Converts a TOML job file to the value tree that all formats share.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -45,7 +45,8 @@ fn of_value(text: &str, value: &DeValue<'_>) -> Value {
             Value::List(array.iter().map(item).collect())
         }
         DeValue::Table(table) => of_table(text, table),
-        // No key takes these; as words they are refused by what is wrong with them.
+        // The schema has no types for these values. Pass them on as text, so that each key can accept them or
+        // report its own error.
         DeValue::Integer(number) => Value::Text(number.to_string()),
         DeValue::Float(number) => Value::Text(number.to_string()),
         DeValue::Datetime(time) => Value::Text(time.to_string()),

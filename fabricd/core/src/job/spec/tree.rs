@@ -1,4 +1,5 @@
-//! What TOML, YAML and JSON have in common: values with the line that each stands in.
+//! The value tree that TOML, YAML and JSON job files are parsed into. Each value carries its line number for
+//! error messages.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -7,7 +8,7 @@ use alloc::vec::Vec;
 
 use super::refused::{Refused, refused};
 
-/// A value, and its line.
+/// A value in a job file, with its line number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Item {
     pub(super) line: usize,
@@ -16,9 +17,9 @@ pub(super) struct Item {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Value {
-    /// As it was written, in quotes or not: an option of a script too.
+    /// A quoted or unquoted string. All option values in scripts are strings.
     Text(String),
-    /// As it was written.
+    /// A decimal integer, kept as its source text.
     Number(String),
     Bool(bool),
     Null,
@@ -46,7 +47,8 @@ impl Item {
         }
     }
 
-    /// A string that may stand in an argument or a variable.
+    /// Returns the value as a string without NUL characters, which is safe in an argument or environment
+    /// variable.
     pub(super) fn as_text(&self) -> Result<&str, Refused> {
         match &self.value {
             Value::Text(text) if text.contains('\0') => {
@@ -57,7 +59,7 @@ impl Item {
         }
     }
 
-    /// What a script writes after `=`: numbers need no quotes elsewhere.
+    /// Returns a string or a number as text, so that numbers need no quotes.
     pub(super) fn as_word(&self) -> Result<&str, Refused> {
         match &self.value {
             Value::Number(text) => Ok(text),
@@ -67,7 +69,7 @@ impl Item {
 
     pub(super) fn as_number(&self, range: core::ops::RangeInclusive<u32>) -> Result<u32, Refused> {
         let word = self.as_word()?;
-        // parse() would take a sign.
+        // Check for digits first, because `parse` would accept a leading `+`.
         let digits = word.bytes().all(|byte| byte.is_ascii_digit());
         let number = if digits { word.parse().ok() } else { None };
         number.filter(|number| range.contains(number)).ok_or_else(|| {
@@ -102,7 +104,7 @@ impl Item {
         self.as_list()?.iter().map(|item| item.as_text().map(ToOwned::to_owned)).collect()
     }
 
-    /// A list, or words with commas between them.
+    /// Returns the items of a list, or of a comma-separated string.
     pub(super) fn as_words(&self) -> Result<Vec<String>, Refused> {
         let words: Vec<String> = match &self.value {
             Value::List(list) => {

@@ -1,5 +1,5 @@
-//! YAML, and JSON, which is a part of it. Anchors, aliases and tags are refused: what they stand for would not be seen
-//! in the file.
+//! Parses YAML job files, and JSON as a subset of YAML. Anchors, aliases and tags are rejected, so that every
+//! value is visible where it is used.
 
 use alloc::borrow::{Cow, ToOwned};
 use alloc::string::String;
@@ -10,7 +10,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle, Span, StrInput};
 use super::refused::{Refused, refused};
 use super::tree::{Item, Value};
 
-/// Lists and tables within each other: far above what any job needs.
+/// The maximum nesting depth of lists and tables, far above what any job needs.
 const DEPTH_MAX: usize = 32;
 
 struct Events<'a>(Parser<'a, StrInput<'a>>);
@@ -66,13 +66,15 @@ impl<'a> Events<'a> {
             }
             let value = self.next()?;
             let item = self.item(value, depth + 1)?;
-            // A list or table begins below its key: the key is what people look for.
+            // Report errors at the key's line. A nested list or table starts on a later line, but users look
+            // for the key.
             table.push((key, Item { line, ..item }));
         }
     }
 }
 
-/// The core schema of YAML 1.2, without octal numbers and the like: those are words here.
+/// Types a scalar by the YAML 1.2 core schema, except that only plain decimal integers are numbers. Other
+/// numeric forms become text.
 fn scalar(text: &str, style: ScalarStyle) -> Value {
     match text {
         _ if style != ScalarStyle::Plain => Value::Text(text.to_owned()),
@@ -84,7 +86,8 @@ fn scalar(text: &str, style: ScalarStyle) -> Value {
     }
 }
 
-/// JSON writes a character of more than 16 bits as two escapes, which are none in YAML.
+/// Replaces JSON's escaped UTF-16 surrogate pairs with the characters that they encode, because YAML does not
+/// accept such pairs.
 fn join_escapes(text: &str) -> Cow<'_, str> {
     if !text.trim_start().starts_with('{') || !text.contains("\\u") {
         return Cow::Borrowed(text);
@@ -96,7 +99,8 @@ fn join_escapes(text: &str) -> Cow<'_, str> {
         let unit = |at: usize| u16::from_str_radix(escape.get(at..at + 6)?.strip_prefix("\\u")?, 16).ok();
         let pair = unit(0).filter(|unit| (0xd800..0xdc00).contains(unit)).zip(unit(6));
         let joined = pair.and_then(|(high, low)| char::decode_utf16([high, low]).next()?.ok());
-        // An escaped backslash begins no escape.
+        // Consume the character after the backslash too, so that an escaped backslash does not start another
+        // escape.
         let len =
             if joined.is_some() { 12 } else { 1 + escape[1..].chars().next().map_or(0, char::len_utf8) };
         match joined {
