@@ -1,5 +1,8 @@
-//! What people do again and again, with nobody writing: on one of three machines, beside a mount that is alone, a local disk and
-//! GlusterFS. And many mounts that read one directory while one changes it.
+//! Benchmarks of the mounts' caches.
+//!
+//! The first table repeats common workloads while no other mount writes, and compares one mount of a
+//! three-node cluster with a standalone mount, a local disk and GlusterFS. The second measures many mounts
+//! that read a directory while one mount modifies it.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -16,16 +19,19 @@ use crate::cluster::{Cluster, Gluster};
 use crate::is_wanted;
 use crate::work::SCALE;
 
-/// Each number is the best of so many in a row, of which the first ones fill the caches, in so many turns.
+/// Consecutive runs of a workload, of which the first ones warm the caches. The series is repeated `TURNS`
+/// times, and the best run is reported.
 const ROUNDS: usize = 5;
 const TURNS: usize = 4;
 const FILES: usize = 500;
 const MIB: usize = 1 << 20;
 const PACKAGES: &str = "asyncio email http unittest xml sqlite3 json collections concurrent";
-/// Longer than a mount takes a directory that it has changed to be busy.
+/// The pause after setup. It exceeds the time for which a mount treats a directory that it has modified as
+/// busy.
 const REST: Duration = Duration::from_secs(6);
 
-/// What it is called, how many times the only mount's time it should take at most, and what it does in a directory.
+/// A workload: its name, its target time as a multiple of the standalone mount's time, and the function that
+/// runs it in a directory.
 type Row = (&'static str, f64, fn(&Path));
 
 const ROWS: [Row; 7] = [
@@ -55,7 +61,8 @@ const ROWS: [Row; 7] = [
 ];
 
 fn shell(dir: &Path, line: &str) {
-    // GlusterFS is in a namespace of its own, outside of which no program finds out where it is.
+    // GlusterFS is mounted in its own mount namespace. Enter that namespace, because programs cannot resolve
+    // their working directory from outside it.
     let inside = dir.to_str().and_then(|dir| dir.strip_prefix("/proc/")?.split_once("/root"));
     let mut command = Command::new(if inside.is_some() { "nsenter" } else { "sh" });
     match inside {
@@ -77,7 +84,7 @@ fn fill(dir: &Path) {
     shell(dir, &format!("from={own}; for name in {PACKAGES}; do cp -rp \"$from/$name\" lib; done"));
 }
 
-/// Milliseconds.
+/// Runs `work` repeatedly and returns the shortest time in milliseconds.
 fn best(work: fn(&Path), dir: &Path) -> f64 {
     let once = |_| {
         let begun = Instant::now();
@@ -112,19 +119,21 @@ pub(crate) fn table() {
     }
 }
 
-/// Names in the directory that all read.
+/// The number of entries in the directory that all mounts read.
 const NAMES: u64 = 20;
-/// Between two changes, and between two looks of a mount at all of them.
+/// The interval between two renames, and between two passes of a reader over the directory.
 const PAUSE: Duration = Duration::from_millis(100);
-/// More mounts than these look less often: all have the same few cores.
+/// With more mounts than this, each polls less often, because all of them share the same few cores.
 const EAGER: u32 = 8;
 
-/// Replace names in a directory while these mounts look at them. Answers what each change took, and the mean of a look.
+/// Replaces entries of `dir` while `readers` poll them with `stat`. Returns the sorted rename latencies and
+/// the mean `stat` latency.
 fn changed_beside(dir: &Path, readers: &[Second]) -> (Vec<Duration>, Duration) {
     let (is_over, looks, nanos) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
     let pause = PAUSE * (readers.len() as u32).div_ceil(EAGER);
     let read = |nth: u32, reader: &Second| {
-        // Not in step: a change would wait for the processors, which machines do not share.
+        // Stagger the readers. If all ran at once, a rename would wait for a CPU, which would not happen on
+        // separate machines.
         thread::sleep(pause * nth / readers.len() as u32);
         while !is_over.load(Ordering::Relaxed) {
             let (dir, begun) = (reader.mem(), Instant::now());

@@ -1,4 +1,5 @@
-//! What the ways back cost: a snapshot of a tree that is changed all the time, a backup of its metadata, and a rescue.
+//! Benchmarks of the recovery features: snapshots of a constantly changing tree, metadata backups and `kos
+//! rescue`.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -11,10 +12,10 @@ use kos_tests::{Daemon, Rng, binary, wait_for};
 use crate::work::SCALE;
 use crate::{ROUNDS, cpu_of, drop_caches, is_wanted};
 
-/// Small files, in directories of a hundred.
+/// The number of small files. Each directory holds 100 of them.
 const FILES: u64 = 10_000;
 const FILE_BYTES: usize = 16 << 10;
-/// Large ones, of 64 MiB.
+/// The number of 64 MiB files.
 const LARGE_FILES: u64 = 16;
 
 fn seconds(act: impl FnOnce()) -> f64 {
@@ -27,7 +28,7 @@ fn run(command: &mut Command) {
     assert!(command.stdout(Stdio::null()).status().expect("starts").success(), "{command:?}");
 }
 
-/// Write each small file anew, as editors and compilers do: under another name first.
+/// Replaces every small file as editors and compilers do, by writing a temporary file and renaming it.
 fn write_small(top: &Path, rng: &mut Rng) {
     let bytes = rng.bytes(FILE_BYTES);
     for number in 0..FILES / *SCALE {
@@ -48,7 +49,8 @@ fn write_large(top: &Path, rng: &mut Rng) {
     }
 }
 
-/// The worst hour: each file is changed for the first time since the last snapshot.
+/// Measures the worst case for snapshots, in which every file is modified for the first time since the last
+/// snapshot. Then measures a metadata backup.
 fn snapshots() {
     let (mut daemon, mut rng, files) = (Daemon::start(), Rng::new(1), (FILES / *SCALE) as f64);
     let snapshot = daemon.mount().join("snap/hour");
@@ -59,7 +61,8 @@ fn snapshots() {
     );
     println!("|---|---|---|---|---|");
     let mut best = [(f64::MAX, String::new()), (f64::MAX, String::new())];
-    // In turns, as the tables grow.
+    // Alternate between runs with and without a snapshot, so that the growth of the metadata affects both
+    // equally.
     for has_one in [false, true].repeat(ROUNDS) {
         daemon.ctl("sync\ncollect");
         let before = cpu_of(daemon.pid());
@@ -95,7 +98,8 @@ fn snapshots() {
     daemon.stop();
 }
 
-/// From cold caches until all is on disk.
+/// Compares `kos rescue` with `cp -a`. Each run starts with cold caches and includes syncing the output to
+/// disk.
 fn rescue(name: &str, write: fn(&Path, &mut Rng)) {
     let mut daemon = Daemon::start();
     let [plain, to] = ["plain", "out"].map(|name| daemon.state().with_file_name(name));

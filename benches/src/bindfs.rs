@@ -1,4 +1,5 @@
-//! bindfs, which stores nothing itself: what the way through FUSE costs.
+//! Runs bindfs as a baseline. bindfs only forwards calls to another directory, so it shows the overhead of
+//! FUSE itself.
 
 use std::fs;
 use std::io;
@@ -8,14 +9,14 @@ use std::process::{Child, Command};
 use kos_tests::{is_mounted, wait_for};
 use rustix::mount::{UnmountFlags, unmount};
 
-/// bindfs over a directory.
+/// A running bindfs mount, which is unmounted on drop.
 pub(crate) struct Bindfs {
     child: Child,
     pub(crate) mount: PathBuf,
 }
 
 impl Bindfs {
-    /// None where it is not installed.
+    /// Mounts the directory `over` at `mount`. Returns `None` if bindfs is not installed.
     pub(crate) fn start(over: &Path, mount: PathBuf) -> Option<Self> {
         fs::create_dir(&mount).expect("mkdir");
         let child = Command::new("bindfs")
@@ -38,7 +39,7 @@ impl Bindfs {
 
 impl Drop for Bindfs {
     fn drop(&mut self) {
-        // It ends by itself then; where it was not mounted, it is ended.
+        // bindfs exits when it is unmounted. Kill it if the unmount fails.
         if unmount(&self.mount, UnmountFlags::DETACH).is_err() {
             let _ = self.child.kill();
         }

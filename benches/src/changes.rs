@@ -1,5 +1,5 @@
-//! Changes of many callers at once, without a mount: what the node that keeps the metadata can do, alone and with copies on
-//! two others. All are in this process, and keep everything in memory.
+//! Measures the leader's metadata throughput under concurrent callers, without a mount, both unreplicated and
+//! with replicas on two other nodes. All nodes run in this process and store their data on tmpfs.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -13,14 +13,14 @@ use kos_types::{Cred, Fabric as _, FileKind, NodeId, Op, ROOT};
 
 use crate::{ROUNDS, cpu_of, is_wanted};
 
-/// Files that are made in a round.
+/// The number of files created per round.
 const FILES: usize = 16_000;
 
 fn options(state: &Path, cluster: Cluster) -> Options {
     Options { state: vec![state.to_owned()], ram_bytes: 0, resumes: false, accepts_loss: false, cluster }
 }
 
-/// Nodes that keep copies for the first one, whose state is here.
+/// Starts two nodes that hold metadata replicas for the leader, whose data directory is the second argument.
 fn others(root: &Path, first: &Path) -> (Vec<ShardStore>, Cluster) {
     let authority = Authority::of(first).expect("an authority");
     authority.admit(NodeId::FIRST, first).expect("a certificate");
@@ -45,7 +45,8 @@ fn create(name: String) -> Op {
     Op::Create { parent: ROOT, name, kind, mode: 0o600, umask: 0, cred, rdev: 0, target: Vec::new() }
 }
 
-/// Files that so many callers make in a second, and the CPU of each in microseconds; the best round.
+/// Creates files from `callers` threads. Returns the best round's files per second and CPU microseconds per
+/// file.
 fn measure(node: &Node, callers: usize) -> (f64, f64) {
     let round = |round: usize| {
         let cpu = || cpu_of(std::process::id());

@@ -1,5 +1,5 @@
-//! Six nodes of this machine, beside one, GlusterFS with the same redundancy, and a copy of the same bytes over TCP. All
-//! keep everything in memory.
+//! Compares a six-node cluster on one machine with a single node, with GlusterFS at the same redundancy, and
+//! with a plain TCP transfer of the same bytes. All data is stored in memory.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -13,15 +13,16 @@ use kos_tests::binary;
 use crate::work::{COPY, Kind, OF_CLUSTERS, Place, Work};
 use crate::{RAM_BYTES, ROUNDS, Sample, cpu_each, cpu_of, is_wanted, keep_in_memory, measure, rate, unit};
 
-/// Nodes that `kos up` has started, with all of theirs in memory.
+/// A cluster started by `kos up`, with its data directories on tmpfs.
 pub(crate) struct Cluster {
     root: PathBuf,
     pub(crate) pids: Vec<u32>,
-    /// Where it is mounted as on other machines.
+    /// The mount points of the network mounts that simulate other machines.
     far: Vec<PathBuf>,
-    /// Mounts that nodes have to themselves.
+    /// The tmpfs mounts that simulate a separate disk for each node.
     disks: Vec<PathBuf>,
-    /// What the names of the nodes' networks begin with, and this machine's address there; none where they share its own.
+    /// The name prefix of the nodes' network namespaces, and the host's address on their network. `None` if
+    /// the nodes use the host's network.
     networks: Option<(String, Ipv4Addr)>,
 }
 
@@ -32,11 +33,12 @@ impl Cluster {
         cluster
     }
 
-    /// Each node beside the first has a network of its own, with a cable here, by which it reaches the others too.
+    /// Starts a cluster in which every node except node 1 has its own network namespace. A veth link connects
+    /// each namespace to the host, which routes between them.
     pub(crate) fn apart(nodes: u32) -> Self {
         let mut cluster = Self::empty("apart").up_with(nodes, &["--netns"]);
         keep_in_memory(&cluster.dir());
-        // node 2 up (247.1.2.2:7661, pid 7)
+        // Parse a line such as `node 2 up (247.1.2.2:7661, pid 7)`.
         let status = cluster.kos(&["status"]);
         let found = status.split("(247.").nth(1).and_then(|rest| rest.split(':').next());
         let found = found.and_then(|rest| format!("247.{rest}").parse::<Ipv4Addr>().ok());
@@ -52,7 +54,7 @@ impl Cluster {
         cluster
     }
 
-    /// Have a node send and receive no faster than this.
+    /// Limits a node's bandwidth to `rate` in both directions.
     pub(crate) fn limit(&self, node: u32, rate: &str) {
         let cable = self.cable(node).expect("a network of its own");
         let limit = ["root", "tbf", "rate", rate, "burst", "256kb", "latency", "50ms"];
@@ -60,12 +62,13 @@ impl Cluster {
         run("tc", &[&["-n", &cable, "qdisc", "replace", "dev", "eth0"][..], &limit].concat());
     }
 
-    /// The name of a node's network, and of the cable to it.
+    /// Returns the name of a node's veth link, which is also the name of its network namespace.
     pub(crate) fn cable(&self, node: u32) -> Option<String> {
         self.networks.as_ref().map(|(name, _)| format!("{name}{node}"))
     }
 
-    /// As on several machines: the first node's metadata has copies, as the others are on disks of their own.
+    /// Starts a cluster with replicated metadata, as on several machines. Each node gets its own filesystem,
+    /// so that the leader places a replica there.
     fn with_copies(nodes: u32) -> Self {
         let mut cluster = Self::empty("copies").up(1);
         cluster.kos(&["down"]);
@@ -103,7 +106,7 @@ impl Cluster {
         let up = ["up", "--nodes", &nodes, "--tier-ram", &ram, "--mount", &mount];
         cluster.kos(&[&up[..], more].concat());
         let status = cluster.kos(&["status"]);
-        // node 2 up (address, pid 7)
+        // Parse lines such as `node 2 up (address, pid 7)`.
         let lines = status.lines().filter(|line| line.starts_with("node "));
         let pid = |line: &str| line.trim_end_matches(')').rsplit(' ').next()?.parse().ok();
         cluster.pids = lines.map(|line| pid(line).expect("a node's pid")).collect();
@@ -114,7 +117,7 @@ impl Cluster {
         self.root.join("mnt/mem/bench")
     }
 
-    /// Have it listen for other machines. Answers where.
+    /// Makes the cluster accept connections from other machines, and returns its address.
     pub(crate) fn listen(&self) -> String {
         let own = self.networks.as_ref().map_or(Ipv4Addr::LOCALHOST, |(_, own)| *own);
         let addr = TcpListener::bind((own, 0)).and_then(|port| port.local_addr()).expect("a free port");
@@ -122,7 +125,8 @@ impl Cluster {
         addr.to_string()
     }
 
-    /// Mount it as the machine of a node does. Answers where, and the process that serves it.
+    /// Mounts the cluster over the network with the identity of `node`. Returns the mount point and the PID
+    /// of the mount process.
     pub(crate) fn far(&mut self, addr: &str, node: u32) -> (PathBuf, u32) {
         let dir = self.root.join(format!("far-{node}"));
         fs::create_dir(&dir).expect("mkdir");
@@ -178,14 +182,14 @@ impl Drop for Cluster {
     }
 }
 
-/// GlusterFS in namespaces of its own, all of which end with this process.
+/// A GlusterFS cluster in private namespaces, which disappear when `process` exits.
 pub(crate) struct Gluster {
     process: Child,
     pub(crate) pids: Vec<u32>,
 }
 
 impl Gluster {
-    /// None where it is not installed.
+    /// Returns `None` if GlusterFS is not installed.
     pub(crate) fn start() -> Option<Self> {
         let script = kos_tests::repository().join("benches/peers/with_gluster.sh");
         let mut process = Command::new(script)
@@ -209,7 +213,7 @@ impl Gluster {
         Some(Self { process, pids })
     }
 
-    /// Its mount, as it is seen from here.
+    /// Returns a path that reaches the GlusterFS mount from outside its mount namespace.
     pub(crate) fn dir(&self) -> PathBuf {
         format!("/proc/{}/root/mnt", self.process.id()).into()
     }
@@ -222,7 +226,7 @@ impl Drop for Gluster {
     }
 }
 
-/// What a workload takes in a directory that is served by these processes.
+/// Measures a workload in `dir`. `pids` are the processes that serve that directory.
 fn of(work: &Work, dir: &Path, pids: &[u32]) -> Sample {
     measure(work, &Place { dir, percent: 100 }, pids)
 }
@@ -272,7 +276,8 @@ pub(crate) fn table() {
     with_copies(created);
 }
 
-/// What it costs that other machines could go on. GlusterFS `created` as many files.
+/// Measures the cost of replicating the metadata. `created` is GlusterFS's result for the same file-creation
+/// workload.
 fn with_copies(created: Option<Sample>) {
     let cluster = Cluster::with_copies(3);
     println!("\n### Three nodes that all have the metadata\n");
@@ -285,7 +290,7 @@ fn with_copies(created: Option<Sample>) {
     }
 }
 
-/// What a mount on another machine leaves to the first node.
+/// Measures the throughput of a network mount, and how much of the CPU time is spent by the leader.
 fn from_another_machine(mut cluster: Cluster) {
     let addr = cluster.listen();
     let (mount, pid) = cluster.far(&addr, 1);

@@ -1,4 +1,5 @@
-//! Jobs beside what people start programs with: a shell, `xargs`, and task-spooler where it is installed.
+//! Compares jobs with other ways of starting programs: a shell, `xargs` and, if installed, task-spooler,
+//! Dask, Ray and Slurm.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -11,22 +12,23 @@ use kos_tests::{Daemon, binary};
 use crate::work::{SCALE, seal};
 use crate::{RAM_BYTES, is_wanted};
 
-/// Programs that end at once.
+/// The number of no-op programs in a throughput run.
 const PROGRAMS: u64 = 1000;
-/// Those of a large array.
+/// The number of tasks in the large array job.
 const TASKS: u64 = 10_000;
-/// Tasks of one that runs them in batches, each as large as that.
+/// The number of tasks in the batched array job, which runs `BATCH` tasks per process.
 const BATCHED: u64 = 100_000;
 const BATCH: u64 = 5000;
-/// `(module (memory (export "memory") 17) (func (export "_start")))`: the memory is what Rust gives a program.
+/// A no-op WebAssembly module: `(module (memory (export "memory") 17) (func (export "_start")))`. 17 pages is
+/// the initial memory of a Rust program.
 const NOTHING: &[u8] = b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0\x03\x02\x01\0\x05\x03\x01\0\x11\
     \x07\x13\x02\x06memory\x02\0\x06_start\0\0\x0a\x04\x01\x02\0\x0b";
-/// Jobs whose first byte is waited for, one after the other.
+/// The number of jobs that are run in sequence to measure the time to the first byte of output.
 const JOBS: u64 = 100;
-/// Those that `kos ps` lists.
+/// The number of pending jobs in the `kos ps` benchmark.
 const LISTED: u64 = 5000;
 const LIGHT: &str = "sandbox = \"light\"";
-/// Between two looks for it.
+/// The interval at which a job's output is polled for its first byte.
 const LOOK: Duration = Duration::from_micros(100);
 
 fn wait(jobs: &Path, name: &str) {
@@ -34,7 +36,7 @@ fn wait(jobs: &Path, name: &str) {
     assert_eq!(exit, "0\n", "{name}");
 }
 
-/// The median of how long it takes from `begin` to the first byte in a file.
+/// Returns the median time from calling `begin` until the file that it returns has a byte to read.
 fn to_first_byte(mut begin: impl FnMut(u64) -> File) -> Duration {
     let mut took: Vec<_> = (0..JOBS / *SCALE + 1)
         .map(|n| {
@@ -68,7 +70,7 @@ fn by_job(jobs: &Path, sandbox: &str) -> Duration {
     })
 }
 
-/// Programs that are started and end, a second.
+/// Times `run` and returns the number of programs completed per second.
 fn rate(count: u64, run: impl FnOnce(u64)) -> f64 {
     let (start, count) = (Instant::now(), (count / *SCALE).max(1));
     run(count);
@@ -100,7 +102,7 @@ fn xargs(count: u64) -> f64 {
     rate(count, |count| shell("seq $1 | xargs -P $(nproc) -n 1 true", count))
 }
 
-/// None where it is not installed.
+/// Measures task-spooler in programs per second. Returns `None` if it is not installed.
 fn spooler() -> Option<f64> {
     let is_there = Command::new("tsp").arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok();
     is_there.then(|| {
@@ -110,7 +112,8 @@ fn spooler() -> Option<f64> {
     })
 }
 
-/// What a script beside this crate prints, which measures another system; none where that is not installed.
+/// Runs a script from `benches/peers` that measures another scheduler, and returns the rates that it prints.
+/// Returns `None` if that scheduler is not installed.
 fn peer(script: &str, count: u64) -> Option<Vec<f64>> {
     let mut words = script.split(' ');
     let program = kos_tests::repository().join("benches/peers").join(words.next()?);
@@ -121,7 +124,7 @@ fn peer(script: &str, count: u64) -> Option<Vec<f64>> {
     Some(rates).filter(|rates| output.status.success() && !rates.is_empty())
 }
 
-/// Many short tasks in one array.
+/// Measures array jobs with many short tasks.
 fn large(daemon: &Daemon) {
     let jobs = daemon.mount().join("jobs");
     let reference = xargs(TASKS);
@@ -138,7 +141,7 @@ fn large(daemon: &Daemon) {
     row(&format!("{BATCHED} tasks in wasm that do nothing"), &format!("an array, {BATCH} a process"), rate);
 }
 
-/// How long `kos ps` takes while many jobs wait, on a node of their own.
+/// Measures `kos ps` on a separate node that has many pending jobs.
 fn listed() {
     let (daemon, count) = (Daemon::start(), (LISTED / *SCALE).max(1));
     for n in 0..count {
@@ -156,9 +159,10 @@ fn listed() {
     println!("| {count} jobs that wait are listed, median | kos ps | {:.2} s | |", took[2].as_secs_f64());
 }
 
-/// One job writes a gigabyte, and the next maps it: how long that takes it, beside the same in /dev/shm.
+/// Measures how long a job takes to map a 1 GiB file that the previous job wrote, compared with a file in
+/// `/dev/shm`.
 fn handed_on(daemon: &Daemon) {
-    // In milliseconds, with a byte of its beginning, its middle and its end.
+    // The script maps the file, reads its first, middle and last byte, and prints the elapsed milliseconds.
     let map = "import mmap, sys, time\n\
                start = time.perf_counter()\n\
                with open(sys.argv[1]) as file: region = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)\n\
@@ -186,7 +190,8 @@ fn handed_on(daemon: &Daemon) {
     println!("| | kosfs | {took:.2} ms | {:.1} |", took / reference);
 }
 
-/// Two matrices multiplied in 16 tiles, a job each, beside numpy on the same cores.
+/// Multiplies two matrices in 16 tiles with one job per tile, and compares the time with numpy on the same
+/// cores.
 fn tiles(daemon: &Daemon) {
     const SIDE: u64 = 4;
     let size = 4096 / *SCALE / SIDE * SIDE;

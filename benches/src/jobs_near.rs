@@ -1,19 +1,20 @@
-//! Two examples whose jobs say what they read, on three machines: how many bytes cross the network when each begins where a copy of
-//! its data is, and when nobody knows what it reads. What draws copies is counted.
+//! Measures data-local scheduling on three machines. Two examples run with and without declaring their input
+//! files, and the benchmark counts the bytes that cross the network, including the traffic that fills the
+//! sealed cache.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use crate::is_wanted;
 
-/// Memory tier of each machine: two of an example's six files have room among its copies.
+/// The memory tier size of each machine, chosen so that its sealed cache holds two of an example's six files.
 const TIER: &str = "32M";
-/// How often each example has its six jobs run.
+/// How many times each example runs its six jobs.
 const ROUNDS: u32 = 20;
-/// The examples, and their names for people.
+/// The directory name and display name of each example.
 const EXAMPLES: [(&str, &str); 2] = [("word_count", "word count"), ("matrix_product", "matrix product")];
 
-/// Machines in namespaces, which end with this.
+/// Three simulated machines in namespaces, which are stopped on drop.
 struct Machines {
     process: Child,
     orders: Option<ChildStdin>,
@@ -31,7 +32,7 @@ impl Machines {
         Self { orders: process.stdin.take(), process, answers }
     }
 
-    /// Run a line on the first of them. Answers how many bytes crossed the network meanwhile.
+    /// Runs a shell command on machine 1, and returns the number of bytes that crossed the network meanwhile.
     fn run(&mut self, line: &str) -> u64 {
         writeln!(self.orders.as_mut().expect("stdin"), "{line}").expect("a script that reads");
         let mut said = String::new();
@@ -48,13 +49,13 @@ impl Drop for Machines {
     }
 }
 
-/// MB of the first round, and of all others.
+/// Returns the network traffic in MB of the first round, and of all later rounds together.
 fn moved(example: &str, variables: &str) -> (f64, f64) {
     let script = kos_tests::repository().join("examples").join(example).join("run.sh");
     let mut machines = Machines::start();
     let mut rounds =
         |count: u32| machines.run(&format!("{variables} ROUNDS={count} {}", script.display())) as f64 / 1e6;
-    // That writes its files.
+    // A run with zero rounds only writes the example's input files.
     rounds(0);
     (rounds(1), rounds(ROUNDS - 1))
 }

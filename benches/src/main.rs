@@ -1,6 +1,9 @@
-//! `make bench`: each path of the mount beside a reference in the same run, as ratios,
-//! CPU-seconds per GiB and the daemon's peak of memory; a cluster beside another; what is done again; changes of many at once; the sessions
-//! with the kernel beside each other; the ways back; and jobs. Nothing here passes or fails.
+//! The benchmarks that `make bench` runs. They print Markdown tables and have no pass or fail thresholds.
+//!
+//! Workloads run on kosfs and on a baseline in the same invocation, so results can be given as ratios, along
+//! with CPU seconds per GiB and the daemon's peak memory. This file measures the workloads of `work` on a
+//! standalone node. The other modules cover clusters, mount caches, the sealed cache, metadata throughput,
+//! FUSE backends, recovery and jobs.
 
 mod again;
 mod back;
@@ -24,22 +27,22 @@ use work::{Kind, Place, WORKS, Work};
 
 /// Memory tier of the benchmark's node.
 const RAM_BYTES: u64 = 3 << 30;
-/// Each number is the best of so many.
+/// Each reported result is the best of this many runs.
 const ROUNDS: usize = 3;
-/// The kernel counts process times in these.
+/// The clock tick rate in which `/proc` reports CPU times.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// What one run took.
+/// The time and resources used by one run of a workload.
 #[derive(Clone, Copy)]
 struct Sample {
     elapsed: Duration,
-    /// Seconds of CPU: this process and the daemons.
+    /// CPU seconds used by this process and the daemons.
     cpu: f64,
-    /// The daemons' peak of memory in bytes, of all rounds.
+    /// The daemons' peak memory over all rounds, in bytes.
     memory: u64,
 }
 
-/// The peak of memory of a process since the last call.
+/// Returns a process's peak resident memory in bytes since the previous call, and resets the peak.
 fn peak_of(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
@@ -50,11 +53,12 @@ fn peak_of(pid: u32) -> u64 {
     kib.unwrap_or(0) * 1024
 }
 
-/// User and system seconds of a process.
+/// Returns the user and system CPU time of a process, in seconds.
 fn cpu_of(pid: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    // Fields 14 and 15 of proc(5), the first two being before the bracket.
+    // `utime` and `stime` are fields 14 and 15 in proc(5). `fields` starts at field 3, after the command
+    // name.
     let ticks = |at: usize| fields.get(at).and_then(|f| f.parse::<f64>().ok()).unwrap_or(0.0);
     (ticks(11) + ticks(12)) / TICKS_PER_SECOND
 }
@@ -89,7 +93,7 @@ fn drop_caches() {
     }
 }
 
-/// A number in the work's unit.
+/// Converts a sample to the workload's unit: MB/s, operations per second or microseconds.
 fn rate(work: &Work, sample: Sample) -> f64 {
     let seconds = sample.elapsed.as_secs_f64().max(1e-9);
     match work.kind {
@@ -99,7 +103,7 @@ fn rate(work: &Work, sample: Sample) -> f64 {
     }
 }
 
-/// CPU-seconds for a GiB, or microseconds for an operation.
+/// Formats the CPU cost as seconds per GiB or as microseconds per operation.
 fn cpu_each(work: &Work, sample: Sample) -> String {
     let each = sample.cpu / (work.amount)() as f64;
     match work.kind {
@@ -109,7 +113,8 @@ fn cpu_each(work: &Work, sample: Sample) -> String {
     }
 }
 
-/// The work's unit, and how many times as fast one number is as another: above 1 is better for all.
+/// Returns the workload's unit and a function that computes the speedup of one result over another. A speedup
+/// above 1 always means that the first result is better.
 fn unit(work: &Work) -> (&'static str, fn(f64, f64) -> f64) {
     match work.kind {
         Kind::Bytes => ("MB/s", |a, b| a / b),
@@ -118,7 +123,7 @@ fn unit(work: &Work) -> (&'static str, fn(f64, f64) -> f64) {
     }
 }
 
-/// Ours beside each reference.
+/// Prints a table row that compares kosfs with each baseline.
 fn row(work: &Work, ours: Sample, references: &[Option<Sample>]) {
     let (own, (unit, speed)) = (rate(work, ours), unit(work));
     let none = || "-".to_owned();
@@ -133,17 +138,18 @@ fn row(work: &Work, ours: Sample, references: &[Option<Sample>]) {
     println!("| {} | {} | {} MiB |", work.name, cells.join(" | "), ours.memory >> 20);
 }
 
-/// KOS_BENCH_ONLY=TEXT: only the rows with this in their name; those that read need the one that writes.
+/// Returns whether a benchmark is selected. `KOS_BENCH_ONLY=TEXT` selects those whose name contains `TEXT`.
+/// The read workloads need the write workload to be selected too.
 fn is_wanted(name: &str) -> bool {
     std::env::var("KOS_BENCH_ONLY").map_or(true, |only| name.contains(&only))
 }
 
-/// Something beside which kosfs is measured, and the process that serves it, if one does.
+/// A filesystem that kosfs is compared with, and its server process if it has one.
 struct Reference<'a> {
     name: &'a str,
     place: Place<'a>,
     pid: Option<u32>,
-    /// It lacks something that workloads need whose names begin so.
+    /// The name prefix of workloads that this filesystem cannot run.
     lacks: Option<&'a str>,
 }
 
@@ -164,14 +170,14 @@ fn table(title: &str, ours: &Path, pid: u32, references: &[Reference<'_>]) {
     }
 }
 
-/// Make a directory of class memory.
+/// Creates a directory with the durability class `memory`.
 fn keep_in_memory(dir: &Path) {
     fs::create_dir(dir).expect("mkdir");
     let set = Command::new("setfattr").args(["-n", "user.kos.durability", "-v", "memory"]).arg(dir).status();
     assert!(set.expect("setfattr").success(), "setfattr");
 }
 
-/// Both classes beside what they lie on.
+/// Compares the durability classes `memory` and `disk` with tmpfs and the underlying disk filesystem.
 fn classes() {
     let daemon = Daemon::with_ram(RAM_BYTES);
     let pid = daemon.pid();
@@ -187,7 +193,7 @@ fn classes() {
         name: "bindfs",
         place: Place { dir: &bindfs.mount, percent: 100 },
         pid: Some(bindfs.pid()),
-        // Of fallocate(2) and copy_file_range(2) it knows nothing.
+        // bindfs does not support fallocate(2) or copy_file_range(2), which fsx uses.
         lacks: Some("fsx"),
     }));
     table("Class memory beside tmpfs, and what the way through FUSE costs", &memory, pid, &references);

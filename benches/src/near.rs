@@ -1,6 +1,8 @@
-//! A sealed file as three machines read it, each with a node and a mount of its own: from those that store it, from each other,
-//! and from their own memory; beside GlusterFS and a copy of the same bytes over TCP. And as five with slow links begin to read
-//! it at once.
+//! Benchmarks of the sealed cache.
+//!
+//! Three machines, each with its own node and mount, read a sealed file from the nodes that store it, from
+//! each other's caches and from their own caches. The baselines are GlusterFS and a plain TCP transfer. A
+//! second benchmark has five machines with slow links start reading the file at the same time.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -18,19 +20,19 @@ use crate::work::{COPY, Place, SCALE};
 use crate::{ROUNDS, cpu_of, drop_caches, is_wanted, measure, rate};
 
 const REQUEST: usize = 1 << 20;
-/// Bytes of the file.
+/// The size of the sealed file.
 const BYTES: u64 = 512 << 20;
-/// The same over slow links, which are so slow that processors do not matter.
+/// The file size in the slow-link benchmark, whose links are slow enough that CPU time does not matter.
 const BYTES_SLOW: u64 = 192 << 20;
 const RATE: &str = "200mbit";
-/// How often one machine, and then all, read it.
+/// How many times the slow-link benchmark is repeated.
 const TURNS: usize = 2;
 
-/// What one way of reading took.
+/// The cost of one read of the file.
 struct Taken {
     seconds: f64,
     cpu: f64,
-    /// How often the file's bytes crossed the network.
+    /// Network traffic as a multiple of the file size.
     sent: f64,
 }
 
@@ -43,13 +45,14 @@ fn read(path: &Path) {
     while file.read(&mut room).expect("read") > 0 {}
 }
 
-/// All machines of the benchmark speak over this.
+/// Returns the bytes sent on the loopback interface, which carries all traffic between the simulated
+/// machines.
 fn sent() -> u64 {
     let count = fs::read_to_string("/sys/class/net/lo/statistics/tx_bytes").unwrap_or_default();
     count.trim().parse().unwrap_or(0)
 }
 
-/// The best of some rounds of reading it at all these places at once, after `prepare`.
+/// Runs `prepare`, then reads all `paths` concurrently. Returns the fastest of several rounds.
 fn time(paths: &[PathBuf], pids: &[u32], prepare: impl Fn()) -> Taken {
     let cpu = || pids.iter().chain(&[std::process::id()]).map(|&pid| cpu_of(pid)).sum::<f64>();
     let one = |_| {
@@ -64,7 +67,7 @@ fn time(paths: &[PathBuf], pids: &[u32], prepare: impl Fn()) -> Taken {
     rounds.min_by(|one, other| one.seconds.total_cmp(&other.seconds)).expect("a round")
 }
 
-/// What GlusterFS sends crosses a network of its own.
+/// Prints a table row. Traffic is omitted for GlusterFS, which uses its own network namespace.
 fn row(name: &str, read: &Taken, files: usize) {
     let all = bytes() as f64 * files as f64;
     let (rate, each) = (bytes() as f64 / read.seconds / 1e6, read.cpu / all * (1_u64 << 30) as f64);
@@ -80,9 +83,9 @@ fn write(path: &Path, bytes: u64) {
     file.sync_all().expect("sync");
 }
 
-/// Another seal: no machine has a copy, or anything in its caches.
+/// Unseals and reseals the file, so that no machine has any of it cached.
 fn anew(path: &Path) {
-    // The first time it is not sealed yet.
+    // On the first call the file is not sealed yet.
     assert!(matches!(unseal(path), Ok(()) | Err(Errno::NODATA)), "somebody reads it");
     seal(path);
     drop_caches();
@@ -125,7 +128,8 @@ pub(crate) fn table() {
     println!("| a copy over TCP, without TLS | {:.0} | | 1.0 |", rate(&COPY, copy));
 }
 
-/// Five machines that begin at once, beside one alone; the first node is on a sixth.
+/// Compares five machines that start reading at the same time with a single reader. The leader runs on a
+/// sixth machine.
 pub(crate) fn at_once() {
     if !is_wanted("near-links") {
         return;
@@ -136,7 +140,7 @@ pub(crate) fn at_once() {
         (2..=6).map(|node| cluster.far(&addr, node).0.join("mem/bench/model")).collect();
     write(&first, bytes);
     (2..=6).for_each(|node| cluster.limit(node, RATE));
-    // What they were sent.
+    // Returns the total bytes sent to the five readers.
     let received = || {
         let count = |node| {
             let cable = cluster.cable(node).expect("a cable");

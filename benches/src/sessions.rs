@@ -1,7 +1,8 @@
-//! The ways of speaking with the kernel beside each other in one run, by turns, and beside tmpfs and bindfs, which stores nothing itself.
+//! Compares the FUSE backends with each other, with tmpfs and with bindfs, in interleaved runs.
 //!
-//! Clients are processes: this program, started again as `kos-bench client`. Each makes ready, says so, waits for a line,
-//! works, says so, and gives its median.
+//! Each client is a separate process, started as `kos-bench client`. A client sets up its workload from
+//! `rows`, prints `ready` and waits for a line on stdin. It then runs the workload, prints `done`, and prints
+//! its median latency once stdin is closed.
 
 mod rows;
 
@@ -18,16 +19,17 @@ use crate::work::SCALE;
 use crate::{cpu_of, is_wanted, keep_in_memory};
 use rows::{Client, ROWS, SHARED_BYTES};
 
-/// The first argument of a client.
+/// The subcommand that runs this program as a client.
 pub(crate) const CLIENT: &str = "client";
-/// As `KOS_SESSION` has them; all others are measured by the first.
+/// The FUSE backends, as values of `KOS_SESSION`. The first is the baseline for all ratios.
 const SESSIONS: [&str; 3] = ["fuser", "dev", "uring"];
 /// Memory tier of each node.
 const RAM_BYTES: u64 = 512 << 20;
-/// Each number is of so many runs.
+/// The number of runs behind each reported result.
 const ROUNDS: usize = 9;
 
-/// The other end of [`Started`]: arguments are a row's number, the directory, the client's number and how many there are.
+/// The main function of a client process, which [`Started`] controls. The arguments are the row index, the
+/// directory, the client's index and the number of clients.
 pub(crate) fn client(arguments: &[String]) {
     let [row, dir, number, clients] = arguments else { panic!("clients are started by the bench") };
     let (row, dir) = (&ROWS[row.parse::<usize>().expect("a row")], Path::new(dir));
@@ -49,7 +51,7 @@ pub(crate) fn client(arguments: &[String]) {
         *took = start.elapsed();
     }
     println!("done");
-    // All are done before the first clears away, which nobody measures.
+    // Wait until all clients are done, so that cleaning up does not disturb the measurement.
     input.next();
     drop(operation);
     fs::remove_dir_all(&client.own).expect("clean");
@@ -57,7 +59,7 @@ pub(crate) fn client(arguments: &[String]) {
     println!("{}", took[took.len() / 2].as_nanos());
 }
 
-/// A client that is ready.
+/// A running client process and its pipes.
 struct Started {
     child: Child,
     input: ChildStdin,
@@ -89,7 +91,7 @@ impl Started {
         assert_eq!(line.trim_end(), said, "a client failed");
     }
 
-    /// Its median in seconds.
+    /// Lets the client exit, and returns its median latency in seconds.
     fn end(mut self) -> f64 {
         drop(self.input);
         let mut median = String::new();
@@ -99,22 +101,22 @@ impl Started {
     }
 }
 
-/// What is measured.
+/// A filesystem to measure.
 struct Place {
     name: &'static str,
     dir: PathBuf,
-    /// The process that serves it, if one does.
+    /// The filesystem's server process, if it has one.
     pid: Option<u32>,
 }
 
-/// All of one place, one for each round.
+/// The measurements of one filesystem, with one element per round.
 #[derive(Default)]
 struct Samples {
-    /// Seconds.
+    /// Wall-clock seconds.
     elapsed: Vec<f64>,
-    /// Seconds of CPU of the process that serves.
+    /// CPU seconds used by the filesystem's server process.
     cpu: Vec<f64>,
-    /// Seconds of one operation, by the first client.
+    /// The first client's median latency, in seconds.
     single: Vec<f64>,
 }
 
@@ -144,7 +146,7 @@ fn line(name: &str, clients: u64, cells: impl Iterator<Item = String>) {
     println!("| {name} | {clients} | {} |", cells.join(" | "));
 }
 
-/// The numbers of a row with what they are beside the first session's.
+/// Formats each result with its ratio to the result of the baseline backend.
 fn beside(numbers: &[f64], places: &[Place], decimals: usize) -> Vec<String> {
     let first = places.iter().position(|place| place.name == SESSIONS[0]).expect("a session");
     let cell = |(at, &n): (usize, &f64)| match at == first {
@@ -158,7 +160,7 @@ fn measure(number: usize, clients: u64, places: &[Place]) {
     let row = &ROWS[number];
     let mut samples: Vec<Samples> = places.iter().map(|_| Samples::default()).collect();
     for round in 0..ROUNDS {
-        // By turns, and not always in the same order.
+        // Interleave the filesystems, and rotate their order in each round.
         for at in 0..places.len() {
             let at = (at + round) % places.len();
             samples[at].add(number, &places[at], clients);
@@ -167,7 +169,7 @@ fn measure(number: usize, clients: u64, places: &[Place]) {
     let amount = (row.amount / *SCALE / clients * clients) as f64;
     let each = amount * row.bytes.map_or(1.0, |bytes| bytes as f64 / 1e6);
     let rates: Vec<f64> = samples.iter().map(|s| each / median(&s.elapsed)).collect();
-    // Their mean: the kernel's hundredths of a second are coarse for one round.
+    // Use the mean, because the kernel's 10 ms resolution is too coarse for a single round.
     let mean = |cpu: &[f64]| cpu.iter().sum::<f64>() / cpu.len() as f64 / amount * 1e6;
     let cpu: Vec<f64> = samples.iter().map(|s| mean(&s.cpu)).collect();
     let cpu = beside(&cpu, places, 1).into_iter().zip(places).filter(|(_, place)| place.pid.is_some());
@@ -182,7 +184,8 @@ fn measure(number: usize, clients: u64, places: &[Place]) {
     }
 }
 
-/// A node with one session, and where its files are in memory; None where there is no such session.
+/// Starts a node with the given FUSE backend and creates a directory of class `memory` on it. Returns `None`
+/// if the backend is unavailable.
 fn node(session: &'static str) -> Option<(Daemon, Place)> {
     let mut daemon = Daemon::unstarted(RAM_BYTES);
     daemon.env.push(("KOS_SESSION".to_owned(), session.to_owned()));
@@ -196,7 +199,7 @@ fn node(session: &'static str) -> Option<(Daemon, Place)> {
     Some((daemon, place))
 }
 
-/// The table, of the rows that are wanted: `KOS_BENCH_ONLY=session` is all of them.
+/// Measures and prints the selected rows. `KOS_BENCH_ONLY=session` selects all of them.
 pub(crate) fn table() {
     let is_row_wanted = |row: &usize| is_wanted(&format!("session {}", ROWS[*row].name));
     let wanted: Vec<usize> = (0..ROWS.len()).filter(is_row_wanted).collect();
@@ -219,7 +222,7 @@ pub(crate) fn table() {
         places.push(place);
     }
     let data = Rng::new(4).bytes(SHARED_BYTES as usize);
-    // bindfs shows the file of tmpfs.
+    // bindfs exposes the tmpfs directory, so it needs no file of its own.
     for place in places.iter().filter(|place| place.name != "bindfs") {
         let mut file = File::create(place.dir.join("shared")).expect("create");
         file.write_all(&data).and_then(|()| file.sync_all()).expect("write");

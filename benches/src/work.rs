@@ -1,4 +1,4 @@
-//! The workloads.
+//! The filesystem workloads that run on kosfs and on its baselines.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -15,81 +15,81 @@ use rustix::fs::XattrFlags;
 
 const REQUEST: usize = 1 << 20;
 const THREADS: u64 = 4;
-/// Reads in flight of the deep workload: four jobs at depth 32.
+/// Concurrent reads in the high-queue-depth workload, equivalent to four jobs at depth 32.
 const DEPTH: u64 = 128;
 const SMALL_BYTES: usize = 16 << 10;
-/// The file in which small changes are synced.
+/// The size of the file that receives small synced writes.
 const SMALL_FILE: usize = 8 << 20;
 
-/// KOS_BENCH_SCALE=N: an Nth of the work, to try the benchmark itself.
+/// `KOS_BENCH_SCALE=N` divides the amount of work by N, for testing the benchmark itself.
 pub(crate) static SCALE: LazyLock<u64> = LazyLock::new(|| {
     std::env::var("KOS_BENCH_SCALE").map_or(1, |scale| scale.parse().expect("KOS_BENCH_SCALE: a number"))
 });
 
-/// Bytes of the large file.
+/// The size of the large file in bytes.
 fn large() -> u64 {
     (512 << 20) / *SCALE
 }
 
-/// Random reads of all threads.
+/// The total number of random reads across all threads.
 fn reads() -> u64 {
     80_000 / *SCALE
 }
 
-/// Small files.
+/// The number of small files to write.
 fn small() -> u64 {
     5_000 / *SCALE
 }
 
-/// Empty files of one thread.
+/// The number of empty files per thread.
 fn empty() -> u64 {
     3_000 / *SCALE
 }
 
-/// Reads of which the median is taken.
+/// The number of reads sampled for the median latency.
 fn singles() -> u64 {
     5_000 / *SCALE
 }
 
-/// Small changes that are synced one by one.
+/// The number of small writes that are synced individually.
 fn syncs() -> u64 {
     500 / *SCALE
 }
 
-/// Small writes anywhere in a file, of which some are synced.
+/// The number of random 4 KiB writes. Every 16th is followed by a sync.
 fn scattered() -> u64 {
     16_000 / *SCALE
 }
 
-/// Pages of the large file that are touched in a mapping.
+/// The number of pages to touch in a mapping of the large file.
 fn faults() -> u64 {
     20_000 / *SCALE
 }
 
-/// Where a workload runs.
+/// The directory in which a workload runs.
 pub(crate) struct Place<'a> {
     pub(crate) dir: &'a Path,
-    /// Bytes to write for each hundred: a reference without redundancy writes more.
+    /// The amount to write, as a percentage of the normal amount. A baseline without redundancy writes more,
+    /// to match kosfs's parity overhead.
     pub(crate) percent: u64,
 }
 
-/// What a workload's amount counts.
+/// How a workload's result is reported.
 pub(crate) enum Kind {
     Bytes,
     Operations,
-    /// The median of many.
+    /// A duration, usually the median of many operations.
     Latency,
 }
 
-/// One workload.
 pub(crate) struct Work {
     pub(crate) name: &'static str,
     pub(crate) kind: Kind,
     pub(crate) amount: fn() -> u64,
-    /// Nothing is in the page cache when it runs.
+    /// Whether to drop the page cache before each run.
     pub(crate) cold: bool,
     pub(crate) prepare: fn(&Place<'_>),
-    /// Answers what counts, where that is not the whole time.
+    /// Runs the workload. Returns the duration to report, or `None` to report the total elapsed time.
     pub(crate) run: fn(&Place<'_>) -> Option<Duration>,
 }
 
@@ -111,7 +111,8 @@ const READ: Work = Work {
     run: read_large,
 };
 
-/// What a cluster is measured by, in such an order, too.
+/// The workloads for clusters. The order matters, because the reads use the file that the first workload
+/// writes.
 pub(crate) const OF_CLUSTERS: [Work; 4] = [
     WRITE,
     READ,
@@ -136,7 +137,7 @@ pub(crate) const OF_CLUSTERS: [Work; 4] = [
     },
 ];
 
-/// The bytes of the large file, from one thread to another.
+/// A network baseline that sends the size of the large file over TCP between two threads.
 pub(crate) const COPY: Work = Work {
     name: "the same bytes over TCP",
     kind: Kind::Bytes,
@@ -146,7 +147,8 @@ pub(crate) const COPY: Work = Work {
     run: copy_over_tcp,
 };
 
-/// In an order in which each finds what it needs.
+/// The workloads for a standalone node. The order matters, because later workloads use the files of earlier
+/// ones.
 pub(crate) const WORKS: [Work; 21] = [
     WRITE,
     READ,
@@ -310,7 +312,7 @@ pub(crate) const WORKS: [Work; 21] = [
 fn nothing(_place: &Place<'_>) {}
 
 fn remove_large(place: &Place<'_>) {
-    // Absent in the first round.
+    // The files do not exist in the first round.
     let _ = fs::remove_file(place.dir.join("large"));
     let _ = fs::remove_file(place.dir.join("more"));
 }
@@ -326,7 +328,7 @@ fn write_large(place: &Place<'_>) -> Option<Duration> {
     };
     write("large", large());
     if place.percent > 100 {
-        // Beside it, so that what reads finds the same file everywhere.
+        // Write the extra bytes to a second file, so that `large` has the same size on every filesystem.
         write("more", large() * (place.percent - 100) / 100);
     }
     None
@@ -339,7 +341,8 @@ fn read_large(place: &Place<'_>) -> Option<Duration> {
     None
 }
 
-/// On kosfs, seal the file and wait for its copy in memory; the reference has its bytes in memory anyway.
+/// On kosfs, seals the large file and waits until it is cached. On a baseline, reading the file is enough to
+/// cache it.
 fn seal_large(place: &Place<'_>) {
     let (large, metrics) = (place.dir.join("large"), root(place.dir).join("sys/metrics"));
     read_large(place);
@@ -348,7 +351,7 @@ fn seal_large(place: &Place<'_>) {
     }
 }
 
-/// Seal a file of kosfs, and wait for its copy.
+/// Seals a file on kosfs and waits until it is in the sealed cache.
 pub(crate) fn seal(file: &Path, metrics: &Path) {
     let made = || {
         let text = fs::read_to_string(metrics).expect("metrics");
@@ -361,11 +364,11 @@ pub(crate) fn seal(file: &Path, metrics: &Path) {
     kos_tests::wait_for("the copy", || made() != before);
 }
 
-/// Every byte is copied out, as by read(2).
+/// Maps the large file and copies every byte out, for a fair comparison with read(2).
 fn map_large(place: &Place<'_>) -> Option<Duration> {
     let file = File::open(place.dir.join("large")).expect("open");
     #[expect(unsafe_code, reason = "mapping a file is unsafe in Rust; nobody changes this one")]
-    // SAFETY: it is the bench's own.
+    // SAFETY: The benchmark owns the file and does not modify it while it is mapped.
     let map = unsafe { memmap2::Mmap::map(&file) }.expect("map");
     let mut data = vec![0; REQUEST];
     map.chunks(REQUEST).for_each(|chunk| data[..chunk.len()].copy_from_slice(chunk));
@@ -409,7 +412,7 @@ fn read_singly(place: &Place<'_>) -> Option<Duration> {
     median(took)
 }
 
-/// Anywhere in a file that is there.
+/// Calls `sync` with random offsets in the small file and 3 KB of data each time. Returns the median latency.
 fn each_small(mut sync: impl FnMut(usize, &[u8])) -> Option<Duration> {
     let mut rng = Rng::new(3);
     let each = |_| {
@@ -440,7 +443,7 @@ fn write_and_sync(place: &Place<'_>) -> Option<Duration> {
 fn store_and_sync(place: &Place<'_>) -> Option<Duration> {
     let file = small_file(place);
     #[expect(unsafe_code, reason = "mapping a file is unsafe in Rust; nobody else changes this one")]
-    // SAFETY: it is the bench's own.
+    // SAFETY: The benchmark owns the file and modifies it only through this mapping.
     let mut map = unsafe { memmap2::MmapMut::map_mut(&file) }.expect("map");
     each_small(|at, data| {
         map[at..at + data.len()].copy_from_slice(data);
@@ -468,7 +471,7 @@ fn write_scattered(place: &Place<'_>) -> Option<Duration> {
 fn touch_pages(place: &Place<'_>) -> Option<Duration> {
     let file = File::open(place.dir.join("large")).expect("open");
     #[expect(unsafe_code, reason = "mapping a file is unsafe in Rust; nobody changes this one")]
-    // SAFETY: it is the bench's own.
+    // SAFETY: The benchmark owns the file and does not modify it while it is mapped.
     let map = unsafe { memmap2::Mmap::map(&file) }.expect("map");
     map.advise(memmap2::Advice::Random).expect("madvise");
     let mut rng = Rng::new(7);
@@ -485,7 +488,7 @@ fn git(place: &Place<'_>, words: &[&str]) {
 
 fn make_repository(place: &Place<'_>) {
     let dir = place.dir.join("repository");
-    // Absent in the first round.
+    // The directory does not exist in the first round.
     let _ = fs::remove_dir_all(&dir);
     let mut rng = Rng::new(6);
     for number in 0..300 {
@@ -529,13 +532,13 @@ fn query(place: &Place<'_>, sql: &str) {
 
 fn remove_database(place: &Place<'_>, journal: &str) {
     for end in ["", "-wal", "-shm", "-journal"] {
-        // Absent in the first round.
+        // The file does not exist in the first round.
         let _ = fs::remove_file(place.dir.join(format!("db{end}")));
     }
     query(place, &format!("pragma journal_mode = {journal}; create table numbers(number, text);"));
 }
 
-/// Each by a commit of its own, which is durable when it returns.
+/// Inserts rows with one durable SQLite transaction per row.
 fn insert_rows(place: &Place<'_>) -> Option<Duration> {
     let insert = |number| format!("insert into numbers values({number}, 'a hundred bytes or so');\n");
     let rows: String = (0..syncs()).map(insert).collect();
@@ -615,7 +618,8 @@ fn write_small(place: &Place<'_>) -> Option<Duration> {
     for i in 0..small() {
         fs::write(dir.join("small").join(i.to_string()), &data).expect("write");
     }
-    // All of them durable: syncfs where the filesystem hears of it, fsync of the root for kosfs.
+    // Make all files durable. syncfs does that on the baselines, but does not reach kosfs, which uses an
+    // fsync of its root instead.
     let file = File::open(dir).expect("open");
     rustix::fs::syncfs(file).expect("syncfs");
     File::open(root(dir)).and_then(|root| root.sync_all()).expect("fsync of the root");

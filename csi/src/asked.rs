@@ -1,4 +1,4 @@
-//! What requests mean, and why one is refused. It looks at no file.
+//! Parses and validates CSI requests, without accessing the filesystem.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path};
@@ -9,14 +9,14 @@ use kos_csi::{
 };
 use tonic::{Result, Status};
 
-/// Bytes of a name, as the specification has it.
+/// The CSI specification's limit on the length of a name, in bytes.
 const NAME_MAX: usize = 128;
-/// Parameters of a class, which are attributes with `user.kos.` before them.
+/// The supported storage class parameters. Each maps to the extended attribute `user.kos.<parameter>`.
 const PARAMETERS: [&str; 7] = ["durability", "ec", "compress", "pin", "type", "near", "consistency"];
-/// Kubernetes adds parameters that begin so.
+/// The prefix of parameters that Kubernetes adds itself. The driver ignores them.
 const THEIRS: &str = "csi.storage.k8s.io/";
 
-/// The path of `unix:///PATH`, or of a path.
+/// Returns the socket path of an endpoint, which is either `unix:///PATH` or a plain path.
 pub(crate) fn socket(endpoint: &str) -> Result<&Path, String> {
     let path = endpoint.strip_prefix("unix://").unwrap_or(endpoint);
     if path.is_empty() || path.contains("://") {
@@ -25,7 +25,7 @@ pub(crate) fn socket(endpoint: &str) -> Result<&Path, String> {
     Ok(Path::new(path))
 }
 
-/// A field that must be there.
+/// Returns the value of a required field, or `InvalidArgument` if it is empty.
 pub(crate) fn given<'a>(field: &str, value: &'a str) -> Result<&'a str> {
     if value.is_empty() { Err(missing(field)) } else { Ok(value) }
 }
@@ -34,17 +34,17 @@ pub(crate) fn missing(field: &str) -> Status {
     Status::invalid_argument(format!("{field} is missing"))
 }
 
-/// Which directory a volume is.
+/// A parsed volume ID, which identifies the volume's directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Id<'a> {
-    /// One that the driver makes, by its name among those.
+    /// A volume that the driver created, identified by its name in `mem/volumes`.
     Made(&'a str),
-    /// One that was there, by its path below the mount.
+    /// A pre-existing directory, identified by its path relative to the mount point.
     Given(&'a Path),
 }
 
 impl<'a> Id<'a> {
-    /// `NotFound` for what no volume is called.
+    /// Parses a volume ID. A malformed ID gives `NotFound`, because no volume can have it.
     pub(crate) fn of(id: &'a str) -> Result<Self> {
         let is_plain = |path: &Path| path.components().all(|part| matches!(part, Component::Normal(_)));
         match given("volume_id", id)?.strip_prefix('/').map(Path::new) {
@@ -65,7 +65,7 @@ fn is_name(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
 }
 
-/// The id of a new volume: its name, where that is good for a directory.
+/// Returns the ID for a new volume: its name if that is a safe directory name, otherwise a hash of the name.
 pub(crate) fn id_for(name: &str) -> Result<String> {
     if is_name(given("name", name)?) {
         return Ok(name.to_owned());
@@ -73,7 +73,7 @@ pub(crate) fn id_for(name: &str) -> Result<String> {
     Ok(format!("_{}", &blake3::hash(name.as_bytes()).to_hex()[..32]))
 }
 
-/// The bytes that a volume may have.
+/// The acceptable range of a volume's size, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Size {
     least: u64,
@@ -92,7 +92,7 @@ impl Size {
         }
     }
 
-    /// The quota of a new one; `u64::MAX` for none.
+    /// Returns the quota for a new volume, or `u64::MAX` for no limit.
     pub(crate) const fn quota(self) -> u64 {
         if self.least > 0 { self.least } else { self.most }
     }
@@ -101,7 +101,7 @@ impl Size {
         (self.least..=self.most).contains(&quota)
     }
 
-    /// The quota of one that has this one now. None shrinks.
+    /// Returns the quota after expanding a volume whose current quota is `quota`. Volumes never shrink.
     pub(crate) fn grown(self, quota: u64) -> Result<u64> {
         let smaller = || {
             Status::out_of_range("the volume is already larger than limit_bytes, and volumes cannot shrink")
@@ -110,7 +110,7 @@ impl Size {
     }
 }
 
-/// The attributes that a class's parameters stand for.
+/// Converts storage class parameters to extended attributes.
 pub(crate) fn attributes(parameters: &BTreeMap<String, String>) -> Result<Vec<(String, &str)>> {
     let mut attributes = Vec::new();
     for (key, value) in parameters.iter().filter(|(key, _)| !key.starts_with(THEIRS)) {
@@ -125,7 +125,7 @@ pub(crate) fn attributes(parameters: &BTreeMap<String, String>) -> Result<Vec<(S
     Ok(attributes)
 }
 
-/// How a volume is mounted. Setuid bits and devices never count there.
+/// The mount options of a volume. `nosuid` and `nodev` always apply in addition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Access {
     pub(crate) reads_only: bool,
@@ -152,7 +152,7 @@ impl Access {
                 "ro" => access.reads_only = true,
                 "noexec" => access.no_exec = true,
                 "rw" | "nosuid" | "nodev" => {}
-                // Not which one: options may hold secrets.
+                // The message omits the option, because options may contain secrets.
                 _ => {
                     return refused(
                         "unsupported mount option: mountOptions accepts only ro, rw, noexec, \
@@ -165,13 +165,13 @@ impl Access {
         Ok(access)
     }
 
-    /// Whether a volume may be used in all these ways.
+    /// Fails unless the driver supports all of these capabilities.
     pub(crate) fn check(all: &[VolumeCapability]) -> Result<()> {
         all.iter().try_for_each(|capability| Self::of(capability).map(drop))
     }
 }
 
-/// Where a volume is to be mounted.
+/// Validates the path at which a volume is to be mounted.
 pub(crate) fn target(path: &str) -> Result<&Path> {
     let path = Path::new(given("target_path", path)?);
     if path.is_absolute() { Ok(path) } else { Err(Status::invalid_argument("target_path is not absolute")) }

@@ -1,4 +1,4 @@
-//! The calls of the specification that the driver answers. Each may be repeated, and may wait for the mount.
+//! The CSI calls that the driver implements. Every call is idempotent and may block on the mount.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,14 +18,14 @@ use crate::asked::{self, Access, Id, Size, missing};
 use crate::mounts;
 use crate::volumes::Volumes;
 
-/// By which Kubernetes knows it.
+/// The name under which the driver is registered with Kubernetes.
 pub(crate) const NAME: &str = "csi.kosfs";
 
-/// The driver.
+/// Implements the CSI Identity, Controller and Node services.
 #[derive(Debug)]
 pub(crate) struct Driver {
     volumes: Volumes,
-    /// Names of volumes, and targets, that a call is at.
+    /// The volume names and target paths that have a call in progress.
     busy: Mutex<BTreeSet<String>>,
 }
 
@@ -34,7 +34,7 @@ fn capabilities(values: &[i32]) -> Capabilities {
     Capabilities { capabilities: values.iter().map(one).collect() }
 }
 
-/// As the specification says a size: 0 where there is no limit.
+/// Converts a quota to a CSI capacity, which is 0 for a volume without a limit.
 fn capacity(quota: u64) -> i64 {
     i64::try_from(quota).unwrap_or(0)
 }
@@ -51,7 +51,8 @@ impl Driver {
         Self { volumes, busy: Mutex::default() }
     }
 
-    /// Who gave up waiting asks again while his first call goes on.
+    /// Runs `call`, or fails with `Aborted` if another call on the same volume or target is in progress. That
+    /// happens when a client times out and retries.
     fn alone<T>(&self, at: &str, call: impl FnOnce() -> Result<T>) -> Result<T> {
         if !lock(&self.busy).insert(at.to_owned()) {
             return Err(Status::aborted(format!(
@@ -133,7 +134,7 @@ impl Driver {
             Id::Made(name) => self.alone(name, || self.volumes.expand(name, size))?,
             Id::Given(path) => return Err(not_its_own(path)),
         };
-        // One without a quota has whatever is asked.
+        // A volume without a quota reports the requested size.
         Ok(ControllerExpandVolumeResponse { capacity_bytes: capacity(quota).max(capacity(size.quota())) })
     }
 

@@ -1,5 +1,11 @@
-//! `kos-csi`, which `kos csi` executes: Kubernetes volumes as directories of the cluster. It knows only files below the mount, and
-//! keeps nothing of its own: it may end and begin again at any time.
+//! `kos-csi`, the Container Storage Interface (CSI) driver that `kos csi` executes. It provides Kubernetes
+//! volumes as directories with quotas, and bind-mounts them for pods.
+//!
+//! The driver uses only files under the kosfs mount and keeps no state of its own, so it can be restarted at
+//! any time.
+//!
+//! `server` accepts gRPC requests and `calls` implements them. `asked` validates the arguments, `volumes`
+//! manages the directories, and `mounts` manages the bind mounts.
 
 mod asked;
 mod calls;

@@ -1,34 +1,37 @@
-//! The messages of the Container Storage Interface that the driver takes and answers, with the fields that it looks at.
+//! The Container Storage Interface (CSI) messages that the driver receives and sends, reduced to the fields
+//! that it uses.
 //!
-//! Names and numbers are those of `csi.proto` of <https://github.com/container-storage-interface/spec> (version 1; Apache License
-//! 2.0), which says what they mean. A field of a `oneof` is an `Option` here, which is the same on the wire.
+//! Names and field numbers follow `csi.proto` in <https://github.com/container-storage-interface/spec>
+//! (version 1; Apache License 2.0), which documents their meaning. Each member of a `oneof` is an `Option`
+//! here, which has the same wire format.
 
 use std::collections::BTreeMap;
 
 use prost::Message;
 
-/// `PluginCapability.Service.Type`.
+/// A value of the CSI enum `PluginCapability.Service.Type`.
 pub const CONTROLLER_SERVICE: i32 = 1;
-/// `PluginCapability.VolumeExpansion.Type`.
+/// A value of the CSI enum `PluginCapability.VolumeExpansion.Type`.
 pub const ONLINE: i32 = 1;
-/// `ControllerServiceCapability.RPC.Type`.
+/// Values of the CSI enum `ControllerServiceCapability.RPC.Type`.
 pub const CREATE_DELETE_VOLUME: i32 = 1;
 pub const EXPAND_VOLUME: i32 = 9;
-/// `NodeServiceCapability.RPC.Type`.
+/// A value of the CSI enum `NodeServiceCapability.RPC.Type`.
 pub const GET_VOLUME_STATS: i32 = 2;
-/// `VolumeCapability.AccessMode.Mode`.
+/// Values of the CSI enum `VolumeCapability.AccessMode.Mode`.
 pub const SINGLE_NODE_WRITER: i32 = 1;
 pub const SINGLE_NODE_READER_ONLY: i32 = 2;
 pub const MULTI_NODE_READER_ONLY: i32 = 3;
 pub const MULTI_NODE_MULTI_WRITER: i32 = 5;
-/// `VolumeUsage.Unit`.
+/// A value of the CSI enum `VolumeUsage.Unit`.
 pub const BYTES: i32 = 1;
 
-/// Each message of which nothing is looked at.
+/// Stands in for any message whose fields the driver ignores.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Empty {}
 
-/// Each message that is one value of an enum: `Service`, `VolumeExpansion`, `RPC` and `AccessMode`.
+/// Stands in for the messages that wrap a single enum value: `Service`, `VolumeExpansion`, `RPC` and
+/// `AccessMode`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Choice {
     #[prost(int32, tag = "1")]
@@ -43,7 +46,8 @@ pub struct GetPluginInfoResponse {
     pub vendor_version: String,
 }
 
-/// `PluginCapability`; and `ControllerServiceCapability` and `NodeServiceCapability`, whose first field is `rpc`.
+/// The CSI message `PluginCapability`. It also stands in for `ControllerServiceCapability` and
+/// `NodeServiceCapability`, in which field 1 is named `rpc`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Capability {
     #[prost(message, optional, tag = "1")]
@@ -52,7 +56,7 @@ pub struct Capability {
     pub volume_expansion: Option<Choice>,
 }
 
-/// The answer of each of the three services about its capabilities.
+/// The response to the capabilities call of the Identity, Controller or Node service.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Capabilities {
     #[prost(message, repeated, tag = "1")]
@@ -61,7 +65,7 @@ pub struct Capabilities {
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ProbeResponse {
-    /// As `google.protobuf.BoolValue`.
+    /// Encoded as a `google.protobuf.BoolValue`.
     #[prost(message, optional, tag = "1")]
     pub ready: Option<bool>,
 }
@@ -174,7 +178,7 @@ pub struct NodePublishVolumeRequest {
     pub readonly: bool,
 }
 
-/// `NodeUnpublishVolumeRequest` and `NodeGetVolumeStatsRequest`.
+/// Stands in for both `NodeUnpublishVolumeRequest` and `NodeGetVolumeStatsRequest`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct VolumeAt {
     #[prost(string, tag = "1")]

@@ -1,4 +1,4 @@
-//! Volumes where pods find them: bind mounts of the machine's one mount.
+//! Publishes volumes to pods as bind mounts of the machine's single kosfs mount.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -14,20 +14,21 @@ use tonic::{Result, Status};
 use crate::asked::Access;
 use crate::volumes::{FUSE, failed, path_of};
 
-/// What is at a path.
+/// The state of a path at which a volume may be mounted.
 #[derive(Debug, PartialEq, Eq)]
 enum Found {
     Nothing,
-    /// A directory of the machine's own.
+    /// A local directory on which no volume is mounted.
     Directory,
-    /// A directory of a mount, by its device and inode.
+    /// A mounted volume, identified by its device and inode numbers.
     Volume(u64, u64),
-    /// One of a mount that has ended, or one that was deleted.
+    /// A stale bind mount: the kosfs mount has stopped, or the volume was deleted.
     Dead,
 }
 
 fn look(path: &Path) -> Result<Found> {
-    // The kernel answers stat(2) from its memory for a while, and statfs(2) never.
+    // statfs(2) detects a stale mount because it always reaches the filesystem, whereas stat(2) may be
+    // answered from the kernel's cache.
     let found = fs::symlink_metadata(path).and_then(|found| Ok((statfs(path)?.f_type == FUSE, found)));
     match found {
         Ok((_, found)) if !found.is_dir() => {
@@ -53,10 +54,10 @@ const fn access(flags: StatVfsMountFlags) -> Access {
     }
 }
 
-/// Mount a volume, or find it mounted so.
+/// Bind-mounts a volume at `target`. Succeeds if it is already mounted there with the same options.
 pub(crate) fn publish(volume: &File, target: &Path, asked: Access) -> Result<()> {
     let fail = |e: Errno| failed(target.display(), e);
-    // No more than the machine's mount allows.
+    // The volume inherits `ro` and `noexec` from the machine's kosfs mount.
     let whole = access(fstatvfs(volume).map_err(fail)?.f_flag);
     let wanted =
         Access { reads_only: asked.reads_only || whole.reads_only, no_exec: asked.no_exec || whole.no_exec };
@@ -82,17 +83,18 @@ pub(crate) fn publish(volume: &File, target: &Path, asked: Access) -> Result<()>
         .map_err(fail)
 }
 
-/// Take a volume away, and its directory. It asks kosfs nothing, so pods can go while that is away.
+/// Unmounts a volume and removes its mount point. This sends no request to kosfs, so pods can terminate while
+/// kosfs is down.
 pub(crate) fn unpublish(target: &Path) -> Result<()> {
     match unmount(target, UnmountFlags::NOFOLLOW) {
-        // Nothing is mounted there.
+        // `EINVAL` means that nothing is mounted at the target.
         Ok(()) | Err(Errno::INVAL) => fs::remove_dir(target).map_err(|e| failed(target.display(), e)),
         Err(Errno::NOENT) => Ok(()),
         Err(e) => Err(failed(target.display(), e)),
     }
 }
 
-/// What df(1) says of a volume that is mounted there.
+/// Returns the space usage, as df(1) shows it, of a volume that is mounted at `path`.
 pub(crate) fn usage(volume: &File, path: &Path) -> Result<VolumeUsage> {
     if look(path)? != found_as(volume)? {
         return Err(Status::not_found(format!("the volume is not mounted at {}", path.display())));

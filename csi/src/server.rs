@@ -1,4 +1,4 @@
-//! gRPC at a unix socket: which call a path is, and how many may go on at once.
+//! The gRPC server on a Unix socket, which routes calls to the driver and limits their concurrency.
 
 use std::convert::Infallible;
 use std::fs;
@@ -24,15 +24,16 @@ use tonic_prost::ProstCodec;
 
 use crate::calls::Driver;
 
-/// Connections at once, and calls: each of these has a thread, which it keeps for as long as the mount holds it up.
+/// The limits on concurrent connections and calls. Each call occupies a thread for as long as it blocks on
+/// the mount.
 const CONNECTIONS_MAX: usize = 256;
 const CALLS_MAX: usize = 128;
-/// Less than the kubelet waits.
+/// The timeout of a call, which is shorter than the kubelet's timeout.
 const DEADLINE: Duration = Duration::from_secs(100);
-/// Far more than a request has.
+/// The size limit of a request, far above the size of any real request.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// Listen where only root connects, in place of a driver that has ended.
+/// Listens on a socket that only root can connect to. Replaces a stale socket left by a previous driver.
 pub(crate) fn listen(socket: &Path) -> io::Result<UnixListener> {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     socket.parent().map_or(Ok(()), fs::create_dir_all)?;
@@ -50,7 +51,7 @@ struct Server {
     calls: Arc<Semaphore>,
 }
 
-/// Serve for good.
+/// Serves connections until accepting one fails.
 pub(crate) async fn serve(listener: UnixListener, driver: Driver) -> io::Result<()> {
     let listener = tokio::net::UnixListener::from_std(listener)?;
     let server = Arc::new(Server { driver, calls: Arc::new(Semaphore::new(CALLS_MAX)) });
@@ -65,7 +66,7 @@ pub(crate) async fn serve(listener: UnixListener, driver: Driver) -> io::Result<
         tokio::spawn(async move {
             let served =
                 http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service);
-            // The kubelet hangs up after each call, in whatever way.
+            // Log only parse errors, because the kubelet disconnects after each call, and not always cleanly.
             if let Some(e) = served.await.err().filter(hyper::Error::is_parse) {
                 kos_types::log_line(format_args!("kos csi: invalid request on a connection: {e}"));
             }
@@ -113,7 +114,7 @@ where
     grpc.unary(InThread { server, call }, request).await
 }
 
-/// A call, made where it may block.
+/// A gRPC service that runs its call on a thread that may block.
 struct InThread<Asked, Told> {
     server: Arc<Server>,
     call: fn(&Driver, Asked) -> Result<Told>,

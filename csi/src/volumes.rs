@@ -1,4 +1,4 @@
-//! Volumes as directories below the mount.
+//! Creates, expands and deletes volumes, which are directories under the kosfs mount.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,13 +15,13 @@ use tonic::{Code, Result, Status};
 
 use crate::asked::{Id, Size};
 
-/// Where those are that the driver makes.
+/// The directory, relative to the mount point, that holds the volumes created by the driver.
 const MADE: &str = "mem/volumes";
 const QUOTA: &str = "trusted.kos.quota";
-/// What statfs(2) calls FUSE.
+/// The filesystem type that statfs(2) reports for FUSE.
 pub(crate) const FUSE: rustix::fs::FsWord = 0x6573_5546;
 
-/// What went wrong with a file, as Kubernetes is to take it.
+/// Converts an I/O error to the corresponding gRPC status.
 pub(crate) fn failed(what: impl std::fmt::Display, error: impl Into<io::Error>) -> Status {
     let error = error.into();
     let code = match Errno::from_io_error(&error) {
@@ -34,19 +34,19 @@ pub(crate) fn failed(what: impl std::fmt::Display, error: impl Into<io::Error>) 
     Status::new(code, format!("{what}: {error}"))
 }
 
-/// The path of exactly this directory, whatever becomes of its name.
+/// Returns a path that refers to this open directory even if the directory is renamed.
 pub(crate) fn path_of(dir: &File) -> PathBuf {
     format!("/proc/self/fd/{}", dir.as_raw_fd()).into()
 }
 
-/// Symbolic links belong to users, and are not followed.
+/// Opens a directory under `dir`. Symbolic links are not followed, because users control them.
 fn open_below(dir: &File, path: impl AsRef<Path>) -> Result<File> {
     let (path, flags) = (path.as_ref(), OFlags::DIRECTORY | OFlags::CLOEXEC);
     let opened = openat2(dir, path, flags, Mode::empty(), ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
     opened.map(File::from).map_err(|e| failed(path.display(), e))
 }
 
-/// None in place of `NotFound`.
+/// Converts a `NotFound` error to `None`.
 fn if_there<T>(found: Result<T>) -> Result<Option<T>> {
     match found {
         Err(e) if e.code() == Code::NotFound => Ok(None),
@@ -54,7 +54,7 @@ fn if_there<T>(found: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Those of one mount.
+/// The volumes of one kosfs mount.
 #[derive(Debug)]
 pub(crate) struct Volumes {
     mount: PathBuf,
@@ -65,7 +65,8 @@ impl Volumes {
         Self { mount }
     }
 
-    /// The mount's root. Without a mount nothing is made on the disk below, and no volume counts as gone.
+    /// Opens the mount's root. Fails with `Unavailable` if kosfs is not mounted, so that the driver neither
+    /// creates volumes on the local disk nor reports existing volumes as deleted.
     pub(crate) fn root(&self) -> Result<File> {
         let is_kosfs =
             |root: &File| fstatfs(root).is_ok_and(|fs| fs.f_type == FUSE) && open_below(root, "mem").is_ok();
@@ -78,7 +79,8 @@ impl Volumes {
         File::open(&self.mount).ok().filter(is_kosfs).ok_or_else(away)
     }
 
-    /// The directory of those that it makes. Only root enters it: each volume is open to whoever it is mounted for.
+    /// Opens the parent directory of the driver's volumes, creating it if necessary. It is created with
+    /// access for root only, because the volumes in it are world-writable.
     fn made(&self) -> Result<File> {
         let root = self.root()?;
         match mkdirat(&root, MADE, Mode::RWXU) {
@@ -103,7 +105,7 @@ impl Volumes {
         }
     }
 
-    /// Make one, or find it as it is asked for. Answers its quota.
+    /// Creates a volume, or checks that the existing volume matches the request. Returns its quota in bytes.
     pub(crate) fn create(&self, name: &str, size: Size, attributes: &[(String, &str)]) -> Result<u64> {
         let all = self.made()?;
         let volume = match if_there(open_below(&all, name))? {
@@ -123,14 +125,14 @@ impl Volumes {
         Ok(bytes)
     }
 
-    /// Remove one with all that is in it, if it is there.
+    /// Deletes a volume and its contents. Succeeds if the volume does not exist.
     pub(crate) fn delete(&self, name: &str) -> Result<()> {
         let all = self.made()?;
         [name, &unfinished(name)].into_iter().try_for_each(|name| remove(&all, name))?;
         all.sync_all().map_err(|e| failed(name, e))
     }
 
-    /// Answers its quota.
+    /// Raises a volume's quota to at least `size`, and returns the new quota in bytes.
     pub(crate) fn expand(&self, name: &str, size: Size) -> Result<u64> {
         let volume = self.open(Id::Made(name))?;
         let (bytes, inodes) = quota(&volume)?;
@@ -143,7 +145,7 @@ impl Volumes {
     }
 }
 
-/// What a volume is called until it has its quota.
+/// Returns the temporary name that a new volume has until its quota and attributes are set.
 fn unfinished(name: &str) -> String {
     format!(".new-{name}")
 }
@@ -165,7 +167,7 @@ fn make(all: &File, name: &str, bytes: u64, attributes: &[(String, &str)]) -> Re
         if bytes < u64::MAX {
             set_quota(&volume, bytes, u64::MAX)?;
         }
-        // Pods run as any user.
+        // The volume is world-writable, because pods may run as any user.
         chmodat(all, &new, Mode::from_raw_mode(0o777), rustix::fs::AtFlags::empty())
             .and_then(|()| renameat_with(all, &new, all, name, RenameFlags::NOREPLACE))
             .map_err(|e| failed(name, e))?;
@@ -187,7 +189,7 @@ fn attribute(dir: &File, name: &str) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// Its bytes and its inodes; `u64::MAX` where there is no limit.
+/// Returns a directory's byte and inode limits. `u64::MAX` means no limit.
 fn quota(dir: &File) -> Result<(u64, u64)> {
     let Some(said) = attribute(dir, QUOTA)? else { return Ok((u64::MAX, u64::MAX)) };
     kos_core::quota::parse(&said).map_err(|e| Status::internal(e.to_string()))

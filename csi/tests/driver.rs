@@ -1,4 +1,5 @@
-//! The driver as Kubernetes calls it, over its socket and on real mounts. curl speaks HTTP/2 for the tests.
+//! Tests that call the driver over its socket as Kubernetes does, on real mounts. curl serves as the HTTP/2
+//! client.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -20,7 +21,7 @@ use tonic::Code;
 
 const MIB: i64 = 1 << 20;
 
-/// A driver, and the directory of its kubelet.
+/// A running driver, and a temporary directory that stands in for the kubelet's.
 struct Driver {
     process: Child,
     dir: TempDir,
@@ -123,7 +124,7 @@ impl Driver {
 impl Drop for Driver {
     fn drop(&mut self) {
         self.kill();
-        // What a test that failed has left.
+        // Remove any mounts that a failed test left behind.
         for entry in fs::read_dir(self.dir.path()).expect("lists").flatten() {
             _ = unmount(entry.path(), UnmountFlags::DETACH);
         }
@@ -174,7 +175,7 @@ fn a_volume_lives_as_the_specification_says_and_each_call_may_be_repeated() {
     let manifest =
         fs::read_to_string(repository().join("examples/kubernetes/driver.yaml")).expect("the example");
     assert!(manifest.contains(&format!("\nprovisioner: {}\n", info.name)) && !info.vendor_version.is_empty());
-    // As protoc encodes them by the specification.
+    // The expected bytes are protoc's encoding of the responses according to the CSI specification.
     for (name, told) in [
         ("Identity/GetPluginCapabilities", &[10, 4, 10, 2, 8, 1, 10, 4, 18, 2, 8, 1][..]),
         ("Identity/Probe", &[10, 2, 8, 1]),
@@ -210,7 +211,7 @@ fn a_volume_lives_as_the_specification_says_and_each_call_may_be_repeated() {
             .contains(StatVfsMountFlags::NOSUID | StatVfsMountFlags::NODEV)
     );
 
-    // Pods of any user on two machines, and one quota for them.
+    // Pods on two machines share the volume and its quota, whichever user they run as.
     let mut pod = Command::new("sh");
     pod.args(["-c", "echo one > shared"]).current_dir(&here).uid(4001).gid(4001);
     fs::set_permissions(one.dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("chmod");
@@ -229,7 +230,7 @@ fn a_volume_lives_as_the_specification_says_and_each_call_may_be_repeated() {
     let usage = one.stats("pvc-1", "a").expect("its usage").usage.remove(0);
     assert!(usage.total == 4 * MIB && usage.used >= 3 * MIB && usage.available <= MIB, "{usage:?}");
 
-    // It keeps nothing, and pods do not need it.
+    // The driver is stateless, and mounted volumes keep working while it is down.
     one.kill();
     assert_eq!(fs::metadata(here.join("three")).expect("stat").len(), 3 << 20);
     one.process = spawn(&daemon.mount(), one.dir.path());
@@ -291,7 +292,7 @@ fn what_cannot_be_is_refused_with_the_code_of_the_specification() {
         (Err(Code::NotFound), Err(Code::InvalidArgument))
     );
 
-    // A directory that was there is mounted, and never deleted.
+    // A pre-existing directory can be mounted, but the driver never deletes it.
     fs::create_dir(daemon.mem().join("data"))
         .and_then(|()| symlink("data", daemon.mem().join("link")))
         .expect("made");
@@ -311,7 +312,7 @@ fn what_cannot_be_is_refused_with_the_code_of_the_specification() {
     let open = File::open(target.join("file")).expect("open");
     assert_eq!(driver.unpublish("/mem/data", "a"), Err(Code::FailedPrecondition));
     drop(open);
-    // Children of other tests have its descriptor for a moment.
+    // Retry, because child processes of concurrent tests may briefly inherit the file's descriptor.
     wait_for("the unmount", || driver.unpublish("/mem/data", "a").is_ok());
     assert_eq!(driver.delete("/mem/data"), Err(Code::InvalidArgument));
     assert_eq!(fs::read_to_string(daemon.mem().join("data/file")).expect("read"), "kept");

@@ -1,4 +1,5 @@
-//! Writes the manual and the completions of `kos` for its package, from what it takes itself: kos-pages DIR
+//! `kos-pages DIR` generates the man pages and shell completions for the `kos` package from the command-line
+//! definition.
 
 use clap_complete::{Shell, generate_to};
 use std::path::PathBuf;
@@ -12,6 +13,7 @@ fn main() -> std::io::Result<()> {
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
         generate_to(shell, &mut command, "kos", &dir)?;
     }
-    // A new one: the other has got `kos help up` and the like by now, which need no pages.
+    // Use a fresh definition. Generating the completions added subcommands such as `kos help up`, which need
+    // no man pages.
     clap_mangen::generate_to(kos_tools::command(), &dir)
 }

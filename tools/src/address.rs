@@ -1,11 +1,12 @@
-//! Where other machines find this one.
+//! Finds the address at which other machines can reach this machine.
 
 use crate::cli::{Failure, Outcome};
 use kos_rpc::limits::PORT;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
 
-/// One at which nobody listens yet: that which is said, or the usual port of `ip`, or any.
+/// Returns a free address to listen on. An explicitly requested address is the only candidate. Without one,
+/// tries the default port on `ip` and then any port.
 pub(crate) fn free(said: Option<SocketAddr>, ip: IpAddr) -> Outcome<SocketAddr> {
     let tried = said.map_or_else(|| vec![PORT, 0], |addr| vec![addr.port()]);
     let ip = said.map_or(ip, |addr| addr.ip());
@@ -18,30 +19,31 @@ pub(crate) fn free(said: Option<SocketAddr>, ip: IpAddr) -> Outcome<SocketAddr> 
     })
 }
 
-/// Whether this machine has the address, as far as it can tell.
+/// Returns whether `ip` belongs to this machine, judged by trying to bind to it.
 pub(crate) fn is_here(ip: IpAddr) -> bool {
     !TcpListener::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-/// Where a machine at one of `HOST:PORT,…` would find this one, if there is a way to it.
+/// Returns the local address that routes to one of `hosts` (`HOST:PORT,…`), or `None` if there is no route.
 pub(crate) fn towards(hosts: &str) -> Option<IpAddr> {
     hosts.split(',').filter_map(|host| host.to_socket_addrs().ok()).flatten().find_map(|there| {
         let any: IpAddr =
             if there.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        // Nothing is sent.
+        // Connecting a UDP socket selects a route without sending a packet.
         let socket = UdpSocket::bind((any, 0)).ok()?;
         socket.connect(there).ok()?;
         Some(socket.local_addr().ok()?.ip())
     })
 }
 
-/// The first of this machine that others can reach.
+/// Returns the first IPv4 address of this machine that other machines can reach.
 pub(crate) fn own() -> Option<IpAddr> {
     let routes = std::fs::read_to_string("/proc/net/fib_trie").unwrap_or_default();
     own_addresses(&routes).next().map(IpAddr::V4)
 }
 
-/// Those of this machine that are not for itself alone, as the kernel's table of routes says.
+/// Extracts this machine's addresses from the text of `/proc/net/fib_trie`, skipping host-only addresses such
+/// as loopback.
 fn own_addresses(routes: &str) -> impl Iterator<Item = Ipv4Addr> {
     let lines = routes.lines().zip(routes.lines().skip(1));
     let own = lines.filter(|(_, next)| next.trim_end().ends_with("/32 host LOCAL"));

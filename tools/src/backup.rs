@@ -1,5 +1,5 @@
-//! Backups of the metadata, for `kos up` and `kos recover`: naming one where nothing newer is left, and going on from it. The program
-//! that wrote them reads them.
+//! Metadata backups for `kos up` and `kos recover`: suggests a backup when no newer metadata survives, and
+//! restores it. `fabricd` is run as a subprocess to read the backups.
 
 use crate::cli::{Failure, Outcome};
 use crate::join::Joined;
@@ -11,13 +11,13 @@ use std::io::{self, Read as _};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Makes this of the daemon's program.
+/// The flag that runs `fabricd` as the backup restore tool.
 const MODE: &str = "--from-backup";
-/// For it to read what is left of the metadata: a failure is told without the backup then.
+/// The time allowed for `fabricd` to inspect the surviving metadata. After a timeout, no backup is suggested.
 const LOOK_LIMIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
-/// Have the next start here go on from the newest backup. No node runs.
+/// Restores the newest backup, so that the node uses it at its next start. The node must be stopped.
 pub(crate) fn go_back(state: &State) -> Outcome<()> {
     let program = program()?;
     let ended = Command::new(&program).args([MODE, "--"]).arg(&state.path).stdout(Stdio::inherit()).output();
@@ -39,7 +39,7 @@ pub(crate) fn confirm(state: &State) -> Outcome<()> {
     Err(Failure::new("nothing was changed"))
 }
 
-/// The newest backup here, for people, where no tables are left that have more.
+/// Returns a description of this machine's newest backup, unless newer metadata survives.
 pub(crate) fn left(state: &State) -> Option<String> {
     let has_any = |state: &State| backups::list(&state.path).is_ok_and(|all| !all.is_empty());
     if !has_any(state) && !nodes::here(state).ok()?.iter().any(|(_, other)| has_any(other)) {
@@ -61,11 +61,11 @@ pub(crate) fn left(state: &State) -> Option<String> {
         child.stdout.take().map(|mut out| out.read_to_string(&mut said)).transpose()?;
         Ok(child.wait()?.success().then(|| said.trim_end().to_owned()))
     };
-    // It is asked beside a failure, which is told all the same.
+    // Ignore errors, because the result only adds advice to a message.
     look().ok().flatten()
 }
 
-/// What to type where this one is all that is left on a machine that joined a cluster.
+/// Returns the recovery advice for a cluster member whose only surviving metadata is `backup`.
 pub(crate) fn advice_to_recover(backup: &str) -> String {
     format!(
         "the newest metadata on this machine is a backup: {backup}. If no other machine has a metadata \
@@ -73,7 +73,7 @@ pub(crate) fn advice_to_recover(backup: &str) -> String {
     )
 }
 
-/// The same failure of a start, with the backup where that is all that is left.
+/// Appends restore instructions to a startup failure if a backup is the only surviving metadata.
 pub(crate) fn name(state: &State, mut failure: Failure) -> Failure {
     let Some(backup) = left(state) else { return failure };
     failure.line.push_str("\nkos: ");

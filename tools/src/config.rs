@@ -1,5 +1,5 @@
-//! `/etc/kosfs.toml`: what `kos up` takes, for those who do not want to type it. What is typed wins, then the
-//! environment, then the file: it replaces the defaults of the command line.
+//! Reads `/etc/kosfs.toml`, which provides defaults for the options of `kos up`. The command line takes
+//! precedence over the environment, which takes precedence over the file.
 
 use crate::cli::{Args, Failure, Outcome, Up, help};
 use crate::slurm;
@@ -13,20 +13,22 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use toml::de::{DeTable, DeValue};
 
-/// Names another file.
+/// The environment variable that selects a different configuration file.
 pub(crate) const VARIABLE: &str = "KOS_CONFIG";
 const FILE: &str = "/etc/kosfs.toml";
-/// As it is installed: all comments, with an example of each key.
+/// The packaged configuration file, which has a commented-out example of each key.
 const INSTALLED: &str = include_str!("../debian/kosfs.toml");
-/// By these other commands find the node: each by the one that it has a default for.
+/// The options that select a node. Commands that do not start a node read only one of them from the file: the
+/// option that has a built-in default.
 const PLACE: [&str; 2] = ["state", "mount"];
-/// These make both.
+/// The commands that start a node, and therefore accept both `--state` and `--mount`.
 const STARTS: [&str; 3] = ["up", "init", "join"];
 
 /// Keys, which are long options of `kos up`, and their values.
 type Settings = Vec<(String, Vec<String>)>;
 
-/// The command line, completed by the file. Asking for help and wrong words end the process here, whatever the file says.
+/// Parses the command line, taking defaults from the configuration file. On `--help` or a usage error, the
+/// process exits before the file is read.
 pub(crate) fn parse() -> Outcome<Args> {
     let words = words(std::env::args_os());
     let typed = help::command().get_matches_from(&words);
@@ -42,7 +44,7 @@ pub(crate) fn parse() -> Outcome<Args> {
     let mut command = Args::command();
     for (key, values) in settings {
         let Some((name, _)) = typed.subcommand().filter(|_| unsaid.contains(&key)) else { continue };
-        // The definition of the command line takes what lives as long as the program, which has one.
+        // clap needs `'static` default values. Leaking them is harmless, because this runs once per process.
         let values: Vec<&'static str> = values.into_iter().map(|value| &*value.leak()).collect();
         command = command.mut_subcommand(name, |command| {
             command.mut_args(|arg| if is(&arg, &key) { arg.default_values(values.clone()) } else { arg })
@@ -51,7 +53,8 @@ pub(crate) fn parse() -> Outcome<Args> {
     Args::from_arg_matches(&command.get_matches_from(words)).map_err(|error| Failure::new(error.to_string()))
 }
 
-/// What was typed. `kos join a, b TOKEN` has two hosts in one list. Under a name of Slurm's all words are that command's.
+/// Normalizes the arguments. The hosts in `kos join a, b TOKEN` are joined into one list. If the program was
+/// invoked under the name of a Slurm command, all arguments are routed to that command.
 fn words(mut typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut words: Vec<OsString> = typed.next().into_iter().collect();
     if let Some(name) = words.first().and_then(|program| slurm::called(program)) {
@@ -78,7 +81,8 @@ fn is_typed(name: &str, matches: &ArgMatches, key: &str) -> bool {
     })
 }
 
-/// Keys that could complete this command.
+/// Returns the options of command `name` that the file may supply and that neither the command line nor the
+/// environment has set.
 fn unsaid(name: &str, matches: &ArgMatches) -> Vec<String> {
     let command = Args::command();
     let args = command.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
@@ -111,7 +115,7 @@ fn read() -> Outcome<Settings> {
     }
 }
 
-/// What a file says, or the first line that is wrong and why.
+/// Parses the configuration file. An error consists of the first invalid line's number and the reason.
 fn settings(bytes: &[u8]) -> Result<Settings, (usize, String)> {
     let text = utf8_text(bytes).map_err(|(line, why)| (line, why.to_owned()))?;
     let line = |at: usize| 1 + text.bytes().take(at).filter(|&byte| byte == b'\n').count();
@@ -120,7 +124,7 @@ fn settings(bytes: &[u8]) -> Result<Settings, (usize, String)> {
         let key = text.lines().nth(line - 1).and_then(|text| text.split('=').next()).unwrap_or_default();
         (line, format!("{}; write it as {}", error.message().trim_end(), example(&plain_key(key))))
     })?;
-    // None may come from the environment: only the file is judged.
+    // Ignore environment variables, so that only the file's values are validated.
     let up = Up::augment_args(Command::new("up").no_binary_name(true)).mut_args(|arg| arg.env(None::<&str>));
     let mut settings = Settings::new();
     let mut entries: Vec<_> = table.get_ref().iter().collect();
@@ -137,19 +141,19 @@ fn settings(bytes: &[u8]) -> Result<Settings, (usize, String)> {
     Ok(settings)
 }
 
-/// As the author meant it.
+/// Normalizes a key's case and separators, so that `TIER_RAM` means `tier-ram`.
 fn plain_key(key: &str) -> String {
     key.trim().to_ascii_lowercase().replace('_', "-")
 }
 
-/// A line that is right.
+/// Returns a valid example line for `key`, for use in error messages.
 fn example(key: &str) -> &'static str {
     let mut lines = INSTALLED.lines().filter_map(|line| line.strip_prefix('#'));
     let found = lines.find(|line| line.split_once(" = ").is_some_and(|(name, _)| name == key));
     found.unwrap_or("KEY = \"VALUE\"")
 }
 
-/// The words that would be typed for a key, judged as those are.
+/// Converts a key's TOML value to option values, and validates them with the command-line parser.
 fn values(up: &Command, key: &str, value: &DeValue<'_>) -> Result<Vec<String>, String> {
     let Some(arg) = up.get_arguments().find(|arg| is(arg, key)) else {
         let keys = up.get_arguments().filter(|arg| arg.get_action().takes_values()).filter_map(Arg::get_long);
@@ -166,7 +170,7 @@ fn values(up: &Command, key: &str, value: &DeValue<'_>) -> Result<Vec<String>, S
         one => word(one).map(|word| vec![word]),
     };
     let words = words.filter(|words| !words.is_empty()).ok_or_else(|| wrong("invalid value"))?;
-    // Whoever reads the file may be in any directory.
+    // Refuse relative paths, because `kos` may run in any working directory.
     if arg.get_value_hint() == ValueHint::AnyPath && words.iter().any(|word| !word.starts_with('/')) {
         return Err(wrong("the path must be absolute"));
     }
@@ -174,7 +178,7 @@ fn values(up: &Command, key: &str, value: &DeValue<'_>) -> Result<Vec<String>, S
     up.clone().try_get_matches_from(typed).map_err(|error| {
         let said = error.to_string();
         let said = said.lines().next().unwrap_or_default();
-        // Behind what was typed and where stands why.
+        // Keep only the reason, which follows the value and the option name in clap's message.
         wrong(said.split_once(">': ").map_or(said, |(_, why)| why))
     })?;
     Ok(words)

@@ -1,8 +1,10 @@
-//! The console that runs beside a node, `kos-serve`: its start and its end, which are never a reason for a command to fail.
+//! Starts and stops a node's web console, `kos-serve`. A console failure never makes the calling command
+//! fail.
 //!
-//! It is found by sockets in the abstract space, which are gone with it and for which no directory must be readable: one is named
-//! after its node, and one after its mount. Each says its address, and the kernel whose process it is. Where somebody has taken a
-//! name it has more letters behind it.
+//! A running console is found through two discovery sockets, named after its node and its mount. They are
+//! abstract Unix sockets, so they disappear with the process and need no directory permissions. The console
+//! sends its address over them, and the peer credentials identify its process. If a socket name is already
+//! taken, the console appends a suffix.
 
 use crate::cli::{Failure, Outcome, complain, say};
 use crate::daemon;
@@ -26,13 +28,13 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 const PROGRAM: &str = "kos-serve";
-/// In the place of an address.
+/// The value of `--web` that disables the console.
 const OFF: &str = "off";
 const START_LIMIT: Duration = Duration::from_secs(10);
 const STOP_LIMIT: Duration = Duration::from_secs(5);
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 const LINE_BYTES_MAX: u64 = 1024;
-/// Those of this network namespace.
+/// Lists the Unix sockets of this network namespace.
 const SOCKETS: &str = "/proc/net/unix";
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
@@ -40,7 +42,8 @@ fn beacon(what: &[&[u8]]) -> String {
     format!("kosfs-console-{}", &blake3::hash(&what.join(&0)).to_hex()[..32])
 }
 
-/// With its inode: in another namespace the same path is another node's.
+/// Returns the name of a node's discovery socket. The name depends on the data directory's inode, because the
+/// same path can belong to another node in another mount namespace.
 fn beacon_of_node(node: &State) -> io::Result<String> {
     let found = fs::metadata(&node.path)?;
     Ok(beacon(&[node.path.as_os_str().as_bytes(), &found.dev().to_le_bytes(), &found.ino().to_le_bytes()]))
@@ -50,7 +53,7 @@ fn beacon_of_mount(mount: &Path) -> io::Result<String> {
     Ok(beacon(&[mounts::resolve(mount)?.as_os_str().as_bytes()]))
 }
 
-/// A console that runs.
+/// A running console, and a connection to its discovery socket.
 struct Running {
     name: String,
     pid: Pid,
@@ -69,9 +72,10 @@ impl Running {
         })
     }
 
-    /// Anybody can take a name: only root's and one's own count.
+    /// Connects to the discovery socket `name`. Any user can bind such a name, so only sockets of root and of
+    /// the current user are trusted.
     fn named(name: &str) -> Option<Self> {
-        // One that is stopped takes no more connections some day.
+        // Connect without blocking, because the backlog of a suspended console eventually fills up.
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None).ok()?;
         connect(&socket, &SocketAddrUnix::new_abstract_name(name.as_bytes()).ok()?).ok()?;
@@ -94,7 +98,8 @@ impl Running {
         daemon::option(self.pid.as_raw_pid(), name)
     }
 
-    /// It holds nothing that could be lost, and its second process ends with it.
+    /// Kills the console. `SIGKILL` is safe because the console has no unsaved state, and its second process
+    /// exits with it.
     fn end(self) -> io::Result<()> {
         match pidfd_send_signal(&self.handle, Signal::KILL) {
             Err(Errno::SRCH) => Ok(()),
@@ -105,7 +110,7 @@ impl Running {
     }
 }
 
-/// Of the first line.
+/// Reads one line from the stream and returns its first word.
 fn first_word(stream: UnixStream, limit: Duration) -> Option<String> {
     let mut line = String::new();
     stream.set_read_timeout(Some(limit)).ok()?;
@@ -113,12 +118,12 @@ fn first_word(stream: UnixStream, limit: Duration) -> Option<String> {
     line.split_whitespace().next().map(str::to_owned)
 }
 
-/// The address of a node's console.
+/// Returns the web address of a node's console, if one is running.
 pub(crate) fn of_node(node: &State) -> Option<String> {
     Running::at(beacon_of_node(node))?.address()
 }
 
-/// The same of any that shows a mount.
+/// Returns the web address of a console that serves `mount`, if one is running.
 pub(crate) fn of_mount(mount: &Path) -> Option<String> {
     Running::at(beacon_of_mount(mount))?.address()
 }
@@ -127,7 +132,7 @@ fn program() -> Outcome<PathBuf> {
     Ok(up::program()?.with_file_name(PROGRAM))
 }
 
-/// The program, told of a mount, and of the node that it belongs to.
+/// Builds the `kos-serve` command line for a mount and, optionally, the mount's node.
 pub(crate) fn command(mount: &Path, node: Option<&State>) -> Outcome<Command> {
     let mount = mounts::resolve(mount).map_err(|error| Failure::at("find", mount, &error))?;
     let mut command = Command::new(program()?);
@@ -137,13 +142,14 @@ pub(crate) fn command(mount: &Path, node: Option<&State>) -> Outcome<Command> {
         command.arg("--state").arg(&node.path).args(["--beacon", &beacon]);
     }
     let beacon = beacon_of_mount(&mount).map_err(|error| Failure::at("find", &mount, &error))?;
-    // A login asks whoever has it.
+    // Pass the socket name that the running console actually uses, because `kos login` must connect to it.
     let found = Running::at(Ok(beacon.clone())).filter(|_| node.is_none());
     command.args(["--beacon", &found.map_or(beacon, |running| running.name)]);
     Ok(command)
 }
 
-/// Have one run for a node that is mounted. One that runs stays, unless another address is asked for.
+/// Starts the console of a mounted node. A running console is replaced only if its address or mount point
+/// differs.
 pub(crate) fn start(node: &State, web: Option<&str>) {
     match have(node, web) {
         Ok(Some(address)) => say(format_args!("the console is at {address}")),
@@ -154,13 +160,14 @@ pub(crate) fn start(node: &State, web: Option<&str>) {
     }
 }
 
-/// Answers the address of one that was started now.
+/// Starts or replaces the console if necessary. Returns its address only if this call started it.
 fn have(node: &State, web: Option<&str>) -> Outcome<Option<String>> {
-    // A first build makes the program last; and no lock is to be left in a state that was wiped meanwhile.
+    // `kos-serve` may not exist yet, because it is built last. Check for the mount before locking, to avoid
+    // leaving a lock file in a data directory that was just wiped.
     if (web.is_none() && !program()?.exists()) || mount_of(node)?.is_none() {
         return Ok(None);
     }
-    // Of two starts at once one finds the other's console.
+    // The lock keeps two concurrent commands from each starting a console.
     let _lock = node.lock()?;
     let Some(mount) = mount_of(node)? else { return Ok(None) };
     if let Some(running) = Running::at(beacon_of_node(node)) {
@@ -194,10 +201,11 @@ fn spawn(node: &State, mount: &Path, web: Option<&str>) -> Outcome<String> {
     command.args(web.into_iter().flat_map(|web| ["--web", web])).env_remove(notify::SOCKET).current_dir("/");
     let child = command.stdin(Stdio::null()).stdout(OwnedFd::from(says)).stderr(log).spawn();
     let mut child = child.map_err(|error| Failure::at("start", Path::new(command.get_program()), &error))?;
-    // It has the other end, too.
+    // Close the child's end of the socket, which `command` still holds, so that the read ends if the child
+    // exits.
     drop(command);
     if let Some(address) = first_word(said, START_LIMIT) {
-        // Where this process stays, as a service's may, its child is to leave no zombie.
+        // Reap the child, because this process may keep running as a systemd service.
         std::thread::spawn(move || child.wait());
         return Ok(address);
     }
@@ -214,14 +222,15 @@ fn spawn(node: &State, mount: &Path, web: Option<&str>) -> Outcome<String> {
     Err(Failure::new(why))
 }
 
-/// End a node's console.
+/// Stops a node's console, if one is running.
 pub(crate) fn stop(node: &State) {
     if let Some(Err(error)) = Running::at(beacon_of_node(node)).map(Running::end) {
         complain(format_args!("cannot stop the console: {error}"));
     }
 }
 
-/// Replace one that runs by the program beside this one, for who has the node's lock.
+/// Restarts a running console with the `kos-serve` binary that is installed next to `kos`. The caller must
+/// hold the node's lock.
 pub(crate) fn renew(node: &State) {
     let renewed = || {
         let Some(running) = Running::at(beacon_of_node(node)) else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! `kos csi`: goes on as the program that does it.
+//! `kos csi`: replaces this process with the `kos-csi` driver.
 
 use crate::cli::{Csi, Failure, Outcome};
 use crate::up;

@@ -1,5 +1,5 @@
-//! Which process serves a state directory: what the daemon wrote about itself, proved against /proc, because process
-//! ids are used again.
+//! Finds and signals the `fabricd` processes of a data directory. PIDs from `run.json` are verified against
+//! `/proc`, because PIDs are reused.
 
 use crate::cli::{Failure, Outcome};
 use crate::gpu_memory;
@@ -15,28 +15,29 @@ use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, Instant};
 
 pub(crate) const PROGRAM: &str = "fabricd";
-/// Makes of the program the supervisor of a daemon.
+/// The flag that runs `fabricd` as the daemon's supervisor.
 pub(crate) const SUPERVISE: &str = "--supervise";
-/// Makes of it a worker of the daemon at a socket.
+/// The flag that runs `fabricd` as an agent, which executes jobs.
 const AGENT: &str = "--agent";
-/// Makes of it a node that keeps data for others.
+/// The flag that runs `fabricd` as a storage node of a cluster.
 pub(crate) const STORE: &str = "--store";
-/// Makes of it a process that copies files out of state directories.
+/// The flag that runs `fabricd` as the tool that copies files out of data directories.
 pub(crate) const RESCUE: &str = "--rescue";
-/// An agent needs a second for what it runs.
+/// The time allowed for agents to exit. An agent normally needs about a second to stop its tasks.
 const AGENTS_LIMIT: Duration = Duration::from_secs(15);
-/// One of the first release that its daemon refuses is deaf to SIGTERM. What it ran has ended, and by SIGINT it ends, too.
+/// How long after `SIGTERM` an agent is sent `SIGINT`. A 0.1.0 agent that the daemon has rejected ignores
+/// `SIGTERM`. Its tasks have already ended, and `SIGINT` stops it.
 const DEAF: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
 
-/// `run.json`: written when the mount answers, removed at a clean exit.
+/// The contents of `run.json`, which the daemon writes once its mount responds and removes on a clean exit.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(crate) struct Run {
     pub(crate) pid: i32,
-    /// The process that starts the daemon again, if there is one.
+    /// The PID of the supervisor that restarts the daemon, if there is one.
     #[serde(default)]
     pub(crate) supervisor: Option<i32>,
-    /// Whether its mount is there for the next daemon; older ones do not say.
+    /// Whether the mount survives a restart of the daemon. Older versions omit this field.
     #[serde(default)]
     pub(crate) outlives: Option<bool>,
     pub(crate) mount: PathBuf,
@@ -47,29 +48,29 @@ impl Run {
         Ok(serde_json::from_slice(json)?)
     }
 
-    /// Whether the daemon that wrote it lives.
+    /// Returns whether the daemon that wrote this file is still running.
     pub(crate) fn serves(&self, state: &State) -> bool {
         is_one(self.pid, state, Trust::Written, Role::Daemon)
     }
 }
 
-/// A living daemon of a state directory.
+/// The running daemon of a data directory.
 #[derive(Debug)]
 pub(crate) struct Daemon {
-    /// Between two daemons the supervisor's.
+    /// The daemon's PID, or the supervisor's PID while the daemon is being restarted.
     pub(crate) pid: i32,
-    /// Absent until its mount answers.
+    /// The contents of `run.json`. `None` until the daemon's mount responds.
     pub(crate) run: Option<Run>,
     pub(crate) supervisor: Option<i32>,
 }
 
 impl Daemon {
-    /// The daemon that serves `state`.
+    /// Finds the daemon that uses the given data directory.
     pub(crate) fn find(state: &State) -> Outcome<Option<Self>> {
         Self::look(state).map_err(|error| lost(state, &error))
     }
 
-    /// First by what it wrote, then by looking through all processes.
+    /// Finds the daemon through `run.json`, or failing that by scanning `/proc`.
     fn look(state: &State) -> io::Result<Option<Self>> {
         let run = state.run()?;
         if let Some(run) = run.filter(|run| run.serves(state)) {
@@ -88,26 +89,26 @@ impl Daemon {
         Ok(daemon.or(supervisor).map(|pid| Self { pid, run: None, supervisor }))
     }
 
-    /// The node with this state that keeps data for others.
+    /// Finds the cluster storage node (`fabricd --store`) that uses the given data directory.
     pub(crate) fn find_store(state: &State) -> Outcome<Option<Self>> {
         let all = of_state(state).map_err(|error| lost(state, &error))?;
         let found = all.into_iter().find(|(_, role)| *role == Role::Store);
         Ok(found.map(|(pid, _)| Self { pid, run: None, supervisor: None }))
     }
 
-    /// Whether it still runs, as the same process, or somebody would start it again.
+    /// Returns whether the daemon or its supervisor is still running.
     pub(crate) fn lives(&self, state: &State) -> bool {
         self.processes().any(|pid| role(pid, state, Trust::Written).is_some())
     }
 
-    /// Whether what a daemon wrote is of this one, or of one after it.
+    /// Returns whether `run` was written by this daemon, or by a successor under the same supervisor.
     pub(crate) fn wrote(&self, run: &Run) -> bool {
         run.pid == self.pid || (run.supervisor.is_some() && run.supervisor == self.supervisor)
     }
 
-    /// Asks it to flush, unmount and exit.
+    /// Asks the daemon to flush, unmount and exit.
     pub(crate) fn terminate(&self, state: &State) -> io::Result<()> {
-        // The supervisor first: if the daemon crashes meanwhile, the next one is asked to.
+        // Signal the supervisor first, so that it also stops the replacement if the daemon crashes now.
         let mut told = Ok(());
         for pid in self.processes() {
             let one = signal(pid, state, Signal::TERM);
@@ -125,7 +126,7 @@ fn lost(state: &State, error: &io::Error) -> Failure {
     Failure::at("find the daemon of", &state.path, error)
 }
 
-/// Every process of a state, by looking through all there are.
+/// Scans `/proc` for all `fabricd` processes that use the data directory.
 fn of_state(state: &State) -> io::Result<Vec<(i32, Role)>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
@@ -135,19 +136,19 @@ fn of_state(state: &State) -> io::Result<Vec<(i32, Role)>> {
     Ok(found)
 }
 
-/// The agents of a state.
+/// Returns the PIDs of the data directory's agents.
 pub(crate) fn agents(state: &State) -> io::Result<Vec<i32>> {
     let all = of_state(state)?.into_iter();
     Ok(all.filter(|(_, role)| *role == Role::Agent).map(|(pid, _)| pid).collect())
 }
 
-/// The processes that hold GPU memory for a state: one that does, and one that starts it.
+/// Returns the PIDs of the process that holds the node's GPU memory and of the parent that starts it.
 pub(crate) fn gpu_memory(state: &State) -> io::Result<Vec<i32>> {
     let all = of_state(state)?.into_iter();
     Ok(all.filter(|(_, role)| *role == Role::GpuMemory).map(|(pid, _)| pid).collect())
 }
 
-/// End the agents of a state that has no daemon, and what they run. Answers how many there were.
+/// Stops the data directory's agents and their tasks. Returns the number of agents.
 pub(crate) fn end_agents(state: &State) -> io::Result<usize> {
     let all = agents(state)?;
     let start = Instant::now();
@@ -166,18 +167,19 @@ pub(crate) fn end_agents(state: &State) -> io::Result<usize> {
     Ok(all.len())
 }
 
-/// Whether a process executes this program.
+/// Returns whether `program` is the executable of process `pid`.
 pub(crate) fn is_of(pid: i32, program: &Path) -> bool {
     let executed = std::fs::read_link(format!("/proc/{pid}/exe"));
     executed.is_ok_and(|executed| program.canonicalize().is_ok_and(|program| program == executed))
 }
 
-/// Send a signal to a process of this state, and to no other.
+/// Sends a signal to `pid`, but only if that process belongs to the data directory.
 pub(crate) fn signal(pid: i32, state: &State, signal: Signal) -> io::Result<()> {
     let Some(raw) = Pid::from_raw(pid) else { return Ok(()) };
-    // The handle is taken before the last look, so the signal cannot reach a process that got the same id.
+    // Open the pidfd before checking the process, so that the signal cannot reach another process that reuses
+    // the PID.
     let handle = match pidfd_open(raw, PidfdFlags::empty()) {
-        // What has ended needs none.
+        // The process has already exited.
         Err(Errno::SRCH) => return Ok(()),
         other => other?,
     };
@@ -187,30 +189,31 @@ pub(crate) fn signal(pid: i32, state: &State, signal: Signal) -> io::Result<()> 
     Ok(())
 }
 
-/// Where a process id comes from.
+/// The source of a PID, which determines how strictly the process is verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// The daemon of this state wrote it.
+    /// The PID comes from the data directory's `run.json`.
     Written,
-    /// It was met in /proc.
+    /// The PID was found by scanning `/proc`.
     Seen,
 }
 
-/// What a process of a state is.
+/// The role of a `fabricd` process, according to its command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
     Daemon,
-    /// Starts daemons, and serves nothing itself.
+    /// Starts and restarts the daemon, and serves no requests itself.
     Supervisor,
-    /// Runs jobs for the daemon, and goes on without it for a while.
+    /// Runs jobs for the daemon, and survives its absence for a while.
     Agent,
-    /// Keeps data for others; a supervisor may have the same state, whose first node it was.
+    /// Stores shards for a cluster. If the node started as a standalone node, its supervisor may still use
+    /// the same data directory.
     Store,
-    /// Holds GPU memory, whichever daemon serves.
+    /// Holds GPU memory across restarts of the daemon.
     GpuMemory,
 }
 
-/// What a process was given for an option.
+/// Returns the value of option `name` on a process's command line.
 pub(crate) fn option(pid: i32, name: &str) -> Option<String> {
     let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     let mut words = cmdline.split(|byte| *byte == 0).skip_while(|word| *word != name.as_bytes()).skip(1);
@@ -221,19 +224,19 @@ fn is_one(pid: i32, state: &State, trust: Trust, wanted: Role) -> bool {
     role(pid, state, trust) == Some(wanted)
 }
 
-/// None when it is none of this state's.
+/// Returns a process's role, or `None` if it is not a `fabricd` process of this data directory.
 fn role(pid: i32, state: &State, trust: Trust) -> Option<Role> {
     if pid <= 0 {
         return None;
     }
-    // A zombie's command line is empty, so it serves nothing.
+    // A zombie has an empty command line, so it gets no role.
     let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     let (role, states) = states_of(&cmdline)?;
     states.into_iter().any(|given| names_state(pid, given, state, trust)).then_some(role)
 }
 
-/// The states that a command line names and what it makes of a process, if it is one of ours. An agent knows only the
-/// socket, which lies in the state.
+/// Extracts the role and data directories from a `fabricd` command line. Returns `None` for other programs.
+/// An agent's data directory is derived from its socket path.
 fn states_of(cmdline: &[u8]) -> Option<(Role, Vec<&Path>)> {
     let mut words = cmdline.split(|byte| *byte == 0).map(OsStr::from_bytes);
     let program = words.next().map(Path::new).and_then(Path::file_name);
@@ -261,15 +264,16 @@ fn states_of(cmdline: &[u8]) -> Option<(Role, Vec<&Path>)> {
     Some((role, states))
 }
 
-/// Whether the path that process `pid` was given is our directory: by inode, seen from that process, so that a
-/// relative path or another root means what it means there.
+/// Returns whether `given`, a path on the command line of process `pid`, is the data directory. The path is
+/// resolved against that process's root or working directory, and compared by inode.
 pub(crate) fn names_state(pid: i32, given: &Path, state: &State, trust: Trust) -> bool {
     let from = if given.is_absolute() { "root" } else { "cwd" };
     let seen =
         Path::new("/proc").join(pid.to_string()).join(from).join(given.strip_prefix("/").unwrap_or(given));
     match (std::fs::metadata(seen), std::fs::metadata(&state.path)) {
         (Ok(theirs), Ok(ours)) if (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()) => true,
-        // It may have left the directory it was started in, or its /proc may be closed to us.
+        // Fall back to comparing names: the process may have changed its working directory, or its `/proc`
+        // entry may be inaccessible.
         _ => trust == Trust::Written && may_mean(given, &state.path),
     }
 }

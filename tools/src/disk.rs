@@ -1,5 +1,5 @@
-//! `kos disk`: the state directories of a node, and the list of them, by which the daemon goes while it runs. Which of them a
-//! start has is decided here, too.
+//! `kos disk`: lists, adds and drains a node's data directories by editing the disk list, which the running
+//! daemon watches. This module also decides which directories a node starts with.
 
 use crate::cli::{self, DiskChange, Exit, Failure, Outcome, complain, say, shell_word};
 use crate::daemon::Daemon;
@@ -20,11 +20,12 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// For the daemon to go by a new list: a disk may take 30 s to answer.
+/// The time allowed for the daemon to apply a new disk list. A slow disk may take 30 s to respond.
 const LIMIT: Duration = Duration::from_secs(40);
 const POLL: Duration = Duration::from_millis(100);
 
-/// Those of a node that is given by these directories; `known` is what the first one remembers.
+/// Returns the node's disk list, and checks the directories `given` on the command line against it. `known`
+/// is the list stored in the first directory.
 pub(crate) fn of_node(given: &[State], known: Option<Disks>) -> Outcome<Disks> {
     let first = &given[0];
     let Some(disks) = known.map_or_else(|| told_of(given), |known| Ok(Some(known)))? else {
@@ -51,7 +52,7 @@ pub(crate) fn of_node(given: &[State], known: Option<Disks>) -> Outcome<Disks> {
     }
 }
 
-/// What the others say where the first directory was lost.
+/// Recovers the newest disk list from the other data directories, for when the first directory has been lost.
 fn told_of(given: &[State]) -> Outcome<Option<Disks>> {
     let mut newest: Option<Disks> = None;
     for other in given.iter().skip(1).filter(|other| !other.has_node()) {
@@ -65,7 +66,7 @@ fn told_of(given: &[State]) -> Outcome<Option<Disks>> {
     Ok(newest)
 }
 
-/// Those that a start has, as they were given.
+/// Returns the data directories to start the node with, keeping the spelling of those in `given`.
 pub(crate) fn used(disks: &Disks, given: &[State]) -> Outcome<Vec<State>> {
     let further = disks.all().iter().skip(1).filter(|disk| disk.is_used());
     let state = |disk: &Disk| match given.iter().find(|state| state.path == disk.dir) {
@@ -75,7 +76,8 @@ pub(crate) fn used(disks: &Disks, given: &[State]) -> Outcome<Vec<State>> {
     std::iter::once(Ok(given[0].clone())).chain(further.map(state)).collect()
 }
 
-/// Write down which directories belong together, in each of them. Those that are given and went are left out.
+/// Writes the disk list to each data directory. Warns about directories in `given` that were drained and are
+/// no longer used.
 pub(crate) fn record(disks: &Disks, states: &[State], given: &[State]) -> Outcome<()> {
     let went = |state: &&State| disks.find(&state.path).is_some_and(Disk::is_gone);
     for State { path, .. } in given.iter().skip(1).filter(went) {
@@ -85,7 +87,7 @@ pub(crate) fn record(disks: &Disks, states: &[State], given: &[State]) -> Outcom
         ));
     }
     let disks = match disks.changes() {
-        // By the paths that they have since they were made.
+        // Rebuild the initial list, because the paths were canonicalized when the directories were created.
         0 => Disks::begun(&states.iter().map(|state| state.path.clone()).collect::<Vec<_>>()),
         _ => disks.clone().at(&states[0].path),
     };
@@ -114,7 +116,7 @@ pub(crate) fn run(args: &cli::Disk) -> Outcome {
              failover; see kos status",
         ));
     }
-    // One that joined began with one directory, which names no others.
+    // A machine that joined a cluster starts with one data directory and no disk list.
     let listed =
         node.disks()?.or_else(|| joined.as_ref().map(|_| Disks::begun(std::slice::from_ref(&node.path))));
     let is_there = node.condition()? == Condition::Ours;
@@ -144,7 +146,7 @@ pub(crate) fn run(args: &cli::Disk) -> Outcome {
     }
     let dir = State::at(dir).map_err(|error| Failure::at("find", dir, &error))?;
     let _lock = node.lock()?;
-    // Somebody may have changed the list since.
+    // Read the list again, because it may have changed before the lock was taken.
     let disks = node.disks()?.unwrap_or(disks).at(&node.path);
     match change {
         DiskChange::Add => add(&node, disks, dir, &mount),
@@ -198,13 +200,13 @@ fn add(node: &State, mut disks: Disks, mut dir: State, mount: &Path) -> Outcome 
     }
 }
 
-/// Whether a directory that is marked as ours has nothing else: an earlier try was cut short.
+/// Returns whether a directory with the kosfs marker holds no data, as after an interrupted `kos disk add`.
 fn is_vacant(dir: &State, node: &State) -> Outcome<bool> {
     let is_its = dir.belongs_to()?.is_none_or(|first| first == node.path);
     Ok(is_its && !dir.has_node() && ["shards", "meta"].iter().all(|name| !dir.path.join(name).exists()))
 }
 
-/// Two directories on one disk are lost together.
+/// Warns if `dir` is on the same disk as another data directory, because both would be lost together.
 fn remark_shared(states: &[State], dir: &Path) {
     let device = |dir: &Path| dir.ancestors().find_map(|dir| Some(dir.metadata().ok()?.dev()));
     if let Some(other) = states.iter().find(|state| device(&state.path) == device(dir)) {
@@ -247,7 +249,7 @@ fn drain(node: &State, mut disks: Disks, dir: &Path) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// What a disk has must have room on the others.
+/// Refuses to drain `dir` if there is no other node and the remaining disks lack the space for its data.
 fn refuse_full(node: &State, disks: &Disks, dir: &Path) -> Outcome<()> {
     let others = status::written(node).and_then(|body| Some(body["nodes"].as_array()?.len() > 1));
     let space = |dir: &Path| Some((dir.metadata().ok()?.dev(), space(dir)?.1));
@@ -268,7 +270,7 @@ fn refuse_full(node: &State, disks: &Disks, dir: &Path) -> Outcome<()> {
     )))
 }
 
-/// What the daemon says of each disk; none from one that knows nothing of them.
+/// Returns the daemon's status of each disk, or `None` if the daemon does not report disks.
 fn now(node: &State) -> Option<Vec<Value>> {
     status::written(node)?.get("disks")?.as_array().cloned()
 }
@@ -277,7 +279,7 @@ fn find(all: &[Value], dir: &Path) -> Option<Value> {
     all.iter().find(|disk| disk["dir"] == *dir.to_string_lossy()).cloned()
 }
 
-/// Wait until the daemon says that a disk is as wanted; answers what it says.
+/// Waits until the disk's reported state satisfies `is_wanted`, and returns the disk's status.
 fn await_state(node: &State, dir: &Path, is_wanted: impl Fn(Option<&str>) -> bool) -> Outcome<Option<Value>> {
     let start = Instant::now();
     while start.elapsed() < LIMIT {
@@ -296,7 +298,7 @@ fn await_state(node: &State, dir: &Path, is_wanted: impl Fn(Option<&str>) -> boo
     )))
 }
 
-/// Bytes of the filesystem that a directory is on, and free there.
+/// Returns the total and available bytes of the filesystem that contains `dir`.
 fn space(dir: &Path) -> Option<(u64, u64)> {
     let found = statvfs(dir).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
@@ -315,10 +317,10 @@ fn device(table: &[mounts::Mount], dir: &Path) -> Option<String> {
 
 fn list(node: &State, disks: &Disks, runs: bool, as_json: bool) {
     let (said, table) = (now(node).filter(|_| runs).unwrap_or_default(), mounts::table().unwrap_or_default());
-    // One that has gone is told of for as long as it is there.
+    // A drained directory is listed for as long as it exists.
     let there = disks.all().iter().filter(|disk| !disk.is_gone() || disk.dir.exists());
     let one = |disk: &Disk| {
-        // The first one may have been given by another path.
+        // The daemon may know the first directory by a different path.
         let own = || said.first().filter(|_| disk.dir == node.path).cloned();
         let mut body = find(&said, &disk.dir).or_else(own).unwrap_or_else(|| {
             let state = match (disk.is_gone(), runs) {

@@ -1,4 +1,4 @@
-//! Disks that a node is to lie on and that are not mounted, though /etc/fstab has them.
+//! Detects data directories whose filesystem is listed in `/etc/fstab` but is not mounted.
 
 use crate::cli::{self, Failure, Outcome};
 use crate::mounts;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 const FSTAB: &str = "/etc/fstab";
 
-/// Where the filesystem would be mounted that this directory is to lie on, if it is not.
+/// Returns the fstab mount point that contains `dir`, if nothing is mounted there.
 pub(crate) fn unmounted(dir: &Path) -> Outcome<Option<PathBuf>> {
     let fstab = match std::fs::read(FSTAB) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -20,13 +20,13 @@ pub(crate) fn unmounted(dir: &Path) -> Outcome<Option<PathBuf>> {
     Ok(point_of(&fstab, dir).filter(|point| !table.iter().any(|mount| mount.point == *point)))
 }
 
-/// The innermost mount point of fstab that a directory is in; the root is always mounted.
+/// Returns the innermost fstab mount point that contains `dir`. `/` is ignored, because it is always mounted.
 fn point_of(fstab: &[u8], dir: &Path) -> Option<PathBuf> {
     let point = |line: &[u8]| {
         let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
         let source = words.next().filter(|word| !word.starts_with(b"#"));
         let point = source.and_then(|_| words.next())?;
-        // Without a slash at its end.
+        // Collecting the components removes a trailing slash.
         Some(PathBuf::from(OsString::from_vec(mounts::unescape(point))).components().collect::<PathBuf>())
     };
     let points = fstab.split(|byte| *byte == b'\n').filter_map(point);
@@ -34,7 +34,8 @@ fn point_of(fstab: &[u8], dir: &Path) -> Option<PathBuf> {
     above.max_by_key(|point| point.components().count())
 }
 
-/// Refuses to begin a node on a disk that is not there. One that has others goes on without it.
+/// Checks that the data directories' filesystems are mounted. An unmounted disk is an error if `is_new`, and
+/// otherwise only a warning, because an existing node can start without it.
 pub(crate) fn look<'a>(states: impl Iterator<Item = &'a State>, is_new: bool) -> Outcome<()> {
     for state in states {
         let Some(point) = unmounted(&state.path)? else { continue };

@@ -1,5 +1,7 @@
-//! `kos down`: asks the daemon to flush, unmount and exit, waits for it, and clears away what a daemon left behind.
-//! It never kills, and deletes data only with `--wipe`.
+//! `kos down`: asks the daemon to flush, unmount and exit, waits for it, and cleans up what it left behind.
+//!
+//! The command never kills the daemon forcibly, and deletes data only with `--wipe`. On a cluster member,
+//! `risks` first warns if stopping the machine endangers the cluster.
 
 mod risks;
 
@@ -23,11 +25,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 const STOP_LIMIT: Duration = Duration::from_secs(60);
-/// The daemon gives up a mount that does not answer for 10 s.
+/// The time allowed for all mounts to flush. It exceeds the 10 s after which the daemon evicts an
+/// unresponsive mount.
 const FLUSH_LIMIT: Duration = Duration::from_secs(12);
 const PROGRESS: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
-/// More dead mounts than this on one directory are no accident.
+/// The maximum number of stacked dead mounts that are removed from one directory.
 const STACKED_MAX: usize = 16;
 
 pub(crate) fn run(args: &cli::Down) -> Outcome {
@@ -44,7 +47,7 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
         return nothing_there(&node, args.wipe);
     }
     let daemon = Daemon::find(&node)?;
-    // These may be reading files.
+    // Stop the GPU memory process and the console first, because they may be reading from the mount.
     let held = gpu_memory::stop(&node)?;
     console::stop(&node);
     let did_something = if let Some(joined) = Joined::of(&node)? {
@@ -75,7 +78,8 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
     )))
 }
 
-/// End a node with its mount, and those beside it. Answers whether there was anything.
+/// Stops a node, its mount and the other nodes on this machine. Returns whether there was anything to stop or
+/// clean up.
 fn end_node(node: &State, daemon: Option<&Daemon>, wipes: bool) -> Outcome<bool> {
     let did_something = match daemon {
         Some(daemon) => {
@@ -91,7 +95,7 @@ fn end_node(node: &State, daemon: Option<&Daemon>, wipes: bool) -> Outcome<bool>
         }
         None => clean_leftovers(node, None)?,
     };
-    // The first one has written out what it had for them.
+    // Stop the other nodes last, after the leader has flushed its data to them.
     let others = nodes::stop(nodes::here(node)?)?;
     if others > 0 {
         say(format_args!("stopped {others} more nodes"));
@@ -99,7 +103,7 @@ fn end_node(node: &State, daemon: Option<&Daemon>, wipes: bool) -> Outcome<bool>
     Ok(others > 0 || did_something)
 }
 
-/// Have all mounts write out what they have, and name those that do not answer. The daemon asks them once more at its end.
+/// Flushes all mounts and warns about unresponsive ones. The daemon flushes them once more when it exits.
 fn flush_others(node: &State, daemon: &Daemon) {
     let Some(run) = &daemon.run else { return };
     match flush::all_mounts(node, run, FLUSH_LIMIT) {
@@ -108,11 +112,12 @@ fn flush_others(node: &State, daemon: &Daemon) {
     }
 }
 
-/// Mounts of other processes stay: they wait for the next daemon, and then answer EIO until it comes.
+/// Lists the node's other local mounts, which stay mounted. Their requests wait for the daemon to return, and
+/// fail with `EIO` after a timeout.
 fn name_other_mounts(node: &State, wipes: bool) {
     let how = if wipes { "its data was deleted" } else { "access waits until you run `kos up`" };
     let socket = node.path.join("kos.sock");
-    // What cannot be read is not told; nothing else depends on it.
+    // Ignore an unreadable mount table, because this output is only informational.
     for mount in mounts::table().unwrap_or_default().into_iter().filter(mounts::Mount::is_kosfs) {
         let source = mounts::socket_of(&mount.source);
         if source.is_some_and(|path| path == socket) {
@@ -146,16 +151,16 @@ fn stop(node: &State, daemon: &Daemon) -> Outcome<()> {
                 cli::sudo_line()
             )));
         }
-        // It may have ended since it was found.
+        // Ignore the error if the daemon has exited in the meantime.
         Err(error) if daemon.lives(node) => {
             return Err(Failure::new(format!("cannot stop fabricd (pid {pid}): {error}")));
         }
         _ => {}
     }
     await_end(node, daemon)?;
-    // The daemon has told them; one that was just starting has not heard it.
+    // The daemon stops its agents, but an agent that was still starting may have missed the request.
     daemon::end_agents(node).map_err(|error| Failure::at("stop the agents of", &node.path, &error))?;
-    // A clean exit takes run.json with it.
+    // The daemon removes `run.json` on a clean exit.
     let unclean = node.run().ok().flatten().is_some_and(|run| daemon.wrote(&run));
     clean_leftovers(node, daemon.run.as_ref().map(|run| run.mount.as_path()))?;
     if unclean {
@@ -195,8 +200,8 @@ fn await_end(node: &State, daemon: &Daemon) -> Outcome<()> {
     Ok(())
 }
 
-/// Clears away what a daemon that is gone left: agents, dead mounts (at its own directory and at `also`), what it wrote about
-/// itself, and the mount directory that was made for it. Says each, and returns whether there was any.
+/// Removes what a stopped daemon left behind: agents, dead mounts (at its mount point and at `also`),
+/// `run.json`, and the mount point if `kos up` created it. Returns whether there was anything to clean up.
 pub(crate) fn clean_leftovers(node: &State, also: Option<&Path>) -> Outcome<bool> {
     let failed = |error: io::Error| Failure::at("clean up after the last run in", &node.path, &error);
     let agents = daemon::end_agents(node).map_err(failed)?;
@@ -213,7 +218,7 @@ pub(crate) fn clean_leftovers(node: &State, also: Option<&Path>) -> Outcome<bool
         unmount_dead(&run.mount)?;
         any = true;
     }
-    // Also where it is damaged and says nothing.
+    // Remove `run.json` even if it could not be parsed.
     node.forget_run().map_err(failed)?;
     if let Some(dir) = also {
         any |= unmount_dead(dir)?;
@@ -253,7 +258,7 @@ fn wipe_all(node: &State, given: &[State]) -> Outcome<()> {
         if state.condition()? != Condition::Ours {
             continue;
         }
-        // Somebody emptied it since, and began a node there.
+        // The directory may have been emptied and reused for another node.
         let has_own_node = state.path != node.path && !state.members()?.is_empty();
         if has_own_node && !given.iter().any(|given| given.path == state.path) {
             say(format_args!("did not wipe {}: it now belongs to another node", state.path.display()));
@@ -272,7 +277,7 @@ fn wipe_all(node: &State, given: &[State]) -> Outcome<()> {
         refuse_mounts_inside(&state)?;
         ours.push(state);
     }
-    // The node's own directory goes last: it knows the others, should this be cut short.
+    // Wipe the first data directory last. It lists the others, so an interrupted wipe can be repeated.
     ours.sort_by_key(|state| state.path == node.path);
     for state in ours {
         wipe(&state.path).map_err(|error| Failure::at("wipe", &state.path, &error))?;
@@ -285,7 +290,8 @@ fn wipe_all(node: &State, given: &[State]) -> Outcome<()> {
 pub(crate) fn give_memory_back(state: &State) -> Outcome<()> {
     if crate::memory_tier::is_mounted(state)? {
         let ram = state.path.join("ram");
-        // Programs may still read sealed files in place: their memory goes when they let go of it.
+        // Unmount lazily, because programs may still be reading cached sealed files. That memory is freed
+        // when they close the files.
         rustix::mount::unmount(&ram, rustix::mount::UnmountFlags::DETACH)
             .map_err(|errno| Failure::at("unmount", &ram, &errno.into()))?;
     }
@@ -304,8 +310,8 @@ fn refuse_mounts_inside(state: &State) -> Outcome<()> {
     })
 }
 
-/// Deletes what the marker vouches for: the directory was empty when kosfs took it. The marker goes last, so that a
-/// wipe that was cut short can be repeated.
+/// Deletes the contents of a data directory. The marker file proves that the directory was empty before kosfs
+/// used it. The marker is deleted last, so that an interrupted wipe can be repeated.
 fn wipe(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;

@@ -1,4 +1,5 @@
-//! `kos upgrade --finish`: has the machines of a cluster go on with what earlier programs cannot. Any of them asks, by its mount.
+//! `kos upgrade --finish`: finalizes an upgrade, which enables features that older versions do not support.
+//! Any machine can request this through its mount.
 
 use crate::cli::{Exit, Failure, Outcome, say};
 use crate::join::Joined;
@@ -10,20 +11,21 @@ use serde::Deserialize;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Below a mount.
+/// The control file that finalizes an upgrade, relative to the mount point.
 const FILE: &str = "sys/upgrade";
-/// For the leader to see a program that was just upgraded.
+/// The time allowed for the leader to notice that a machine has just been upgraded.
 const SEEN_LIMIT: Duration = Duration::from_secs(8);
-/// For it to do it: the index of its shards is written anew.
+/// The time allowed for finalization, which may rewrite the shard index.
 const LIMIT: Duration = Duration::from_secs(300);
 const POLL: Duration = Duration::from_millis(200);
 
-/// What the leader says of one that is not finished.
+/// The leader's report on an unfinalized upgrade: the nodes that run an older version, and the nodes that do
+/// not respond.
 #[derive(Debug, Deserialize)]
 struct Upgrade {
     older: Vec<u16>,
     silent: Vec<u16>,
-    /// True in a Raft cluster, whose version cannot rise without a machine.
+    /// True in a Raft cluster, where every machine must respond before the cluster version can be raised.
     #[serde(skip)]
     is_raft: bool,
 }
@@ -37,7 +39,8 @@ impl Upgrade {
         said.map_err(|error| Failure::new(format!("{}/sys/status: {error}", mount.display())))
     }
 
-    /// What stands in the way, where those are not waited for.
+    /// Returns the reason why the upgrade cannot be finalized yet, if any. `without` lists the unresponsive
+    /// nodes that the user wants to skip.
     fn refusal(&self, without: &[String]) -> Option<String> {
         let name = |node: &u16| NodeId(*node).name();
         if let Some(node) = self.older.first() {
@@ -85,7 +88,7 @@ pub(crate) fn run(node: &State, without: &[String]) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Finishes the change to Raft, or with `is_raft` the rise of the cluster version.
+/// Finalizes one step: the migration to Raft or, if `is_raft`, the increase of the cluster version.
 fn finish_step(mount: &Path, without: &[String], is_raft: bool) -> Outcome<()> {
     let (file, began) = (mount.join(FILE), Instant::now());
     let pending = || Upgrade::at(mount).map(|upgrade| upgrade.filter(|upgrade| upgrade.is_raft == is_raft));
@@ -107,7 +110,7 @@ fn finish_step(mount: &Path, without: &[String], is_raft: bool) -> Outcome<()> {
         }
         std::thread::sleep(POLL);
     }
-    // Meanwhile the mount may wait for the next leader.
+    // Retry on errors, because the mount may be waiting for a new leader.
     while !matches!(pending(), Ok(None)) {
         if began.elapsed() > LIMIT {
             let limit = LIMIT.as_secs();

@@ -1,7 +1,8 @@
-//! Before a daemon is replaced or ended, all mounts of all machines write out what they have: the next daemon may be of a build
-//! that does not let them in. Those that do not answer are named.
+//! Flushes the mounts of all machines before the daemon is stopped or replaced, because the next daemon's
+//! version may reject them. Reports the mounts that do not respond.
 //!
-//! It asks for what every daemon since the first release does: fsync of the mount's root, and its list of mounts.
+//! This uses only features that every release supports: fsync on the mount's root, and the list of mounts in
+//! `sys/status`.
 
 use crate::cli::{Failure, Outcome, complain, say};
 use crate::daemon::Run;
@@ -19,17 +20,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const PROGRESS: Duration = Duration::from_secs(5);
-/// There is little left the second time.
+/// The timeout of the second flush, which has little left to write.
 const AGAIN_LIMIT: Duration = Duration::from_secs(10);
-/// For a machine to answer at all.
+/// The timeout of the TCP connection that checks whether a machine is reachable.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
-/// A mount on another machine that did not answer.
+/// A mount on another machine that did not respond to the flush.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Silent {
     dir: String,
     host: IpAddr,
-    /// The node there, if it has one.
+    /// The node on the mount's machine, if that machine has one.
     node: Option<NodeId>,
 }
 
@@ -44,54 +45,54 @@ impl fmt::Display for Silent {
 }
 
 impl Silent {
-    /// How `--without` names its machine.
+    /// Returns the name of the mount's machine in the form that `--without` accepts.
     pub(crate) fn name(&self) -> String {
         self.node.map_or_else(|| self.host.to_string(), NodeId::name)
     }
 
-    /// Whether that means its machine: `node-3`, `3` or its address.
+    /// Returns whether `name` (`node-3`, `3` or an IP address) identifies the mount's machine.
     pub(crate) fn is_of(&self, name: &str) -> bool {
         let number = self.node.map(|node| node.0.to_string());
         name == self.name() || Some(name) == number.as_deref() || name.parse() == Ok(self.host)
     }
 }
 
-/// What the daemon says of a mount.
+/// A mount as listed in `sys/status`.
 #[derive(Debug, Deserialize)]
 struct Listed {
     dir: String,
-    /// The address of its machine, where that is another one.
+    /// The address of the mount's machine, or `None` for a mount on the daemon's machine.
     host: Option<IpAddr>,
 }
 
-/// All that a daemon lists.
+/// The lists of mounts in `sys/status`.
 #[derive(Debug, Deserialize)]
 struct Status {
     mounts: Vec<Listed>,
-    /// Those that it gave up before.
+    /// Mounts that the daemon has already evicted as unresponsive.
     #[serde(default)]
     silent_mounts: Vec<Listed>,
 }
 
-/// What the daemon at a mount has.
+/// Reads the lists of mounts from `sys/status` under `mount`.
 fn listed(mount: &Path) -> Outcome<Status> {
     let path = mount.join("sys/status");
     let text = std::fs::read(&path).map_err(|error| Failure::at("read", &path, &error))?;
     serde_json::from_slice(&text).map_err(|error| Failure::new(format!("{}: {error}", path.display())))
 }
 
-/// Whether the machine of a node is there: a refusal comes from it, too.
+/// Returns whether a node's machine is reachable. A refused connection also proves that it is.
 fn is_reached(node: &Member) -> bool {
     let refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
     call(node.addr).map_or_else(refused, |()| true)
 }
 
-/// See whether a node listens there.
+/// Checks that a TCP connection to `addr` can be opened.
 pub(crate) fn call(addr: SocketAddr) -> io::Result<()> {
     TcpStream::connect_timeout(&addr, CONNECT_LIMIT).map(drop)
 }
 
-/// Those on other machines that are not among `there`, which answer.
+/// Returns the remote mounts that are in `before` but missing from the list of responsive mounts.
 fn silent(before: Vec<Listed>, there: &[Listed], node_at: impl Fn(IpAddr) -> Option<NodeId>) -> Vec<Silent> {
     let answers = |dir: &str, host: IpAddr| there.iter().any(|one| one.dir == dir && one.host == Some(host));
     let mut silent: Vec<Silent> = Vec::new();
@@ -105,39 +106,41 @@ fn silent(before: Vec<Listed>, there: &[Listed], node_at: impl Fn(IpAddr) -> Opt
     silent
 }
 
-/// What came of it.
+/// The result of flushing all mounts.
 #[derive(Debug, Default)]
 pub(crate) struct Flushed {
-    /// Those that did not answer: the daemon gives such a one up after 10 s, and it loses what it had.
+    /// The mounts that did not respond. The daemon evicts such a mount after 10 s, and its buffered writes
+    /// are lost.
     pub(crate) silent: Vec<Silent>,
-    /// The daemon's own, where there are others.
+    /// The daemon's own mount point, or `None` if the flush was skipped.
     mount: Option<PathBuf>,
 }
 
 impl Flushed {
-    /// Say who did not answer, where it goes on without them.
+    /// Warns that the unresponsive mounts may lose recent writes.
     pub(crate) fn name_silent(&self) {
         for mount in &self.silent {
             complain(format_args!("no answer from {mount}: recent writes on that mount may be lost"));
         }
     }
 
-    /// What was written meanwhile follows. The first release lets others write until its very end: this comes right before it.
+    /// Flushes the data written since the first flush. Call this right before stopping the daemon, because
+    /// 0.1.0 lets mounts write until it exits.
     pub(crate) fn again(&self) -> io::Result<()> {
-        // What is wrong was said the first time.
+        // Ignore flush errors, which the first flush has already reported.
         self.mount.as_ref().map_or(Ok(()), |mount| probe::fsync(mount, AGAIN_LIMIT, |_waited| ()).map(drop))
     }
 }
 
-/// Have all mounts of a daemon write out what they have.
+/// Makes all mounts of a daemon flush their buffered writes.
 pub(crate) fn all_mounts(node: &State, run: &Run, limit: Duration) -> Outcome<Flushed> {
     let found = answers(node, run).map_err(|error| Failure::at("access", &run.mount, &error))?;
-    // One that hangs is ended or replaced for that.
+    // Skip the flush if the daemon hangs, because it must still be possible to stop or replace it.
     let Some(mount) = found else { return Ok(Flushed::default()) };
     let Status { mounts: mut before, silent_mounts } = listed(&mount)?;
     before.extend(silent_mounts);
     if before.len() < 2 {
-        // The daemon itself flushes its own at its end.
+        // The only mount is the daemon's own, which the daemon flushes when it exits.
         return Ok(Flushed::default());
     }
     let mut told = Duration::ZERO;
@@ -161,11 +164,12 @@ pub(crate) fn all_mounts(node: &State, run: &Run, limit: Duration) -> Outcome<Fl
         }
     }
     let members = nodes::cluster(node)?.members;
-    // Those of this machine have a state here.
+    // Only local nodes have a recorded data directory, so this matches remote nodes.
     let node_at =
         |host: IpAddr| members.iter().find(|member| member.state.is_none() && member.addr.ip() == host);
     let mut there = listed(&mount)?.mounts;
-    // One that had nothing to write is not missed yet.
+    // The daemon does not notice a dead mount that had nothing to flush, so also check that its machine is
+    // reachable.
     there.retain(|mount| mount.host.and_then(node_at).is_none_or(is_reached));
     let silent = silent(before, &there, |host| node_at(host).map(|member| NodeId(member.id)));
     Ok(Flushed { silent, mount: Some(mount) })

@@ -1,4 +1,5 @@
-//! `kos forget`: a machine that was sold or broken into belongs to the cluster no more.
+//! `kos forget`: permanently removes a machine from the cluster, for example after it was decommissioned or
+//! compromised.
 
 use crate::cli::{self, Exit, Failure, Outcome, say};
 use crate::join::Joined;
@@ -33,14 +34,14 @@ pub(crate) fn run(args: &cli::Forget) -> Outcome {
     };
     let status = Value::Object(status::written(&first).unwrap_or_default());
     let leaver = find(&args.machine, &nodes_on(&status, &args.machine), &cluster)?;
-    // What earlier first machines had counts no more, and this one stays.
+    // Node 1 needs no check: a former leader's data is no longer used, and the current leader is not removed.
     if leaver != Leaver::Node(NodeId::FIRST) {
         refuse_loss(&status, leaver, args.accept_loss)?;
     }
     let _lock = first.lock()?;
     tell(args, &listen.to_string(), &first, leaver)?;
     if let Leaver::Node(_) = leaver {
-        // The next daemon goes by the new list of nodes, and has a key of its own that nobody else knows.
+        // Restart the daemon, so that it uses the new node list and a new key that no other machine knows.
         upgrade::replace(&first, Without::Anybody).map_err(|mut failure| {
             failure.line.push_str(
                 "; until the daemon is replaced, this machine uses a key that the removed machine may know",
@@ -52,7 +53,7 @@ pub(crate) fn run(args: &cli::Forget) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// The same on any of machines that are alike.
+/// Removes a machine from a Raft cluster by sending the request to the leader. Works on any member.
 fn ask_leader(args: &cli::Forget, state: &State, joined: &Joined) -> Outcome {
     let status = Value::Object(status::of_cluster(joined.mount())?);
     let member = |node: &Value| {
@@ -80,13 +81,13 @@ fn nodes(status: &Value) -> impl Iterator<Item = &Value> {
     status["nodes"].as_array().into_iter().flatten()
 }
 
-/// The nodes on machines of this name.
+/// Returns the IDs of the nodes whose host name is `host`.
 fn nodes_on(status: &Value, host: &str) -> Vec<u16> {
     let on = nodes(status).filter(|node| node["host"].as_str().is_some_and(|name| name == host));
     on.filter_map(|node| node["id"].as_u64()?.try_into().ok()).collect()
 }
 
-/// What would be lost without a node.
+/// Describes the data that removing a node could lose. Returns `None` if removing it is safe.
 fn loss_without(status: &Value, id: NodeId) -> Option<String> {
     nodes(status).find(|node| node["id"] == id.0).filter(|node| node["spare"] != true)?;
     Some(match status["lost_stripes"].as_u64().unwrap_or_default() {
@@ -97,7 +98,8 @@ fn loss_without(status: &Value, id: NodeId) -> Option<String> {
     })
 }
 
-/// Whom somebody means by `3`, `node-3`, an address or a name, which the machines of these nodes have.
+/// Resolves the user's argument (`3`, `node-3`, an address or a host name) to the machine to remove. `named`
+/// lists the nodes whose host name equals the argument.
 fn find(said: &str, named: &[u16], cluster: &Cluster) -> Outcome<Leaver> {
     let number = said.strip_prefix("node-").unwrap_or(said).parse().ok();
     let is_here = |id: &u16| cluster.members.iter().all(|member| member.id != *id || member.state.is_some());
@@ -141,12 +143,13 @@ fn find(said: &str, named: &[u16], cluster: &Cluster) -> Outcome<Leaver> {
     }
 }
 
-/// A socket for both kinds shows IPv4 as a part of IPv6.
+/// Compares addresses in canonical form, because a dual-stack socket reports IPv4 peers as IPv4-mapped IPv6
+/// addresses.
 fn same(one: IpAddr, other: IpAddr) -> bool {
     one.to_canonical() == other.to_canonical()
 }
 
-/// What it has alone goes with it.
+/// Refuses to remove a node that may hold the only copy of some data, unless the user accepts the loss.
 fn refuse_loss(status: &Value, leaver: Leaver, accepts: bool) -> Outcome<()> {
     let Leaver::Node(id) = leaver else { return Ok(()) };
     let Some(loss) = loss_without(status, id).filter(|_| !accepts) else { return Ok(()) };

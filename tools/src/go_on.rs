@@ -1,5 +1,8 @@
-//! `kos go-on`: another machine has taken the place of the first node here. The supervisor of that one keeps its mount: this
-//! machine joins the other one, and programs go on with the files that they have open.
+//! `kos go-on`: turns this machine into a regular cluster member without unmounting.
+//!
+//! The supervisor runs this command when a standalone node becomes part of a cluster, or when another machine
+//! has replaced it as leader. The command joins the cluster and executes `mount.kosfs`, which takes over the
+//! mount, so programs keep their open files.
 
 use crate::cli::{self, Exit, Failure, Outcome};
 use crate::join::Joined;
@@ -10,7 +13,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The network may come and go for a while; the supervisor gives up later.
+/// How long to retry joining, to tolerate an unstable network. The supervisor's own timeout is longer.
 const LIMIT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -25,7 +28,7 @@ pub(crate) fn run(args: &cli::GoOn) -> Outcome {
             "another machine is now the leader, and only root can join this machine to it",
         ));
     }
-    // What that starts is to be no child of the mount's process.
+    // Join in a subprocess, so that the node and agent that it starts are not children of the mount process.
     let own = std::env::current_exe();
     let own = own.map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
     let mut prepare = Command::new(&own);

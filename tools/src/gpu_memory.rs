@@ -1,5 +1,5 @@
-//! The process that holds GPU memory for a node, `fabricd gpu-memory`: its start and its end. What it holds outlives the daemon
-//! and an upgrade, so one that runs is left alone.
+//! Starts and stops `fabricd gpu-memory`, the process that holds a node's GPU memory. A running process is
+//! never replaced, so its contents survive daemon restarts and upgrades.
 
 use crate::cli::{Failure, Outcome, complain, say};
 use crate::daemon;
@@ -13,10 +13,10 @@ use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Makes of the daemon's program a holder.
+/// The subcommand that runs `fabricd` as the GPU memory process.
 pub(crate) const MODE: &str = "gpu-memory";
 const TIER: &str = "--tier-gpu";
-/// For the driver to say which GPUs there are.
+/// The time allowed for startup, which includes the driver's enumeration of the GPUs.
 const START_LIMIT: Duration = Duration::from_secs(30);
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 const STOP_LIMIT: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ fn has_gpu() -> bool {
         .any(|name| name.strip_prefix("nvidia").is_some_and(|number| number.parse::<u32>().is_ok()))
 }
 
-/// Have one run that holds so many bytes of each GPU.
+/// Starts the GPU memory process with `bytes` of each GPU, unless it is already running.
 pub(crate) fn start(state: &State, bytes: u64) -> Outcome<()> {
     let failed = |error: io::Error| Failure::at("reserve GPU memory for", &state.path, &error);
     if let Some(&pid) = daemon::gpu_memory(state).map_err(failed)?.first() {
@@ -62,7 +62,7 @@ pub(crate) fn start(state: &State, bytes: u64) -> Outcome<()> {
     while status(&socket, ANSWER_LIMIT).is_err() {
         let ended = child.try_wait().map_err(failed)?.is_some();
         if ended || began.elapsed() > START_LIMIT {
-            // Files are read without it.
+            // Only warn, because files can be read without the GPU memory process.
             let (what, tail) = (if ended { "ended" } else { "does not answer" }, state.log_tail(log_end));
             complain(format_args!("the process that holds GPU memory {what}; the log ends with:{tail}"));
             break;
@@ -72,7 +72,8 @@ pub(crate) fn start(state: &State, bytes: u64) -> Outcome<()> {
     Ok(())
 }
 
-/// End it, and with it what only it held. Answers whether there was one.
+/// Stops the GPU memory process, which frees the memory that no other process uses. Returns whether it was
+/// running.
 pub(crate) fn stop(state: &State) -> Outcome<bool> {
     let failed = |error: io::Error| Failure::at("release the GPU memory of", &state.path, &error);
     let pids = daemon::gpu_memory(state).map_err(failed)?;

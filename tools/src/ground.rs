@@ -1,5 +1,5 @@
-//! The directory below the mount: made where it is missing, and closed while it has no mount, as after a power cut, so that
-//! programs write nothing there that the mount would hide.
+//! Creates and write-protects the mount point. While kosfs is not mounted, for example after a power failure,
+//! programs could otherwise write files there that the next mount would hide.
 
 use crate::cli::{self, Failure, Outcome, say, shell_word};
 use crate::mounts;
@@ -13,12 +13,12 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Of a directory that takes no files; root is not held to it.
+/// The mode of a write-protected mount point. It does not restrict root.
 const CLOSED: Mode = Mode::from_raw_mode(0o555);
-/// Names of what is in the way that are said.
+/// The maximum number of file names in the error about a non-empty mount point.
 const NAMED_MAX: usize = 3;
 
-/// What lies at the mount directory.
+/// The state of the mount point before mounting.
 #[derive(Debug, PartialEq, Eq)]
 enum Found {
     Missing,
@@ -48,7 +48,7 @@ fn look(dir: &Path) -> Outcome<Found> {
         Ok(names) if names.is_empty() => may_write(dir).map(|()| Found::Empty).map_err(failed),
         Ok(names) => Err(Failure::new(in_the_way(dir, names, Path::exists))),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(error)),
-        // One directory is made, and one removed again: not a whole path.
+        // Only the mount point itself is created and later removed, so its parent must exist.
         Err(_) if dir.parent().is_some_and(Path::is_dir) => {
             let made = dir.parent().map_or(Ok(()), may_write);
             made.map(|()| Found::Missing)
@@ -67,11 +67,12 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// What to do about files in the directory; `exists` says which names beside it are taken.
+/// Builds the error message for a non-empty mount point, with commands that move the files away. `exists` is
+/// used to pick an unused destination.
 fn in_the_way(dir: &Path, names: Vec<String>, exists: impl Fn(&Path) -> bool) -> String {
     let more = names.len().saturating_sub(NAMED_MAX);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    // What was meant for the files of the mount lies where they would.
+    // Files that were meant for kosfs are already under `mem`, so copy from there.
     let from = if names.iter().any(|name| name == "mem") { "mem/." } else { "." };
     let named = names.into_iter().take(NAMED_MAX).map(|name| format!("{name:?}")).collect::<Vec<_>>();
     let beside = |nth: u32| {
@@ -94,7 +95,7 @@ fn in_the_way(dir: &Path, names: Vec<String>, exists: impl Fn(&Path) -> bool) ->
     )
 }
 
-/// Users mount only where they may write.
+/// Checks for write access to `dir`, which a non-root user needs in order to mount there.
 fn may_write(dir: &Path) -> io::Result<()> {
     if rustix::process::geteuid().is_root() {
         return Ok(());
@@ -102,17 +103,18 @@ fn may_write(dir: &Path) -> io::Result<()> {
     Ok(access(dir, Access::WRITE_OK | Access::EXEC_OK)?)
 }
 
-/// Whether a mount can be made at a directory, or why not.
+/// Checks that `dir` can be used as a mount point.
 pub(crate) fn is_free(dir: &Path) -> Outcome<()> {
     look(dir).map(drop)
 }
 
-/// A directory that is to have a mount, and is yet to be closed: users mount only where they may write.
+/// A mount point that is ready for mounting. For a non-root user it is write-protected only after mounting,
+/// because mounting requires write access.
 #[derive(Debug)]
 #[must_use = "it is closed once the mount is there"]
 pub(crate) struct Ground(Option<File>);
 
-/// Have an empty directory to mount at.
+/// Ensures that `dir` is an empty directory to mount on, creating it if necessary.
 pub(crate) fn take(node: &State, dir: &Path) -> Outcome<Ground> {
     let failed = |error: io::Error| Failure::at("make the mount directory", dir, &error);
     let is_root = rustix::process::geteuid().is_root();
@@ -129,7 +131,8 @@ pub(crate) fn take(node: &State, dir: &Path) -> Outcome<Ground> {
             )));
         }
         Found::Missing => {
-            // Recorded first: a record without a directory is harmless.
+            // Record the directory before creating it, because a record without a directory is harmless after
+            // a crash.
             let made = node.record_made_mount_dir(dir).and_then(|()| std::fs::create_dir(dir));
             made.map_err(failed)?;
         }
@@ -139,7 +142,7 @@ pub(crate) fn take(node: &State, dir: &Path) -> Outcome<Ground> {
         return Ok(Ground(Some(below)));
     }
     close(node, dir, &below);
-    // Somebody may have written there just before.
+    // Check again, because a file may have been created just before the directory was write-protected.
     if let Err(failure) = look(dir) {
         release(node).map_err(failed)?;
         return Err(failure);
@@ -148,7 +151,7 @@ pub(crate) fn take(node: &State, dir: &Path) -> Outcome<Ground> {
 }
 
 impl Ground {
-    /// The mount is there.
+    /// Write-protects the underlying directory if that is still pending. Call this after mounting.
     pub(crate) fn covered(self, node: &State, dir: &Path) {
         if let Some(below) = self.0 {
             close(node, dir, &below);
@@ -156,12 +159,12 @@ impl Ground {
     }
 }
 
-/// The directory that this node has made or closed.
+/// Returns the mount point that was created or write-protected for this node.
 fn held(node: &State) -> io::Result<Option<PathBuf>> {
     Ok(node.made_mount_dir()?.or(node.closed_mount_dir()?.map(|(dir, _)| dir)))
 }
 
-/// Have a directory take no files. Where that cannot be it is mounted at all the same.
+/// Write-protects a mount point. A failure causes only a warning.
 fn close(node: &State, dir: &Path, below: &File) {
     let closed = || -> io::Result<()> {
         let flags = ioctl_getflags(below);
@@ -171,7 +174,8 @@ fn close(node: &State, dir: &Path, below: &File) {
         if held(node)?.is_none() {
             node.record_closed_mount_dir(dir, below.metadata()?.mode() & 0o7777)?;
         }
-        // Many filesystems have no such flag, and containers not the right to set it.
+        // Fall back to a read-only mode, because many filesystems lack the immutable flag and containers may
+        // not set it.
         let set = flags.and_then(|flags| ioctl_setflags(below, flags | IFlags::IMMUTABLE));
         Ok(set.or_else(|_| fchmod(below, CLOSED))?)
     };
@@ -184,13 +188,13 @@ fn close(node: &State, dir: &Path, below: &File) {
     }
 }
 
-/// Remove the mount directory that was made for a node which has ended. Answers whether there was any. A service starts again, at
-/// the latest with the machine: until then nobody is to write there.
+/// Removes the mount point that was created for a stopped node, and returns whether there was one. Does
+/// nothing under systemd, where the directory must stay write-protected until the service starts again.
 pub(crate) fn remove_made(node: &State) -> io::Result<bool> {
     if notify::socket().is_some() { Ok(false) } else { remove(node) }
 }
 
-/// The same, and let files into the user's own directory again.
+/// Removes the mount point if `kos` created it, or else makes it writable again. Does nothing under systemd.
 pub(crate) fn give_back(node: &State) -> io::Result<bool> {
     if notify::socket().is_some() { Ok(false) } else { release(node) }
 }
@@ -222,10 +226,10 @@ fn remove(node: &State) -> io::Result<bool> {
     Ok(true)
 }
 
-/// A directory without the flag by which it takes no files.
+/// Opens a directory and clears its immutable flag.
 fn open(dir: &Path) -> io::Result<File> {
     let below = File::open(dir)?;
-    // Not all filesystems have it.
+    // Ignore a failure to read the flags, which not all filesystems support.
     if let Ok(flags) = ioctl_getflags(&below)
         && flags.contains(IFlags::IMMUTABLE)
     {

@@ -1,4 +1,4 @@
-//! `kos history`: the versions of a file that snapshots have.
+//! `kos history`: lists the versions of a file in snapshots.
 
 use crate::cli::{self, Exit, Failure, Outcome, say, shell_word};
 use crate::jobs::table;
@@ -39,7 +39,8 @@ fn look(path: &Path) -> Outcome<Option<Metadata>> {
     }
 }
 
-/// Whether nothing has changed between two looks. Of a directory that says nothing of what is below.
+/// Returns whether two versions of a file are the same. Directories always count as different, because their
+/// metadata does not reflect changes to the files in them.
 fn is_same(one: &Metadata, other: &Metadata) -> bool {
     let what =
         |found: &Metadata| (Ino(found.ino()).in_view(0), found.ctime(), found.ctime_nsec(), found.size());

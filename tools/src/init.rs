@@ -1,4 +1,4 @@
-//! `kos init`: has a node let other machines join and mount, and says what to type there.
+//! `kos init`: makes a node accept other machines, and prints the `kos join` command to run on them.
 
 use crate::address;
 use crate::cli::{self, Exit, Failure, Outcome, say};
@@ -52,7 +52,7 @@ pub(crate) fn run(args: &cli::Init) -> Outcome {
     issue(args, &mount, at, |guest| Token::issue(&node.path, args.joins, guest))
 }
 
-/// Say what is to be typed on another machine, which finds this one there.
+/// Creates a token and prints the `kos join` command. `at` is the address that the other machine connects to.
 fn issue(
     args: &cli::Init,
     mount: &Path,
@@ -75,7 +75,7 @@ fn issue(
     Ok(Exit::Done)
 }
 
-/// Those of a guest that is let in to one directory of the mount.
+/// Returns the access rights of a guest that may mount only `dir`.
 fn rights(mount: &Path, dir: &Path, root: bool) -> Outcome<Rights> {
     let failed = |error: std::io::Error| Failure::at("share", dir, &error);
     let whole = dir.canonicalize().map_err(failed)?;

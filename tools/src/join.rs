@@ -1,5 +1,11 @@
-//! `kos join`: has this machine belong to the cluster of another one, keep shards for it and mount it. What `up` and `status`
-//! do on such a machine is here too, and what ends it in `leave`.
+//! `kos join`, and the behaviour of the other commands on a machine that has joined a cluster.
+//!
+//! Joining exchanges a token for a certificate and stores the membership (`Joined`) in the data directory.
+//! The machine then starts its storage node, its mount and its agent, in that order. A client-only machine
+//! starts just the mount.
+//!
+//! `keep` starts and supervises these processes, and `leave` stops and upgrades them. `mount` manages the
+//! mount, and `leaderless` explains why the cluster has no leader.
 
 mod keep;
 mod leaderless;
@@ -34,30 +40,31 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// For the leader to answer.
+/// How long to retry announcing this node to the leader.
 const FIRST_LIMIT: Duration = Duration::from_secs(20);
-/// The same where it answers, and lets this machine in no more.
+/// The shorter retry period that applies if the leader responds but rejects this machine.
 const REFUSED_LIMIT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(200);
 
-/// How a machine is that joined.
+/// The local health of a cluster member, for `kos status`.
 pub(crate) struct Standing {
     pub(crate) health: &'static str,
-    /// Whether its mount answers; none where there is no mount.
+    /// Whether the machine's mount responds, or `None` if nothing is mounted.
     pub(crate) mounted: Option<bool>,
     pub(crate) remarks: Vec<String>,
 }
 
-/// How this machine belongs to a cluster.
+/// This machine's cluster membership, as stored in its data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(crate) struct Joined {
-    /// `HOST:PORT,…`, which lead to the leader.
+    /// The addresses (`HOST:PORT,…`) through which the leader is found.
     host: String,
     mount: PathBuf,
-    /// Its number, and where it keeps shards; without, it only mounts.
+    /// The ID of this machine's storage node, which listens at `addr`. Both are `None` on a machine that only
+    /// mounts.
     node: Option<u16>,
     addr: Option<SocketAddr>,
-    /// Its node listens at all addresses of the machine.
+    /// Whether the node listens on all addresses of the machine.
     #[serde(default)]
     everywhere: bool,
 }
@@ -123,7 +130,7 @@ fn join_cluster(args: &cli::Join) -> Outcome {
     joined.start(&state, tier_ram)
 }
 
-/// This machine had the first node, and another one, which is there, has taken its place.
+/// Rejoins the cluster as a regular member after the machine at `host` has replaced this one as leader.
 fn again(state: &State, host: &str, args: &cli::Join) -> Outcome {
     let dir = state.path.display();
     let mount = mount_dir(args.mount.as_deref())?;
@@ -144,7 +151,7 @@ fn again(state: &State, host: &str, args: &cli::Join) -> Outcome {
     rejoin::at(state, &mount, &resolve(host)?)?.start(state, memory_tier::size(state, &[], args.tier_ram)?)
 }
 
-/// An address of each `HOST:PORT,…` that has one.
+/// Resolves each entry of `HOST:PORT,…` to one address. Fails only if no entry resolves.
 fn resolve(hosts: &str) -> Outcome<Vec<SocketAddr>> {
     let (mut found, mut failed) = (Vec::new(), None);
     for host in hosts.split(',') {
@@ -159,19 +166,19 @@ fn resolve(hosts: &str) -> Outcome<Vec<SocketAddr>> {
     failed.filter(|_| found.is_empty()).map_or(Ok(found), Err)
 }
 
-/// Where it is to be mounted.
+/// Resolves the requested mount point, or the default if none was given.
 fn mount_dir(said: Option<&Path>) -> Outcome<PathBuf> {
     let wanted = said.unwrap_or_else(|| Path::new(cli::MOUNT_DEFAULT));
     mounts::resolve(wanted).map_err(|error| Failure::at("find the mount directory", wanted, &error))
 }
 
 impl Joined {
-    /// How the machine with this state belongs to another one's cluster, if it does.
+    /// Loads the membership from a data directory. Returns `None` if the machine has not joined a cluster.
     pub(crate) fn of(state: &State) -> Outcome<Option<Self>> {
         Self::read(&state.path)
     }
 
-    /// The same, of what is in a directory.
+    /// Reads the membership file in `dir`, if there is one.
     pub(crate) fn read(dir: &Path) -> Outcome<Option<Self>> {
         let path = dir.join(JOINED);
         let text = match std::fs::read_to_string(&path) {
@@ -182,8 +189,8 @@ impl Joined {
         toml::from_str(&text).map(Some).map_err(|error| Failure::new(format!("{}: {error}", path.display())))
     }
 
-    /// This machine had the metadata, and others join it: from now on it is one of them. Another call goes on where this was cut
-    /// short.
+    /// Converts the standalone node that started the cluster into a regular member. If the conversion is
+    /// interrupted, another call completes it.
     pub(crate) fn of_own(state: &State, mount: PathBuf) -> Outcome<Self> {
         let failed = |error: io::Error| Failure::at("create a cluster member from", &state.path, &error);
         let listen = nodes::cluster(state)?
@@ -192,7 +199,7 @@ impl Joined {
         let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(address::own);
         let ip =
             ip.ok_or_else(|| Failure::new("this machine has no address that other machines can reach"))?;
-        // Those that joined know it.
+        // Keep the same address, because the machines that have joined already use it.
         let addr = SocketAddr::new(ip, listen.port());
         let mut copy = State::at(&state.path.join(site::COPY)).map_err(failed)?;
         copy.create()?;
@@ -207,7 +214,7 @@ impl Joined {
         Ok(joined)
     }
 
-    /// A machine that was the first one and is to keep data for that which is now.
+    /// Creates the membership of a former leader that rejoins as a storage node.
     pub(crate) fn again(
         first: SocketAddr,
         mount: PathBuf,
@@ -222,7 +229,7 @@ impl Joined {
         state.write(JOINED, self.text().as_bytes())
     }
 
-    /// That of its node, or 0.
+    /// Returns the ID of this machine's node, or 0 if the machine only mounts.
     pub(crate) fn number(&self) -> u16 {
         self.node.unwrap_or(0)
     }
@@ -242,36 +249,37 @@ impl Joined {
         text
     }
 
-    /// The node of this machine that keeps shards.
+    /// Returns this machine's storage node as a list, which is empty if the machine only mounts.
     fn node(&self, state: &State) -> Vec<(Member, State)> {
         let own = self.node.zip(self.addr);
         let member = |(id, addr)| Member { id, addr, state: Some(state.path.clone()) };
         own.map(|own| (member(own), state.clone())).into_iter().collect()
     }
 
-    /// `kos up` on such a machine.
+    /// Implements `kos up` on a cluster member.
     pub(crate) fn up(self, state: &State, tier_ram: Option<u64>) -> Outcome {
         self.at_own_address(state)?.start(state, memory_tier::size(state, &[], tier_ram)?)
     }
 
-    /// The first machine has another address, `HOST:PORT`.
+    /// Records `host` (`HOST:PORT,…`) as the cluster's new address.
     fn follow(self, state: &State, host: String) -> Outcome<Self> {
         let found = resolve(&host)?;
         let joined = Self { host, ..self };
-        // What runs here looks there, too: any of them knows where it is.
+        // Also publish the address to the running processes. One address is enough, because any member can
+        // redirect to the leader.
         let noted = joined.write(state).and_then(|()| follow(&state.path, found[0]));
         noted.map_err(|error| Failure::at("write to", &state.path, &error))?;
         Ok(joined)
     }
 
-    /// This machine may have another address than before.
+    /// Picks and records a new listen address if this machine's IP address has changed.
     fn at_own_address(self, state: &State) -> Outcome<Self> {
         if self.addr.is_none_or(|addr| address::is_here(addr.ip())) {
             return Ok(self);
         }
-        // Without a network its node says that it cannot listen.
+        // Without a network, keep the old address. The node then reports that it cannot listen.
         let Some(ip) = address::towards(&self.host).or_else(address::own) else { return Ok(self) };
-        // It may still run, where nobody finds it.
+        // The node may still be running on the old, unreachable address.
         nodes::stop(self.node(state))?;
         let joined = Self { addr: Some(address::free(None, ip)?), ..self };
         joined.write(state).map_err(|error| Failure::at("write to", &state.path, &error))?;
@@ -279,7 +287,7 @@ impl Joined {
         Ok(joined)
     }
 
-    /// Have its node run, and tell the first one where.
+    /// Starts this machine's storage node and announces its address to the leader.
     pub(crate) fn begin(&self, state: &State, tier_ram: u64) -> Outcome<()> {
         nodes::start(self.node(state), tier_ram)?;
         let first = recover::first_here(state)?.filter(|_| !recover::keeps_record(state));
@@ -287,7 +295,7 @@ impl Joined {
         if let Some((node, addr)) = self.node.zip(self.addr) {
             let began = Instant::now();
             while let Err(error) = announce(&self.host, &state.path, NodeId(node), addr) {
-                // Where the leader has moved, it tells this one so.
+                // Keep retrying, because a leader that has moved sends its new address to this node.
                 let limit = if error.kind() == Kind::NotPermitted { REFUSED_LIMIT } else { FIRST_LIMIT };
                 if began.elapsed() > limit {
                     let (host, advice) = (&self.host, Self::unfound(state));
@@ -326,18 +334,19 @@ impl Joined {
         Ok(Exit::Done)
     }
 
-    /// Where the leader is not found somebody may know better.
+    /// Returns advice to append to an error if the leader is unreachable, or else an empty string.
     fn advice(&self, state: &State) -> String {
         let first = Identity::of(&state.path).and_then(|identity| Address::machine(&self.host, identity));
         if first.is_ok_and(|first| first.answers()) { String::new() } else { Self::unfound(state) }
     }
 
-    /// What is to be done about that.
+    /// Explains why the leader may be unreachable, and what the user can do.
     fn unfound(state: &State) -> String {
         leaderless::why(state).map_or_else(String::new, |why| format!("; {why}")) + ELSEWHERE
     }
 
-    /// What `kos status` says of this machine; how the cluster is its mount tells.
+    /// Returns this machine's own health for `kos status`. The cluster's health is read separately, through
+    /// the mount.
     pub(crate) fn status(&self, state: &State) -> Outcome<Standing> {
         let (mounted, runs) = (self.mounted()?, nodes::run(&self.node(state))?);
         let mut remarks = Vec::new();
@@ -383,12 +392,12 @@ impl Joined {
         Ok(Standing { health, mounted, remarks })
     }
 
-    /// Where the leader is, as far as this machine was told.
+    /// Returns the last known address of the leader.
     fn first(&self, state: &State) -> String {
         followed(&state.path).map_or_else(|| self.host.clone(), |first| first.to_string())
     }
 
-    /// What only the first node does, and where it is to be typed.
+    /// Fails with a message that says where to run a command that only works on the leader.
     pub(crate) fn refuse<T>(&self, state: &State, command: &str) -> Outcome<T> {
         Err(Failure::new(match recover::first_here(state)? {
             Some(first) => {
@@ -404,17 +413,17 @@ impl Joined {
         }))
     }
 
-    /// Whether this machine keeps data for the others.
+    /// Returns whether this machine runs a storage node, as opposed to only mounting.
     pub(crate) const fn keeps_data(&self) -> bool {
         self.node.is_some()
     }
 
-    /// Have its node run.
+    /// Starts this machine's storage node unless it is already running.
     pub(crate) fn start_node(&self, state: &State) -> Outcome<()> {
         nodes::start(self.node(state), memory_tier::size(state, &[], None)?)
     }
 
-    /// Have it end.
+    /// Stops this machine's storage node and waits for it to exit.
     pub(crate) fn stop_node(&self, state: &State) -> Outcome<()> {
         nodes::stop(self.node(state)).map(drop)
     }
@@ -423,7 +432,7 @@ impl Joined {
         &self.mount
     }
 
-    /// Where others find its node.
+    /// Returns the address at which other machines reach this machine's node.
     pub(crate) const fn addr(&self) -> Option<SocketAddr> {
         self.addr
     }

@@ -1,8 +1,8 @@
-//! `kos`, the command-line tool. `cli.rs` lists its commands.
+//! The `kos` command-line tool. `cli` defines its commands, and most other modules implement one command.
 //!
-//! It starts and asks the daemon through files of the state directory and signals, and never links it. It never
-//! touches a mounted directory itself, but where the user names files or jobs in it: a process of its own does (`probe`), so
-//! that a hanging mount cannot hang `kos`.
+//! `kos` does not link the daemon. It controls the daemon through signals and through files in the data
+//! directory. Commands for files and jobs use ordinary file operations on the mount. To check a mount's
+//! health, `kos` starts a child process (`kos probe`), so that a hung mount cannot hang `kos` itself.
 
 mod address;
 mod backup;
@@ -62,21 +62,22 @@ mod warm;
 use cli::{Args, Command, Outcome, Sched};
 use std::io::Write as _;
 
-/// What may be typed, for its manual and completions.
+/// Returns the command-line definition, for generating man pages and shell completions.
 #[must_use]
 pub fn command() -> clap::Command {
     cli::help::command()
 }
 
-/// Does what was typed, and exits.
+/// Parses the command line, runs the command and exits.
 pub fn main() -> ! {
     let exit = config::parse().and_then(run).unwrap_or_else(|failure| {
         cli::complain(&failure.line);
         failure.exit
     });
-    // As at a normal exit, nobody is left to tell of a closed pipe.
+    // Flush stdout and ignore errors, as a normal exit would.
     drop(std::io::stdout().flush());
-    // A normal exit frees the TLS library's random number generator, which aborts if a search for the leader still uses it.
+    // Skip the exit handlers. They free the TLS library's random number generator, which aborts the process
+    // if a thread that is looking for the leader still uses it.
     signal_hook::low_level::exit(u8::from(exit).into())
 }
 

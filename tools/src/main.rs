@@ -1,4 +1,5 @@
-//! The program `kos`.
+//! The entry point of `kos`. The implementation is in the library (`kos.rs`), so that the man page generator
+//! can share it.
 
 fn main() {
     kos_tools::main()

@@ -9,7 +9,7 @@ use crate::daemon::Daemon;
 use crate::mounts;
 use crate::state::State;
 
-/// The file in the data directory that has the size that was given last, in bytes.
+/// The file in the data directory that stores the last `--tier-ram` value, in bytes.
 const REMEMBERED: &str = "tier-ram";
 /// The source that the mount table shows for a memory tier.
 const SOURCE: &str = "kosfs-ram";
@@ -102,7 +102,7 @@ fn resize(state: &State, bytes: u64) -> Outcome<()> {
     Ok(())
 }
 
-/// What a container may have, or a control group of the machine.
+/// Returns the lowest memory limit of this process's cgroup and its ancestors, such as a container's limit.
 fn group_limit() -> Option<u64> {
     const GROUPS: &str = "/sys/fs/cgroup";
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;

@@ -1,4 +1,4 @@
-//! The processes of `mount.kosfs` that serve mounts of a state's cluster: found by their command lines, ended and upgraded.
+//! Finds the `mount.kosfs` processes of a data directory by their command lines, and stops or upgrades them.
 
 use crate::daemon::{Trust, names_state};
 use crate::state::State;
@@ -15,26 +15,28 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Of a mount that names none.
+/// The data directory of a mount that has no `state=` option.
 const STATE: &str = "/var/lib/kosfs";
-/// Longer than a mount tries, and its next program takes to begin.
+/// The time allowed for an upgrade. It covers the mount's own handoff timeout and the startup of the new
+/// binary.
 const UPGRADE_LIMIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
-/// Wait for the end of a process. Answers whether it came in time.
+/// Waits for the process behind a pidfd to exit. Returns false on a timeout.
 pub(crate) fn ends_within(process: &OwnedFd, limit: Duration) -> io::Result<bool> {
     let limit = Timespec::try_from(limit).map_err(io::Error::other)?;
     Ok(retry_on_intr(|| poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&limit)))? > 0)
 }
 
-/// Who serves one mount.
+/// A `mount.kosfs` process that serves one mount.
 pub(crate) struct MountServer {
     pid: i32,
     handle: OwnedFd,
     pub(crate) dir: PathBuf,
 }
 
-/// The directory and the state of the mount that a command line serves, if it does.
+/// Extracts the mount point and data directory from the command line of a mount process. Returns `None` for
+/// other processes.
 fn served(cmdline: &[u8]) -> Option<(&Path, &Path)> {
     let path = |bytes| Path::new(OsStr::from_bytes(bytes));
     let words: Vec<&[u8]> = cmdline.split(|byte| *byte == 0).collect();
@@ -56,14 +58,14 @@ fn pids() -> io::Result<impl Iterator<Item = i32>> {
     Ok(fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
 }
 
-/// That of the machine, where it is one of several and has mounted them at `dir`.
+/// Returns the data directory of the `mount.kosfs` process that serves `dir`.
 pub(crate) fn state_of_mount(dir: &Path) -> Option<PathBuf> {
     let state = |pid| served(&cmdline(pid)).filter(|(at, _)| *at == dir).map(|(_, state)| state.to_owned());
     pids().ok()?.find_map(state)
 }
 
 impl MountServer {
-    /// All of a state.
+    /// Returns all mount processes that use the data directory.
     pub(crate) fn all(state: &State) -> io::Result<Vec<Self>> {
         let dir = |pid| {
             let words = cmdline(pid);
@@ -72,7 +74,8 @@ impl MountServer {
         };
         let server = |pid| {
             dir(pid)?;
-            // The handle is taken before the last look, so no signal reaches a process that got the same id.
+            // Open the pidfd before the final check, so that signals cannot reach another process that reuses
+            // the PID.
             let handle = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
             Some(Self { pid, handle, dir: dir(pid)? })
         };
@@ -86,17 +89,18 @@ impl MountServer {
         }
     }
 
-    /// Ask it to flush, and to take its mount away.
+    /// Asks the process to flush and unmount.
     pub(crate) fn end(&self) -> io::Result<()> {
         self.signal(Signal::TERM)
     }
 
-    /// Wait until it has ended, for so long at most.
+    /// Waits up to `limit` for the process to exit.
     pub(crate) fn await_end(&self, limit: Duration) -> io::Result<()> {
         ends_within(&self.handle, limit).map(drop)
     }
 
-    /// An earlier program would die by the signal.
+    /// Returns whether the process handles `SIGUSR1`, which requests an upgrade. The signal would kill an
+    /// older version.
     fn can_be_asked(&self) -> bool {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
         let caught = status
@@ -109,7 +113,7 @@ impl MountServer {
         state.path.join(format!("{NEXT_MOUNT}.{}", self.pid))
     }
 
-    /// Why it still has the program before, if it does.
+    /// Waits for the result of the upgrade. Returns the reason for a failure, or `None` on success.
     fn await_answer(&self, state: &State, until: Instant) -> io::Result<Option<String>> {
         loop {
             match fs::read_to_string(self.answer(state)) {
@@ -130,7 +134,8 @@ impl MountServer {
     }
 }
 
-/// Have all mounts of a state become a program. Answers each one's directory, and why it has not.
+/// Makes all mount processes of the data directory execute `program`. Returns each mount point, with the
+/// reason if its upgrade failed.
 pub(crate) fn upgrade(state: &State, program: &Path) -> io::Result<Vec<(PathBuf, Option<String>)>> {
     let (asked, earlier): (Vec<_>, Vec<_>) =
         MountServer::all(state)?.into_iter().partition(MountServer::can_be_asked);

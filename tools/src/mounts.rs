@@ -1,5 +1,4 @@
-//! The kernel's table of mounts, read without touching any mount, and the one way `kos` unmounts: lazily, and only
-//! what is a kosfs mount.
+//! Reads the kernel's mount table without accessing any mount, and lazily unmounts dead kosfs mounts.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -7,7 +6,8 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-/// The types that a kosfs mount shows in the table: the second one has a block device, by which it hears of sync(2).
+/// The filesystem types of kosfs in the mount table. A `fuseblk` mount has a block device, which lets it
+/// receive sync(2).
 const FSTYPES: [&str; 2] = ["fuse.kosfs", "fuseblk.kosfs"];
 
 const SYMLINKS_MAX: usize = 40;
@@ -27,16 +27,17 @@ impl Mount {
     }
 }
 
-/// Every mount of this process's namespace that a path leads to, or another one at the same point lies on.
+/// Returns the mounts of this process's namespace, except those hidden by a mount on a parent directory.
+/// Mounts stacked on the same point are all included.
 pub(crate) fn table() -> io::Result<Vec<Mount>> {
     Ok(reachable(parse(&std::fs::read("/proc/self/mountinfo")?)))
 }
 
-/// Without those that stand in a directory over which another mount lies, and what is on them.
+/// Removes the mounts that are hidden by a mount on a parent directory, along with their submounts.
 fn reachable(mut table: Vec<Mount>) -> Vec<Mount> {
     let points: HashSet<(u64, &Path)> = table.iter().map(|mount| (mount.parent, &*mount.point)).collect();
     let is_covered = |mount: &&Mount| {
-        // Nobody meets what lies over the root: paths begin below it.
+        // A mount on top of `/` hides nothing, because path lookup starts underneath it.
         let mut above = mount.point.ancestors().skip(1).filter(|dir| dir.parent().is_some());
         above.any(|dir| points.contains(&(mount.parent, dir)))
     };
@@ -53,7 +54,7 @@ fn reachable(mut table: Vec<Mount>) -> Vec<Mount> {
     table
 }
 
-/// The mount that a program entering `dir` would meet, if `dir` is a mount point.
+/// Returns the topmost mount at `dir`, if `dir` is a mount point.
 pub(crate) fn at(dir: &Path) -> io::Result<Option<Mount>> {
     Ok(topmost(&table()?, dir).cloned())
 }
@@ -67,7 +68,8 @@ fn parse(mountinfo: &[u8]) -> Vec<Mount> {
     mountinfo.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
 }
 
-/// One line: `id parent major:minor root point options [optional…] - fstype source super-options`.
+/// Parses a mountinfo line: `id parent major:minor root point options [optional…] - fstype source
+/// super-options`.
 fn parse_line(line: &[u8]) -> Option<Mount> {
     let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let dash = 6 + words.get(6..)?.iter().position(|word| *word == b"-")?;
@@ -109,7 +111,8 @@ fn octal(text: &[u8]) -> Option<u8> {
     })
 }
 
-/// The socket that a mount's source names, with or without a subtree behind it; absolute, as far as it exists.
+/// Returns the canonical socket path in a mount source of the form `DIR/kos.sock[:/subtree]`. Returns `None`
+/// for other sources, or if `DIR` does not exist.
 pub(crate) fn socket_of(source: &str) -> Option<PathBuf> {
     let end = source.rfind("kos.sock:/").map_or(source.len(), |at| at + "kos.sock".len());
     let socket = Path::new(&source[..end]);
@@ -132,7 +135,8 @@ pub(crate) fn resolve(dir: &Path) -> io::Result<PathBuf> {
     Err(io::Error::other("too many levels of symbolic links"))
 }
 
-/// Canonical parent, plus the name as it stands; a parent that is missing stays as written.
+/// Canonicalizes the parent directory but not the last component. If the parent does not exist, the path is
+/// returned unchanged.
 fn settle_parent(path: &Path) -> io::Result<PathBuf> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         // "/" or a path that ends in ".."
@@ -145,7 +149,7 @@ fn settle_parent(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// Detaches a kosfs mount; anything else is refused.
+/// Lazily unmounts a kosfs mount. Panics for any other filesystem.
 pub(crate) fn detach(mount: &Mount) -> io::Result<()> {
     assert!(mount.is_kosfs(), "refusing to unmount a filesystem that is not kosfs");
     kos_fuse::detach_dead(&mount.point)

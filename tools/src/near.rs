@@ -1,4 +1,4 @@
-//! `kos near`: which machines have a whole copy of a sealed file in memory, and one for this machine.
+//! `kos near`: caches sealed files on this machine, and shows which nodes cache them.
 
 use crate::cli::{self, Exit, Failure, Outcome, complain, say};
 use crate::files::attribute;
@@ -8,12 +8,12 @@ use std::path::Path;
 
 const COPIES: &str = "user.kos.copies";
 
-/// Where copies of a file are, as the attribute says it.
+/// The nodes that cache a sealed file, parsed from its `user.kos.copies` attribute.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Copies {
-    /// The node of this machine, if it keeps data.
+    /// The name of this machine's node, or `None` if the machine only mounts.
     pub(crate) own: Option<String>,
-    /// Of each node its name, and bytes that it has.
+    /// Each node's name, and the number of bytes of the file that it has cached.
     pub(crate) all: Vec<(String, u64)>,
     size: u64,
 }
@@ -44,7 +44,7 @@ impl Copies {
         Ok(copies)
     }
 
-    /// How far that of this machine is.
+    /// Returns the number of bytes cached on this machine.
     pub(crate) fn here(&self) -> u64 {
         self.all.iter().find(|(name, _)| Some(name) == self.own.as_ref()).map_or(0, |(_, has)| *has)
     }

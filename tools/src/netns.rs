@@ -1,5 +1,7 @@
-//! Network namespaces for nodes of this machine. A node's address says whether it has one, and its name: 247.A.B.N is in
-//! kos-A-B-N. The cable to it has that name, too, and this machine's end of it is 247.A.B.1.
+//! Network namespaces for the local nodes of `kos up --netns`.
+//!
+//! A node's address determines its namespace: 247.A.B.N is in `kos-A-B-N`. The veth link to the namespace has
+//! the same name, and the host's end has the address 247.A.B.1.
 
 use crate::cli::{self, Failure, Outcome};
 use kos_rpc::Member;
@@ -11,7 +13,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::Command;
 
-/// No network has addresses that begin with it, and so no machine that joined.
+/// The first octet of addresses in these namespaces. It is in a reserved range, so no real machine uses it.
 const FIRST: u8 = 247;
 /// Where `ip` keeps namespaces.
 const DIR: &str = "/run/netns";
@@ -36,9 +38,10 @@ ip link del "$1" 2>/dev/null || true
 [ ! -e "/run/netns/$1" ] || ip netns del "$1"
 "#;
 
-/// This machine's address on the cables of a cluster, if its nodes here have namespaces, or are wanted to.
+/// Returns the host's address on the veth links, if the local nodes already use namespaces or `wanted`
+/// requests them.
 pub(crate) fn network(members: &[Member], wanted: bool) -> Outcome<Option<Ipv4Addr>> {
-    // Each node here is as the first of them.
+    // Either all local nodes have namespaces or none does, so checking one is enough.
     let here = members.iter().find(|member| member.state.is_some());
     let known = here.and_then(|member| space(member.addr)).map(|(_, own)| own);
     if known.is_some() || !wanted {
@@ -59,32 +62,36 @@ pub(crate) fn network(members: &[Member], wanted: bool) -> Outcome<Option<Ipv4Ad
     getrandom(&mut bytes, GetRandomFlags::empty())
         .map_err(|errno| Failure::new(format!("cannot get random numbers: {errno}")))?;
     let own = Ipv4Addr::new(FIRST, bytes[0], bytes[1], 1);
-    // Whether one can be made must be known before nodes depend on it for good. No cluster has a node 0.
+    // Test that namespaces can be created before nodes permanently depend on them. The test uses node ID 0,
+    // which no cluster has.
     let tried = SocketAddr::from((node(own, 0), 0));
     inside(tried, || Ok(()))?;
     remove(tried)?;
     Ok(Some(own))
 }
 
-/// The address of a node in such a network. Those with the highest numbers share one, and so a namespace.
+/// Returns the address of node `id` in `network`. IDs of 255 and above share one address, and therefore one
+/// namespace.
 pub(crate) fn node(network: Ipv4Addr, id: u16) -> Ipv4Addr {
     let [first, a, b, _] = network.octets();
     Ipv4Addr::new(first, a, b, u8::try_from(id).unwrap_or(u8::MAX))
 }
 
-/// The name of the namespace of the node at this address, if it has one, and the machine's address there.
+/// Returns the name of the namespace for a node's address, and the host's address on its link. Returns `None`
+/// if the node has no namespace.
 fn space(addr: SocketAddr) -> Option<(String, Ipv4Addr)> {
     let IpAddr::V4(ip) = addr.ip() else { return None };
     let [first, a, b, node] = ip.octets();
     (first == FIRST).then(|| (format!("kos-{a}-{b}-{node}"), Ipv4Addr::new(first, a, b, 1)))
 }
 
-/// Do it where the node at this address is to run. A namespace that is missing is made.
+/// Runs `act` in the network namespace of the node at `addr`, if the node uses one. Creates the namespace if
+/// it is missing.
 pub(crate) fn inside<T: Send>(addr: SocketAddr, act: impl FnOnce() -> Outcome<T> + Send) -> Outcome<T> {
     let Some((name, own)) = space(addr) else { return act() };
     run(MAKE, "make", &[&name, &own.to_string(), &addr.ip().to_string()])?;
     let path = Path::new(DIR).join(name);
-    // Only this thread moves, and whom it starts.
+    // Use a separate thread, because entering a namespace affects only the calling thread and its children.
     let moved = || {
         let entered = File::open(&path).and_then(|space| {
             Ok(move_into_link_name_space(space.as_fd(), Some(LinkNameSpaceType::Network))?)
@@ -95,7 +102,7 @@ pub(crate) fn inside<T: Send>(addr: SocketAddr, act: impl FnOnce() -> Outcome<T>
     done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Remove the namespace of the node at this address, and its cable, if there are any.
+/// Removes the namespace and veth link of the node at `addr`, if they exist.
 pub(crate) fn remove(addr: SocketAddr) -> Outcome<()> {
     space(addr).map_or(Ok(()), |(name, _)| run(REMOVE, "remove", &[&name]))
 }

@@ -1,4 +1,4 @@
-//! The nodes of a cluster on this machine beside the first: who they are, and their start and end.
+//! Creates, starts, upgrades and stops the storage nodes (`fabricd --store`) on this machine.
 
 use crate::cli::{Failure, Outcome, say};
 use crate::daemon::{self, Daemon};
@@ -14,14 +14,14 @@ use std::net::{TcpListener, TcpStream};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-/// Where their states are in that of the first.
+/// The subdirectory of the leader's data directory that holds the data directories of additional local nodes.
 const DIR: &str = "nodes";
 const START_LIMIT: Duration = Duration::from_secs(60);
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(20);
 
-/// Who belongs to the cluster of a state; nobody else where one node is alone.
+/// Reads the cluster's member list from a data directory. The list is empty for a standalone node.
 pub(crate) fn cluster(first: &State) -> Outcome<Cluster> {
     Cluster::of(&first.path).map_err(|error| Failure::new(error.to_string()))
 }
@@ -30,7 +30,7 @@ pub(crate) fn write(first: &State, cluster: &Cluster) -> Outcome<()> {
     cluster.write(&first.path).map_err(|error| Failure::at("write to", &first.path, &error))
 }
 
-/// Nodes on this machine, and their states.
+/// Returns the additional nodes on this machine, with their data directories.
 pub(crate) fn here(first: &State) -> Outcome<Vec<(Member, State)>> {
     let at = |member: Member| {
         let path = member.state.clone()?;
@@ -40,15 +40,15 @@ pub(crate) fn here(first: &State) -> Outcome<Vec<(Member, State)>> {
     cluster(first)?.members.into_iter().filter_map(at).collect()
 }
 
-/// Its authority, which also the first node itself has signed by.
+/// Loads or creates the cluster's certificate authority, and issues a certificate for node 1.
 pub(crate) fn authority(first: &State) -> Outcome<Authority> {
     let made = Authority::of(&first.path)
         .and_then(|authority| authority.admit(NodeId::FIRST, &first.path).map(|()| authority));
     made.map_err(|error| Failure::at("read or make the certificates in", &first.path, &error))
 }
 
-/// Add as many members as make it `wanted` nodes with the first. New ones have namespaces if those there have, or it is
-/// said of a cluster's first ones.
+/// Adds local nodes until the cluster has `wanted` nodes, including the leader. New nodes get network
+/// namespaces if the existing local nodes have them, or if there are none yet and `in_namespaces` is set.
 pub(crate) fn take(first: &State, wanted: u32, in_namespaces: bool) -> Outcome<()> {
     let mut cluster = cluster(first)?;
     let there = cluster.members.len() as u32 + 1;
@@ -66,7 +66,7 @@ pub(crate) fn take(first: &State, wanted: u32, in_namespaces: bool) -> Outcome<(
     let authority = authority(first)?;
     let failed =
         |error: std::io::Error| Failure::new(format!("cannot find a free port on 127.0.0.1: {error}"));
-    // All are held until each has another one.
+    // Keep all listeners open at once, so that each node gets a different port.
     let ports: Vec<_> = (there..wanted)
         .map(|_| TcpListener::bind("127.0.0.1:0"))
         .collect::<Result<_, _>>()
@@ -90,7 +90,7 @@ pub(crate) fn take(first: &State, wanted: u32, in_namespaces: bool) -> Outcome<(
     write(first, &cluster)
 }
 
-/// Start those that do not run, and wait until each can be asked.
+/// Starts the nodes that are not running, and waits until each accepts connections.
 pub(crate) fn start(nodes: Vec<(Member, State)>, tier_ram: u64) -> Outcome<()> {
     let mut starting = Vec::new();
     for (member, state) in nodes {
@@ -138,14 +138,15 @@ fn await_start(
     Ok(())
 }
 
-/// Replace those that run by the program beside this one, one after the other. Answers how many there were.
+/// Restarts the running nodes one at a time with the installed binary. Returns how many were restarted.
 pub(crate) fn upgrade(nodes: Vec<(Member, State)>) -> Outcome<usize> {
     let mut count = 0;
     for (member, state) in nodes {
         let Some(daemon) = Daemon::find_store(&state)? else { continue };
         let tier_ram =
             daemon::option(daemon.pid, "--tier-ram").and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
-        // What is in its memory stays there: programs may read copies of files in place.
+        // `SIGHUP` preserves the node's memory tier, from which programs may be reading cached files
+        // directly.
         end(&[(member.id, state.clone(), daemon)], Signal::HUP)?;
         start(vec![(member, state)], tier_ram)?;
         count += 1;
@@ -153,7 +154,7 @@ pub(crate) fn upgrade(nodes: Vec<(Member, State)>) -> Outcome<usize> {
     Ok(count)
 }
 
-/// End those that run, and remove the namespaces of all. Answers how many ran.
+/// Stops the nodes and removes their network namespaces. Returns how many were running.
 pub(crate) fn stop(nodes: Vec<(Member, State)>) -> Outcome<usize> {
     let (mut ending, mut addrs) = (Vec::new(), Vec::new());
     for (member, state) in nodes {
@@ -167,12 +168,12 @@ pub(crate) fn stop(nodes: Vec<(Member, State)>) -> Outcome<usize> {
     Ok(ending.len())
 }
 
-/// Whether all of them run.
+/// Returns whether all of the nodes are running.
 pub(crate) fn run(nodes: &[(Member, State)]) -> Outcome<bool> {
     nodes.iter().try_fold(true, |all, (_, state)| Ok(all && Daemon::find_store(state)?.is_some()))
 }
 
-/// Have nodes end, and wait for it.
+/// Signals the nodes and waits for them to exit.
 fn end(nodes: &[(u16, State, Daemon)], how: Signal) -> Outcome<()> {
     for (_, state, daemon) in nodes {
         daemon::signal(daemon.pid, state, how)

@@ -1,5 +1,5 @@
-//! Tells a service manager that the node is ready, and that a start or an end goes on, as sd_notify(3) does: a datagram to the
-//! socket that it names.
+//! Implements the sd_notify(3) protocol, to tell systemd that the node is ready or needs more time to start
+//! or stop.
 
 use crate::cli;
 use crate::state::State;
@@ -10,20 +10,22 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::{Duration, Instant};
 
-/// Where a service manager listens; the daemon and its jobs are not told.
+/// The environment variable that names systemd's notification socket. It is not passed on to the daemon or to
+/// jobs.
 pub(crate) const SOCKET: &str = "NOTIFY_SOCKET";
 const SEND_LIMIT: Duration = Duration::from_secs(5);
-/// Between two looks at what moves.
+/// The interval between checks of the daemon's disk I/O counters.
 const LOOK: Duration = Duration::from_secs(5);
-/// Within the time that is waited for it: less is what a daemon writes to its log.
+/// The minimum disk I/O, in bytes, that counts as progress. Smaller amounts may be just log output.
 const MOVED_MIN: u64 = 1 << 20;
 
-/// The socket, where a service manager waits for this start.
+/// Returns the notification socket's name if this process runs under a service manager.
 pub(crate) fn socket() -> Option<OsString> {
     std::env::var_os(SOCKET).filter(|name| !name.is_empty())
 }
 
-/// Says that the node answers, and which process stands for it: the supervisor, or a daemon that has none.
+/// Tells systemd that the node is ready. The main PID is the supervisor's, or the daemon's if there is no
+/// supervisor.
 pub(crate) fn ready(node: &State) -> io::Result<()> {
     if socket().is_none() {
         return Ok(());
@@ -40,12 +42,13 @@ pub(crate) fn tell(news: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// How long a start or an end is waited for. Whoever types it looks and waits again; a service manager would kill what is under
-/// way, so for that it is as long as bytes move from or to disks.
+/// A timeout for starting or stopping the daemon. Under systemd it is extended for as long as the daemon does
+/// disk I/O, because systemd would kill the daemon on a timeout. An interactive user can simply repeat the
+/// command.
 #[derive(Debug)]
 pub(crate) struct Patience {
     limit: Duration,
-    /// Since then less than `MOVED_MIN` has moved.
+    /// When progress was last observed.
     since: Instant,
     bytes: u64,
     looked: Instant,
@@ -57,7 +60,7 @@ impl Patience {
         Self { limit, since: now, bytes: 0, looked: now }
     }
 
-    /// Whether it is over, where `process` is what moves them.
+    /// Returns whether the timeout has expired. `process` returns the PID whose disk I/O counts as progress.
     pub(crate) fn is_over(&mut self, process: impl FnOnce() -> Option<i32>) -> bool {
         if socket().is_some() && self.looked.elapsed() > LOOK {
             self.looked = Instant::now();
@@ -78,7 +81,7 @@ impl Patience {
     }
 }
 
-/// Bytes that a process has read from disks and written to them, by its `io` in /proc.
+/// Returns the bytes that a process has read from and written to disk, given the text of `/proc/PID/io`.
 fn moved(io: &str) -> u64 {
     let bytes = |line: &str| {
         let (name, count) = line.split_once(": ")?;
@@ -87,7 +90,7 @@ fn moved(io: &str) -> u64 {
     io.lines().filter_map(bytes).sum()
 }
 
-/// A path, or behind `@` a name in no directory.
+/// Parses a socket path, or an abstract socket name if it starts with `@`.
 fn address(name: &OsStr) -> io::Result<SocketAddr> {
     match name.as_bytes() {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name),

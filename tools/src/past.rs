@@ -1,4 +1,4 @@
-//! Where a file or directory of a mount is in snapshots, also one that is gone.
+//! Maps a path on the mount, which may have been deleted, to its location in snapshots.
 
 use crate::cli::{Failure, Outcome, shell_word};
 use crate::mounts::{self, Mount};
@@ -8,22 +8,22 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// The tree that snapshots show, and where they are.
+/// The directories under the mount point that hold the live files and the snapshots.
 const TREE: &str = "mem";
 pub(crate) const SNAPSHOTS: &str = "snap";
 
 pub(crate) struct Past {
-    /// Its path now, without symbolic links on the way.
+    /// The absolute live path, with symbolic links in its parent directories resolved.
     pub(crate) path: PathBuf,
-    /// The same below the tree; empty for the tree itself.
+    /// The path relative to `mem`. Empty for `mem` itself.
     pub(crate) below: PathBuf,
-    /// The directory of snapshots.
+    /// The directory that contains all snapshots.
     snapshots: PathBuf,
 }
 
 pub(crate) struct Snapshot {
     pub(crate) name: OsString,
-    /// In seconds, and nanoseconds.
+    /// When the snapshot was taken, as seconds and nanoseconds since the Unix epoch.
     pub(crate) taken: (i64, i64),
 }
 
@@ -69,7 +69,7 @@ impl Past {
         Failure::new(format!("no snapshot contains {path}; check the path, or run `kos snap list`"))
     }
 
-    /// Where it is in a snapshot, if it is there.
+    /// Returns the corresponding path in the snapshot `name`, without checking that it exists.
     pub(crate) fn in_snapshot(&self, name: &OsString) -> PathBuf {
         self.snapshots.join(name).join(&self.below)
     }
@@ -88,7 +88,7 @@ pub(crate) fn snapshots(dir: &Path) -> Outcome<Vec<Snapshot>> {
                         taken: (found.ctime(), found.ctime_nsec()),
                     });
                 }
-                // It was dropped meanwhile.
+                // The snapshot was deleted during the listing.
                 Err(error) if is_gone(&error) => {}
                 Err(error) => return Err(error),
             }
@@ -106,7 +106,7 @@ pub(crate) fn no_such_snapshot(name: &OsStr) -> Failure {
     ))
 }
 
-/// Whether something, or the way there, does not exist.
+/// Returns whether an error means that a path or one of its parent directories does not exist.
 pub(crate) fn is_gone(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -114,7 +114,8 @@ pub(crate) fn is_gone(error: &io::Error) -> bool {
     )
 }
 
-/// The absolute path, with links followed as far as the way exists; the last name is the path's own.
+/// Makes a path absolute and resolves symbolic links in the parent directories that exist. The last component
+/// is not resolved.
 fn settle(path: &Path) -> io::Result<PathBuf> {
     let whole = std::path::absolute(path)?;
     let mut missing = Vec::new();
@@ -127,6 +128,6 @@ fn settle(path: &Path) -> io::Result<PathBuf> {
             Err(error) => return Err(error),
         }
     }
-    // It ends in `..`, or is the root.
+    // The path ends in `..` or is the root.
     dir.canonicalize()
 }

@@ -1,10 +1,10 @@
-//! `--rack`: which machines may fail together.
+//! `--rack`: sets the machine's rack, a group of machines that may fail together.
 
 use crate::cli::{Failure, Outcome, say};
 use crate::daemon::Daemon;
 use crate::state::State;
 
-/// Reads what a rack is called.
+/// Validates a rack name. An empty name removes the setting.
 pub(crate) fn parse(text: &str) -> Result<String, String> {
     let name = text.trim();
     let wrong = || {
@@ -15,7 +15,7 @@ pub(crate) fn parse(text: &str) -> Result<String, String> {
     if name.is_empty() || kos_rpc::is_rack(name) { Ok(name.to_owned()) } else { Err(wrong()) }
 }
 
-/// Have the machine with this state be in a rack, if one is said.
+/// Stores the rack name in the data directory, if one was given.
 pub(crate) fn put(state: &State, name: Option<&str>) -> Outcome<()> {
     let Some(name) = name.filter(|name| *name != kos_rpc::rack(&state.path).unwrap_or_default()) else {
         return Ok(());

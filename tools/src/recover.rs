@@ -1,4 +1,7 @@
-//! `kos recover`: has a machine that joined a cluster go on as its first one, where too few others are left to agree to that.
+//! `kos recover`: forces this machine to become the leader after the cluster has lost its quorum.
+//!
+//! The command refuses to run while a leader responds. It uses `survey` to find the newest reachable metadata
+//! replica, or restores a backup, and then writes a marker file that tells the local node to take over.
 
 mod survey;
 
@@ -13,7 +16,7 @@ use kos_types::state_files::{LEADS, RECORD, WANTED};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
-/// Tries to reach the first machine: one packet may be lost.
+/// The number of attempts to reach the leader, so that one lost packet does not make it appear dead.
 const TRIES: usize = 3;
 const START_LIMIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
@@ -30,7 +33,8 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
     let copy = State::at(&state.path.join(COPY)).map_err(|error| Failure::at("find", &state.path, &error))?;
     let replicas = if keeps_record(&state) { survey::run(&state) } else { Ok(Vec::new()) };
     if args.from_backup {
-        // A backup is also the way out if the record here cannot be read.
+        // Continue if the survey fails, because a backup is also the remedy for an unreadable local cluster
+        // state.
         let replicas = replicas.inspect_err(|failure| cli::complain(&failure.line)).unwrap_or_default();
         if let Some(other) = replicas.iter().find(|replica| replica.is_newest && !replica.is_own) {
             let advice = "has a metadata replica; run kos recover without --from-backup";
@@ -89,28 +93,29 @@ fn confirm(replicas: &[survey::Replica]) -> Outcome<()> {
     }
 }
 
-/// The state of the first node, where it is on this machine that joined another one.
+/// Returns the leader's data directory if this cluster member is currently the leader.
 pub(crate) fn first_here(state: &State) -> Outcome<Option<State>> {
     let copy = State::at(&state.path.join(COPY)).map_err(|error| Failure::at("find", &state.path, &error))?;
     Ok(Some(copy).filter(|copy| copy.path.join(LEADS).exists()))
 }
 
-/// Whether the machines of this one's cluster are alike, and any of them may lead.
+/// Returns whether this machine belongs to a Raft cluster, as opposed to a cluster that uses the older
+/// protocol.
 pub(crate) fn keeps_record(state: &State) -> bool {
     state.path.join(COPY).join(RECORD).exists()
 }
 
-/// Wait until it serves: the node of this machine starts it.
+/// Waits until the leader process, which this machine's storage node starts, is serving.
 pub(crate) fn await_first(first: &State) -> Outcome<()> {
     await_start(first, "the leader on this machine did not start", || {
-        // Where another machine has taken its place none begins.
+        // Stop waiting if another machine has become the leader, because no leader will start here.
         Ok(first.path.join(REPLACED).exists()
             || nodes::cluster(first)?.listen.is_none()
             || first.run().is_ok_and(|run| run.is_some_and(|run| run.serves(first))))
     })
 }
 
-/// Wait until that has begun, or say what its log says.
+/// Polls until the condition holds. On a timeout, fails with the message `missing` and the end of the log.
 fn await_start(state: &State, missing: &str, has_begun: impl Fn() -> Outcome<bool>) -> Outcome<()> {
     let began = Instant::now();
     while !has_begun()? {
@@ -123,7 +128,7 @@ fn await_start(state: &State, missing: &str, has_begun: impl Fn() -> Outcome<boo
     Ok(())
 }
 
-/// Two first machines would each go on with changes of their own.
+/// Fails if the current leader responds, because two leaders would make diverging changes.
 fn refuse_living(state: &State, host: &str) -> Outcome<()> {
     let first = Identity::of(&state.path).and_then(|identity| Address::machine(host, identity));
     let first = first.map_err(|error| Failure::new(error.to_string()))?;

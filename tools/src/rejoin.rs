@@ -1,5 +1,5 @@
-//! `kos up` on a machine whose first node another one has replaced while it was away, and `kos join ADDRESS` there: it belongs
-//! to the cluster again, as one that joined. What it had before stays, in a directory of its own.
+//! Lets a former leader, which was replaced while it was down, rejoin the cluster as a regular member through
+//! `kos up` or `kos join ADDRESS`. Its old data is preserved in a subdirectory.
 
 use crate::cli::{Failure, Outcome, say};
 use crate::down::give_memory_back;
@@ -14,28 +14,28 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Said where the first node is not found.
+/// The advice that is appended to an error when the leader cannot be found.
 pub(crate) const ELSEWHERE: &str = "; if the leader has a new address, run: kos join ADDRESS:PORT";
-/// What the new node begins with, until all of it is in place.
+/// The staging directory for the new node's certificates and membership file.
 const NEW: &str = "joins-again";
-/// How directories begin that have what the machine had before it was this node.
+/// The name prefix of the directories that preserve the machine's data from before it rejoined.
 const BEFORE: &str = "before-node-";
-/// What it proves itself with.
+/// The directory that holds the node's TLS key and certificates.
 const CERTIFICATES: &str = "tls";
-/// What belongs to the directory, whoever has it.
+/// Entries of the data directory that stay in place when the old node's data is moved away.
 const STAYS: [&str; 7] = [MARKER, LOST_FOUND, LOCK, LOGS, MADE_MOUNT_DIR, CLOSED_MOUNT_DIR, NEW];
 
-/// Whether another machine has taken the place of the first node that was here.
+/// Returns whether another machine has replaced this one as leader.
 pub(crate) fn is_replaced(state: &State) -> bool {
     state.path.join(site::REPLACED).exists()
 }
 
-/// Have this machine join the one that leads now.
+/// Rejoins the cluster through its current leader.
 pub(crate) fn run(state: &State, mount: &Path) -> Outcome<Joined> {
     at(state, mount, &[])
 }
 
-/// The same, at one of these addresses if any is known.
+/// Rejoins the cluster, looking for the leader at the `known` addresses if any are given.
 pub(crate) fn at(state: &State, mount: &Path, known: &[SocketAddr]) -> Outcome<Joined> {
     let new = state.path.join(NEW);
     let clean = match fs::remove_dir_all(&new) {
@@ -58,7 +58,7 @@ pub(crate) fn at(state: &State, mount: &Path, known: &[SocketAddr]) -> Outcome<J
     Ok(joined)
 }
 
-/// Go on with one that was cut short.
+/// Completes an interrupted rejoin, if there is one.
 pub(crate) fn resume(state: &State) -> Outcome<()> {
     if !state.path.join(NEW).join(JOINED).exists() {
         return Ok(());
@@ -67,7 +67,7 @@ pub(crate) fn resume(state: &State) -> Outcome<()> {
     finish(state)
 }
 
-/// Put everything in its place.
+/// Moves the old node's data away and installs the staged files of the new node.
 fn finish(state: &State) -> Outcome<()> {
     let new = state.path.join(NEW);
     let Some(joined) = Joined::read(&new)? else { return Ok(()) };
@@ -80,7 +80,7 @@ fn finish(state: &State) -> Outcome<()> {
 }
 
 fn replace(state: &Path, new: &Path, old: &Path) -> io::Result<()> {
-    // Until they are in place all that is there is the old node's.
+    // While the new certificates are still staged, everything in the data directory belongs to the old node.
     let certificates = new.join(CERTIFICATES);
     if certificates.exists() {
         fs::create_dir_all(old)?;
@@ -102,7 +102,7 @@ fn is_old(name: &str) -> bool {
     name.starts_with(BEFORE)
 }
 
-/// Directories with what this machine had before it joined again.
+/// Returns the directories that hold this machine's data from before it rejoined.
 pub(crate) fn old(state: &State) -> Outcome<Vec<PathBuf>> {
     let names = names(&state.path).map_err(|error| Failure::at("read", &state.path, &error))?;
     Ok(names.iter().filter(|name| is_old(name)).map(|name| state.path.join(name)).collect())
@@ -125,7 +125,7 @@ mod tests {
             put(&state.join(name), text).expect("writes");
         }
         put(&new.join("tls/key"), "new").and_then(|()| put(&new.join(JOINED), "joined")).expect("writes");
-        // Some of it was moved.
+        // Simulate an interruption after part of the old data was moved.
         put(&old.join("segments/1"), "bytes").expect("writes");
         replace(state, &new, &old).expect("moves");
         let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
@@ -138,7 +138,7 @@ mod tests {
             (read(&old.join("segments/1")), read(&state.join("log/fabricd.log"))),
             ("bytes".into(), "words".into())
         );
-        // Only the last step was missing.
+        // Simulate an interruption just before the last step.
         put(&new.join(JOINED), "again").expect("writes");
         replace(state, &new, &old).expect("moves");
         assert_eq!((read(&state.join("tls/key")), read(&state.join(JOINED))), ("new".into(), "again".into()));

@@ -1,4 +1,4 @@
-//! `kos rescue`: copies files out of state directories of which no node runs. The program that wrote them reads them.
+//! `kos rescue`: copies files out of the data directories of stopped nodes, by running `fabricd --rescue`.
 
 use crate::cli::{self, Exit, Failure, Outcome, shell_word};
 use crate::daemon::{Daemon, RESCUE};
@@ -6,12 +6,13 @@ use crate::state::State;
 use crate::up::program;
 use std::process::Command;
 
-/// What the program ends with when not all files are whole.
+/// The exit code of `fabricd --rescue` if some files are damaged or lost.
 const NOT_WHOLE: i32 = 4;
 
 pub(crate) fn run(args: &cli::Rescue) -> Outcome {
     let to = State::at(&args.to).map_err(|error| Failure::at("find", &args.to, &error))?;
-    // No node changes a set-aside replica, and every shard is verified when it is read.
+    // Nodes may keep running if the source is a replica that was set aside by a recovery. No node modifies
+    // such a replica, and every shard is verified when it is read.
     let is_set_aside = |dir: &std::path::PathBuf| {
         dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with("meta.before-"))
     };

@@ -1,5 +1,5 @@
-//! `kos restore`: brings a file or directory back from a snapshot. Its bytes are shared with that, and what stands in its place
-//! is kept beside it.
+//! `kos restore`: restores a file or directory from a snapshot. The restored files share their data with the
+//! snapshot, and an existing version is kept under another name.
 
 use crate::cli::{self, Exit, Failure, Outcome, say, shell_word};
 use crate::files::walk;
@@ -13,9 +13,9 @@ use std::io::{self, BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// How the name of what was replaced ends.
+/// The suffix added to the name of the version that a restore replaces.
 const REPLACED: &str = "before-restore";
-/// Of those names tried.
+/// The limit on numbered names that are tried for the replaced version.
 const NAMES_MAX: u32 = 1000;
 
 pub(crate) fn run(args: &cli::Restore) -> Outcome {
@@ -44,7 +44,7 @@ pub(crate) fn run(args: &cli::Restore) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Bring back what a whole tree lacks. What is there stays as it is.
+/// Restores the top-level entries of `from` that are missing in `to`. Existing entries are not changed.
 fn all(from: &Path, to: &Path) -> Outcome {
     let failed = |error| Failure::at("read", from, &error);
     let (mut back, mut left) = (0, 0);
@@ -65,12 +65,12 @@ fn all(from: &Path, to: &Path) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Answers where that is kept which was there.
+/// Restores one file or directory. Returns the new path of the version that it replaced, if any.
 fn one(from: &Path, to: &Path) -> Outcome<Option<PathBuf>> {
     let part = to.with_file_name(format!(".kos-restore-{}", std::process::id()));
     let put = copy(from, &part).and_then(|()| put(&part, to));
     put.map_err(|error| {
-        // What is left of it is of no use; the error says why it was made.
+        // Remove the partial copy. Ignore a failure to do so, because the original error matters more.
         let is_dir = fs::symlink_metadata(&part).is_ok_and(|found| found.is_dir());
         drop(if is_dir { fs::remove_dir_all(&part) } else { fs::remove_file(&part) });
         match to.parent() {
@@ -84,7 +84,8 @@ fn one(from: &Path, to: &Path) -> Outcome<Option<PathBuf>> {
     })
 }
 
-/// cp shares the bytes, by copy_file_range(2), and knows everything else that belongs to a file.
+/// Copies a tree with `cp --archive`, which preserves attributes and shares the data through
+/// copy_file_range(2).
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let dir = to.parent().unwrap_or_else(|| Path::new("/"));
     fs::metadata(dir)?;
@@ -121,7 +122,7 @@ fn count(top: &Path) -> u64 {
     walked.map_or(0, |()| total)
 }
 
-/// Copies are not sealed: what was is sealed again.
+/// Seals each file under `to` whose original under `from` is sealed, because copying does not preserve seals.
 fn seal_as(from: &Path, to: &Path) -> io::Result<()> {
     let mut left = vec![(from.to_owned(), to.to_owned())];
     while let Some((from, to)) = left.pop() {
@@ -142,7 +143,8 @@ fn seal_as(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Give it its name. What has that gets another one, and nobody ever finds nothing there.
+/// Renames `part` to `to`. An existing `to` is swapped out atomically, so that the path always exists, and
+/// its new name is returned.
 fn put(part: &Path, to: &Path) -> io::Result<Option<PathBuf>> {
     match renameat_with(CWD, part, CWD, to, RenameFlags::NOREPLACE) {
         Err(Errno::EXIST) => renameat_with(CWD, part, CWD, to, RenameFlags::EXCHANGE)?,
@@ -154,7 +156,7 @@ fn put(part: &Path, to: &Path) -> io::Result<Option<PathBuf>> {
         let before = to.with_file_name(format!("{name}.{REPLACED}{number}"));
         match renameat_with(CWD, part, CWD, &before, RenameFlags::NOREPLACE) {
             Err(Errno::EXIST) => {}
-            // A long name has no room for more.
+            // The name is too long for a suffix, so the old version keeps the temporary name.
             Err(Errno::NAMETOOLONG) => return Ok(Some(part.to_owned())),
             done => return Ok(done.map(|()| Some(before))?),
         }

@@ -1,5 +1,7 @@
-//! `kos sched compare`: what each policy would make of a recorded workload. Asks no node: it simulates one with the
-//! scheduler's own decisions.
+//! `kos sched compare`: simulates a recorded workload under each scheduling policy, using the real scheduler
+//! code and no running node.
+//!
+//! `table` reads the CSV file, `workload` converts its rows to jobs, and `chart` draws the results.
 
 mod chart;
 mod table;
@@ -11,7 +13,8 @@ use kos_core::job::sched::sim::{Report, Sim};
 use kos_types::utf8_text;
 use workload::Workload;
 
-/// What is compared: a name, and the text that /kos/sched/policy would hold.
+/// The policies to compare, each with a display name and its configuration in the format of
+/// `/kos/sched/policy`.
 const POLICIES: [(&str, &str); 8] = [
     ("fifo", "policy = 'fifo'\nbackfill = false"),
     ("fifo, backfill", "policy = 'fifo'"),
@@ -36,7 +39,7 @@ pub(crate) fn compare(args: &Compare) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// One policy's run.
+/// The simulation of one policy, and its results.
 struct Run<'a> {
     name: &'static str,
     sim: Sim<'a>,

@@ -1,4 +1,5 @@
-//! `kos seal` and `kos unseal`: the attribute `user.kos.seal` of files. Every path is tried, each failure is told.
+//! `kos seal` and `kos unseal`: set or remove the `user.kos.seal` attribute of files. A failure is reported,
+//! and the remaining paths are still processed.
 
 use crate::cli::{self, Exit, Outcome, complain, say};
 use crate::progress::{Progress, Unit};
@@ -42,7 +43,7 @@ impl Job {
         }
     }
 
-    /// All files in a directory and below it; links are passed over.
+    /// Processes all files under `top` recursively, skipping symbolic links.
     fn below(&mut self, top: &Path) {
         let mut dirs = vec![top.to_path_buf()];
         while let Some(dir) = dirs.pop() {
@@ -72,7 +73,8 @@ impl Job {
     }
 
     fn file(&self, path: &Path) -> io::Result<()> {
-        // Another filesystem would take the attribute for one of the user's own.
+        // Read the attribute first to check that the file is on kosfs. Another filesystem would silently
+        // store it as an ordinary attribute.
         getxattr(path, SEAL, &mut [0_u8; 16])?;
         if self.seals {
             return seal(path);
@@ -95,7 +97,7 @@ pub(crate) fn seal(path: &Path) -> io::Result<()> {
     Ok(setxattr(path, SEAL, b"1", XattrFlags::empty())?)
 }
 
-/// What an error means here.
+/// Converts an error from sealing or unsealing to a message for the user.
 fn why(e: &io::Error) -> String {
     match e.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::NODATA | Errno::OPNOTSUPP) => {

@@ -1,4 +1,5 @@
-//! `kos serve`, `login`, `logout` and `top`: each goes on as the program that does it.
+//! `kos serve`, `login`, `logout` and `top`: each replaces this process with `kos-serve`, which implements
+//! the command.
 
 use crate::cli::{Failure, Login, Logout, Outcome, Serve};
 use crate::{console, jobs};

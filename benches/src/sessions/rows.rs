@@ -1,4 +1,4 @@
-//! What clients do.
+//! The operations that clients run in the FUSE backend benchmark.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -10,34 +10,34 @@ use memmap2::MmapMut;
 use rustix::fs::{AtFlags, OFlags, StatxFlags, statx};
 use rustix::io::Errno;
 
-/// What all clients read.
+/// The size of the file that all clients read.
 pub(super) const SHARED_BYTES: u64 = 64 << 20;
-/// Where large writes begin anew.
+/// The offset at which large writes wrap around to the start of the file.
 const WRITTEN_BYTES: u64 = 16 << 20;
 const SMALL: u64 = 4 << 10;
 const LARGE: u64 = 1 << 20;
 
-/// What a client works on.
+/// The parameters of one client process.
 pub(super) struct Client {
-    /// The shared file.
+    /// The file that all clients read.
     pub(super) shared: PathBuf,
-    /// A directory of its own, which goes with it.
+    /// The client's private directory, which it removes before exiting.
     pub(super) own: PathBuf,
     pub(super) number: u64,
-    /// Operations.
+    /// The number of operations to run.
     pub(super) amount: u64,
 }
 
-/// Does an operation, given its number.
+/// Runs one operation, given its sequence number.
 pub(super) type Operation = Box<dyn FnMut(u64)>;
 
-/// One operation, and how often all clients together do it.
+/// An operation to measure, and how many times all clients together run it.
 pub(super) struct Row {
     pub(super) name: &'static str,
     pub(super) amount: u64,
-    /// Bytes of one, where they are what counts.
+    /// Bytes per operation, for rows that are reported in MB/s.
     pub(super) bytes: Option<u64>,
-    /// Also the median of one client's.
+    /// Whether to also report the median latency with a single client.
     pub(super) is_latency: bool,
     pub(super) begin: fn(&Client) -> Operation,
 }
@@ -55,14 +55,14 @@ pub(super) const ROWS: [Row; 8] = [
 
 fn getattr(client: &Client) -> Operation {
     let file = File::open(&client.shared).expect("open");
-    // What the kernel knows already would do without this.
+    // Without `STATX_FORCE_SYNC`, the kernel would answer from its attribute cache.
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
     Box::new(move |_| _ = statx(&file, "", flags, StatxFlags::BASIC_STATS).expect("statx"))
 }
 
 fn lookup(client: &Client) -> Operation {
     let dir = File::open(&client.own).expect("open");
-    // A name is asked for once: that it is absent is known then.
+    // Look up each name only once, because the kernel caches negative lookups.
     let process = std::process::id();
     Box::new(move |i| {
         let name = format!("absent-{process}-{i}");
@@ -75,7 +75,7 @@ fn direct(options: &mut fs::OpenOptions, path: &Path) -> File {
     options.custom_flags(OFlags::DIRECT.bits().cast_signed()).open(path).expect("open")
 }
 
-/// Whole pages, as O_DIRECT wants them.
+/// Returns a page-aligned buffer of random data, as `O_DIRECT` requires.
 fn buffer(bytes: u64) -> MmapMut {
     let mut buffer = MmapMut::map_anon(bytes as usize).expect("memory");
     buffer.copy_from_slice(&Rng::new(3).bytes(bytes as usize));

@@ -1,4 +1,5 @@
-//! Descriptors of different kinds on one file: page cache, O_DIRECT, O_APPEND and mapped.
+//! Tests cache coherence when one file is accessed through the page cache, `O_DIRECT`, `O_APPEND` and memory
+//! mappings.
 
 use std::fs::{self, File, OpenOptions};
 use std::hint::black_box;
@@ -28,7 +29,7 @@ fn map(file: &File) -> MmapMut {
 
 fn map_to_read(file: &File) -> io::Result<Mmap> {
     #[expect(unsafe_code, reason = "mapping a file is unsafe in Rust; the test owns the file")]
-    // SAFETY: nobody shortens the file.
+    // SAFETY: The tests do not truncate the file while it is mapped.
     unsafe {
         Mmap::map(file)
     }
@@ -50,7 +51,7 @@ fn a_mapping_is_written_where_it_is_although_its_descriptor_appends() {
     assert_eq!((found.len(), &found[5000..5003], &found[100_000..]), (100_003, &b"new"[..], &b"end"[..]));
 }
 
-/// fcntl(2) gives O_APPEND and takes it away while a file is open.
+/// fcntl(2) can set and clear `O_APPEND` while a file is open.
 #[test]
 fn append_is_what_the_descriptor_says_now() {
     let live = Live::new();
@@ -70,8 +71,8 @@ fn append_is_what_the_descriptor_says_now() {
     assert_eq!(fs::read(&path).expect("read"), b"01ab456789cdef");
 }
 
-/// A log that one writes with O_APPEND and others follow. A size may show before its bytes are
-/// there to be read; other bytes than those that were written never do.
+/// One thread appends to a log while others read its tail. The new size may become visible before the data,
+/// but readers must never see bytes that were not written.
 #[test]
 fn a_follower_reads_what_was_appended() {
     let live = Live::new();
@@ -102,8 +103,8 @@ fn a_follower_reads_what_was_appended() {
     });
 }
 
-/// The same with a descriptor that only writes, and so goes past the page cache while nobody holds pages:
-/// followers come and go, and one has the file mapped.
+/// Readers follow a file that is written through a write-only descriptor, which bypasses the page cache while
+/// no other descriptor uses it. One reader keeps reopening the file, and the file is also mapped.
 #[test]
 fn a_follower_reads_what_was_streamed() {
     let live = Live::new();
@@ -143,12 +144,13 @@ fn a_follower_reads_what_was_streamed() {
     }
 }
 
-/// A write of 1 MiB is taken at once also from memory that does not begin with a page: whoever reads a block
-/// meanwhile gets the old or the new one.
+/// A 1 MiB write arrives as one request even if its buffer is not page-aligned, so a concurrent reader never
+/// sees a torn block.
 #[test]
 fn a_streamed_block_is_old_or_new() {
     const LEN: usize = 1 << 20;
-    // Without requests of more than 1 MiB, page after page goes through the page cache.
+    // Older kernels do not support FUSE requests above 1 MiB, so the write would go through the page cache
+    // one page at a time.
     if lacks_linux((6, 13)) {
         return;
     }
@@ -178,8 +180,8 @@ fn a_streamed_block_is_old_or_new() {
     });
 }
 
-/// Once an O_DIRECT write has returned, nobody reads what was there before, although readers bring
-/// pages into the cache all the time.
+/// After an `O_DIRECT` write has returned, no read returns the old data, even though readers constantly
+/// refill the page cache.
 #[test]
 fn a_direct_write_is_seen_by_cached_readers() {
     let live = Live::new();
@@ -247,7 +249,7 @@ fn direct_reads_and_writes_agree_with_a_mapping() {
         let mut out = [0; 3 * BLOCK];
         direct.read_exact_at(&mut out, 0).expect("read");
         assert!(out[BLOCK..2 * BLOCK] == [round; BLOCK], "round {round}: what the mapping holds");
-        // A page that is dirty in the mapping, and its half.
+        // Dirty a page through the mapping, then overwrite its first half with `O_DIRECT`.
         pages[2 * BLOCK..3 * BLOCK].fill(round);
         direct.write_all_at(&[!round; BLOCK / 2], 2 * BLOCK as u64).expect("write");
         assert!(pages[2 * BLOCK..2 * BLOCK + BLOCK / 2] == [!round; BLOCK / 2], "round {round}: written");
@@ -255,15 +257,16 @@ fn direct_reads_and_writes_agree_with_a_mapping() {
     }
 }
 
-/// What write(2) has written is in every mapping when it returns, and in the page cache of who opens the file
-/// later, although mappings bring pages in all the time.
+/// When write(2) returns, its data is visible in every mapping and to later buffered readers, even though the
+/// mappings constantly fault pages in.
 #[test]
 fn a_mapping_sees_what_was_streamed() {
     let live = Live::new();
     let path = live.path("mapped");
     put(&path, &[0; 2 * BLOCK]);
     for round in 0..50_u8 {
-        // The kernel tells of a close some time after it: only then the next descriptor streams.
+        // The kernel reports a close asynchronously. Wait for that, or the next descriptor would not bypass
+        // the page cache.
         thread::sleep(Duration::from_millis(10));
         let stream = OpenOptions::new().write(true).open(&path).expect("open");
         let pages = [(); 2].map(|()| File::open(&path).and_then(|file| map_to_read(&file)).expect("mmap"));

@@ -1,4 +1,4 @@
-//! Programs whose requests take long: they are killed, and others wait beside them.
+//! Tests that a process blocked in a slow request can be killed, and does not block other processes.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use super::Rng;
 use super::live::Live;
 
-/// A read takes so long.
+/// The delay injected into slow requests.
 const SLOW: Duration = Duration::from_secs(40);
-/// A killed program is gone long before.
+/// The deadline for operations that must not wait for a slow request.
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
@@ -34,7 +34,7 @@ fn a_killed_reader_of_a_slow_file_dies_at_once() {
     assert!(live.ended());
 }
 
-/// By io_uring one thread serves all programs of a processor.
+/// With io_uring, one thread serves all processes on a CPU, so a slow read could block them all.
 #[test]
 fn who_reads_what_is_cold_holds_others_up_once_at_most() {
     let mut live = Live::by("uring");
@@ -59,7 +59,7 @@ fn who_reads_what_is_cold_holds_others_up_once_at_most() {
     assert!(live.ended());
 }
 
-/// Those whose programs wait for a disk are more than the threads that a session begins with.
+/// The test blocks more requests on the disk than the FUSE backend initially has threads.
 #[test]
 fn requests_that_wait_for_a_disk_hold_no_others_up() {
     for session in ["dev", "uring"] {
@@ -84,7 +84,7 @@ fn requests_that_wait_for_a_disk_hold_no_others_up() {
     }
 }
 
-/// By io_uring one thread serves all programs of a processor.
+/// With io_uring, one thread serves all processes on a CPU, so a throttled writer could block them all.
 #[test]
 fn who_writes_faster_than_the_disk_holds_no_others_up() {
     for session in ["dev", "uring"] {

@@ -1,4 +1,5 @@
-//! A mount that is killed, and the next one on its memory: what write(2) has answered is there.
+//! Tests that acknowledged writes survive when the mount process is killed and its successor recovers the
+//! write buffers from shared memory.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ fn files(model: &Arc<Model>, arena: Arc<Arena>) -> Files<Model> {
     Files::new(Arc::clone(model), PATIENCE, Buffers::new(arena))
 }
 
-/// The next process, on the memory of one that is killed now.
+/// Simulates killing the mount process, and returns a successor that uses the same shared memory.
 fn restart(model: &Arc<Model>, killed: Files<Model>, memory: &OwnedFd) -> Files<Model> {
     kill::after(0, || drop(killed));
     files(model, Arena::adopt(memory.try_clone().expect("clone")).expect("adopt"))
@@ -46,7 +47,7 @@ fn the_next_process_has_the_bytes_sizes_and_times() {
             before.write(ino, Some(off as u64), &rng.bytes(len)).expect("write");
         }
     }
-    // One is committed in part, one is gone.
+    // File `b` is partly committed, and file `d` is deleted.
     before.flush(inos[1]).expect("flush");
     before.write(inos[1], None, b"more").expect("append");
     fs.unlink((ROOT, b"d")).expect("unlink");
@@ -87,7 +88,7 @@ fn what_was_changed_behind_a_write_stays_so() {
     before
         .set_attr(timed, SetAttr { mtime: Some(TimeChange::Set(long_ago)), ..SetAttr::default() })
         .expect("utimens");
-    // The size was in the buffer alone.
+    // The file's size has not been committed, and exists only in the write buffer.
     before.punch(punched, 6000, 4000, None).expect("punch");
     let size = Some(SetSize { size: 50 });
     before.set_attr(cut, SetAttr { size, ..SetAttr::default() }).expect("truncate");

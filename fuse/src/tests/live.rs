@@ -1,6 +1,7 @@
-//! A real mount of a model for one test, served by a process of its own: a process that maps a file
-//! of a mount it serves itself can wait for its own memory's lock, and cannot be killed while it
-//! waits for its own answer.
+//! A real FUSE mount of the in-memory model, for one test.
+//!
+//! A separate process serves the mount. A process that maps a file from its own mount can deadlock on its
+//! mmap lock, and cannot be killed while it waits for its own reply.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead, BufReader, Lines, Write};
@@ -18,13 +19,13 @@ use tempfile::TempDir;
 use super::model::Model;
 use crate::{MountFlags, MountOptions, Mounted, SessionKind, mount};
 
-/// The directory that the serving process mounts, and by how many threads it is served.
+/// The environment variables that pass the mount point and the thread count to the server process.
 const DIR: &str = "KOS_FUSE_TEST_MOUNT";
 const THREADS: &str = "KOS_FUSE_TEST_THREADS";
-/// Far more than an end takes on a busy machine.
+/// The time allowed for the server to exit, with a wide margin for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// The mount; gone when dropped.
+/// A test mount and its server process. Dropping it unmounts the filesystem.
 pub(super) struct Live {
     dir: TempDir,
     server: Child,
@@ -40,14 +41,14 @@ impl Live {
         Self::serving(threads, &[])
     }
 
-    /// One whose kernel speaks with this session.
+    /// Mounts with the given FUSE backend.
     pub(super) fn by(session: &str) -> Self {
         Self::serving(4, &[(SessionKind::VARIABLE, session)])
     }
 
     fn serving(threads: usize, environment: &[(&str, &str)]) -> Self {
         let dir = tempfile::Builder::new().prefix("kos-fuse").tempdir().expect("temporary directory");
-        // Other users act on it too.
+        // Some tests access the mount as other users.
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("chmod");
         let mut server = Command::new(std::env::current_exe().expect("own path"))
             .args(["--ignored", "--exact", "tests::live::serve", "--nocapture", "--test-threads=1"])
@@ -72,12 +73,12 @@ impl Live {
         self.mem().join(name)
     }
 
-    /// Flush, unmount and mount again: nothing is left in any cache.
+    /// Flushes, unmounts and mounts again, which empties all caches.
     pub(super) fn remount(&mut self) {
         self.ask("remount");
     }
 
-    /// One command to the server, and its answer.
+    /// Sends a command to the server process and returns its response.
     pub(super) fn ask(&mut self, command: &str) -> String {
         writeln!(self.server.stdin.as_mut().expect("piped"), "{command}").expect("the server runs");
         self.answer()
@@ -85,7 +86,7 @@ impl Live {
 
     fn answer(&mut self) -> String {
         loop {
-            // The test harness of the server speaks as well, also in front of it.
+            // The server's test harness also prints to stdout, sometimes on the same line as the response.
             let line = self.answers.next().expect("the server mounts: is this root, with /dev/fuse?");
             if let Some((_, answer)) = line.expect("the server runs").split_once("live: ") {
                 return answer.to_owned();
@@ -93,7 +94,7 @@ impl Live {
         }
     }
 
-    /// Flush, unmount and end. False when that fails.
+    /// Makes the server flush, unmount and exit. Returns false if it fails or times out.
     pub(super) fn ended(&mut self) -> bool {
         drop(self.server.stdin.take());
         let start = Instant::now();
@@ -118,7 +119,7 @@ impl Drop for Live {
     }
 }
 
-/// Those of every mount here.
+/// Returns the mount options that the tests use.
 pub(crate) fn options(dir: &Path, threads: usize) -> MountOptions {
     MountOptions {
         dir: dir.into(),
@@ -141,8 +142,10 @@ fn mounted(model: &Arc<Model>, dir: &Path) -> Mounted {
     mount(Arc::clone(model), &options, None, Vec::new(), |_| Ok(None), || ()).expect("mounts")
 }
 
-/// Until its input ends: `remount`, `slow MILLISECONDS`, and `left`, which answers how many stripes
-/// and nameless inodes there are.
+/// The main function of the server process. It runs these commands from stdin until end of file:
+/// - `remount` unmounts and mounts again.
+/// - `slow MILLISECONDS` sets the model's injected delay.
+/// - `left` returns the number of stripes and orphaned inodes.
 #[test]
 #[ignore = "no test: it serves the mounts of the others"]
 fn serve() {

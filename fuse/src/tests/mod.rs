@@ -1,4 +1,8 @@
-//! The whole crate over the model fabric: without the kernel, and through real mounts.
+//! Tests of the whole crate against `model`, an in-memory implementation of `Fabric`.
+//!
+//! Some tests call `Fs` directly, and others use a real kernel mount from `live`. `random` and `tree` compare
+//! random operations with a simple reference implementation. Each of the other modules covers one feature,
+//! and this file holds the shared helpers.
 
 mod caches;
 mod interrupts;
@@ -26,18 +30,18 @@ use crate::fs::{Caller, Fs};
 use live::Live;
 use model::Model;
 
-/// Memory of its own.
+/// Creates a separate shared-memory arena for one test.
 fn arena() -> Arc<Arena> {
     Arena::new().expect("arena")
 }
 
-/// A filesystem without a mount.
+/// Creates a model and a filesystem on it that is called directly, without the kernel.
 fn unmounted() -> (Arc<Model>, Fs<Model>) {
     let model = Arc::<Model>::default();
     (Arc::clone(&model), Fs::new(model, Vec::new(), arena()))
 }
 
-/// A caller that may do everything.
+/// Returns a caller with root's credentials.
 fn root() -> Caller {
     Caller { cred: Cred { uid: 0, gid: 0 }, pid: std::process::id() }
 }
@@ -50,14 +54,15 @@ fn create(fs: &Fs<Model>, name: &str) -> Ino {
     ino
 }
 
-/// Have the bytes of a file go into stripes, however few they are.
+/// Pins a file in RAM, so that small writes to it go to stripes instead of the metadata.
 fn pinned(fs: &Fs<Model>, ino: Ino) {
     for (name, value) in [(xattr::DURABILITY, "memory"), (xattr::PIN, "ram")] {
         fs.set_xattr(ino, name, (value.as_bytes(), XattrMode::Any), 0).expect("setxattr");
     }
 }
 
-/// What a read answers, into memory that holds something else.
+/// Reads a range of a file. The buffer is pre-filled with a pattern to expose bytes that the read leaves
+/// unset.
 fn read(fs: &Fs<Model>, ino: Ino, off: u64, len: usize) -> Result<Vec<u8>> {
     let mut out = vec![0xa5; len];
     let read = fs.read(ino, 0, off, &mut out)?.fill(&mut out);
@@ -65,11 +70,12 @@ fn read(fs: &Fs<Model>, ino: Ino, off: u64, len: usize) -> Result<Vec<u8>> {
     Ok(out)
 }
 
-/// Randomness from a seed, xorshift64*.
+/// A seeded xorshift64* random number generator.
 pub(crate) struct Rng(u64);
 
 impl Rng {
-    /// From `KOS_SEED`, or from the test's own number; printed, and shown when the test fails.
+    /// Seeds the generator from `KOS_SEED` if it is set, otherwise from the argument. Prints the seed so that
+    /// a failure can be reproduced.
     pub(crate) fn seeded(own: u64) -> Self {
         let seed = std::env::var("KOS_SEED").map_or(own, |seed| seed.parse().expect("KOS_SEED: a number"));
         eprintln!("KOS_SEED={seed}");
@@ -80,7 +86,7 @@ impl Rng {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
-    /// Others from the same seed.
+    /// Derives a second generator from this one.
     fn split(&mut self) -> Self {
         Self(self.next() | 1)
     }
@@ -92,7 +98,7 @@ impl Rng {
         self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)
     }
 
-    /// A number below `n`.
+    /// Returns a random number in `0..n`.
     pub(crate) fn below(&mut self, n: usize) -> usize {
         ((self.next() >> 11) % n as u64) as usize
     }
@@ -102,7 +108,7 @@ impl Rng {
     }
 }
 
-/// Write a file in one go.
+/// Creates or overwrites a file with `data`.
 fn put(path: &Path, data: &[u8]) {
     std::fs::write(path, data).expect("write");
 }

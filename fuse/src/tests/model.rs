@@ -1,5 +1,5 @@
-//! A fabric in memory: the state machine over its own tables, and stripes in a map. A stripe goes
-//! the moment it dies, so that readers meet that as often as can be.
+//! An in-memory `Fabric` for tests, which runs the real metadata state machine and stores stripes in a map.
+//! Unreferenced stripes are freed immediately, so that readers race with freeing as often as possible.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -16,9 +16,9 @@ use kos_types::{
 
 use crate::file::now;
 
-/// Each byte of a copy.
+/// The value of every byte that is read from the simulated sealed cache.
 pub(super) const COPIED: u8 = 0xc0;
-/// What the pool pretends to hold.
+/// The capacity of the simulated pool.
 const POOL_BYTES: u64 = 1 << 40;
 
 struct Inner {
@@ -27,24 +27,24 @@ struct Inner {
     next_stripe: u64,
 }
 
-/// The fabric.
+/// An in-memory `Fabric`, with fields that inject faults and count calls.
 pub(super) struct Model {
     inner: RwLock<Inner>,
-    /// No stripe can be written.
+    /// If true, reservations and stripe writes fail with `NoSpace`.
     pub(super) full: AtomicBool,
-    /// Milliseconds that every commit and every stripe takes.
+    /// The delay in milliseconds that is added to every commit, stripe read and stripe write.
     pub(super) slow: AtomicU64,
-    /// Calls that take that time now.
+    /// The number of calls that are currently being delayed.
     pub(super) waiting: AtomicU64,
-    /// A file whose commits are refused, as when its owner has no quota left; or 0.
+    /// The inode number of a file whose commits fail with `QuotaExceeded`, or 0 for none.
     pub(super) refused: AtomicU64,
-    /// Bytes set aside and not released.
+    /// Bytes that have been reserved and not yet released.
     pub(super) reserved: AtomicI64,
-    /// Calls of `sync`.
+    /// The number of calls to `sync`.
     pub(super) syncs: AtomicU64,
-    /// There are other mounts.
+    /// Whether to report that the filesystem has other mounts.
     pub(super) shared: AtomicBool,
-    /// Of sealed files there are copies, all of [`COPIED`].
+    /// Whether sealed files are cached. Reads from the cache return [`COPIED`] bytes.
     pub(super) copies: AtomicBool,
 }
 
@@ -79,19 +79,19 @@ impl Model {
     fn wait(&self) {
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let start = Instant::now();
-        // Looked at again, so that a test can let go of what waits.
+        // Reload the delay in each iteration, so that a test can release waiting calls by lowering it.
         while start.elapsed() < Duration::from_millis(self.slow.load(Ordering::Relaxed)) {
             thread::sleep(Duration::from_millis(1));
         }
         self.waiting.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Stripes that are kept.
+    /// Returns the number of stored stripes.
     pub(super) fn stripes(&self) -> usize {
         self.inner().stripes.len()
     }
 
-    /// Inodes without a name that nobody has dropped.
+    /// Returns the unlinked inodes that have not been deleted yet.
     pub(super) fn orphans(&self) -> Vec<Ino> {
         read::orphans(&self.inner().tables).expect("orphans")
     }

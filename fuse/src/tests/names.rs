@@ -1,4 +1,4 @@
-//! Names: renames of every kind, and inodes that live on without one.
+//! Tests of renames, and of the lifetime of unlinked inodes.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -15,8 +15,7 @@ use rustix::io::Errno;
 
 use super::{Live, create, put, read, root, unmounted};
 
-/// The kernel decides to forget an inode, and before that arrives it looks the inode up again and
-/// opens it.
+/// The kernel can look up and open an inode again while its earlier FORGET is still in flight.
 #[test]
 fn a_late_forget_drops_nothing_that_is_open() {
     let (model, fs) = unmounted();
@@ -43,7 +42,8 @@ fn what_a_rename_replaced_lives_while_it_is_known() {
     fs.forget(b, 1);
     fs.files.reap();
     assert!(model.orphans().is_empty());
-    // Nobody was told of it, so nobody can let go of it.
+    // The kernel holds no reference at the time of the unlink, so the inode must be deleted without a later
+    // FORGET.
     fs.forget(a, 1);
     fs.unlink((ROOT, b"b")).expect("unlink");
     fs.files.reap();
@@ -64,7 +64,7 @@ fn what_was_unlinked_leaves_its_quota_to_the_next() {
     create(&fs, "b");
 }
 
-/// Inodes are dropped many at a time; what is left when the mount ends goes then.
+/// Orphaned inodes are deleted in batches, and the last partial batch is deleted at unmount.
 #[test]
 fn everything_that_was_unlinked_goes() {
     let (model, fs) = unmounted();
@@ -94,7 +94,7 @@ pub(super) fn wait_until_nothing_is_left(live: &mut Live) {
     }
 }
 
-/// Names come and go while files are open, several names of one inode in several directories.
+/// Several threads link, rename and unlink open files across directories.
 #[test]
 fn open_files_live_and_closed_ones_leave_nothing() {
     let mut live = Live::new();
@@ -134,7 +134,7 @@ fn open_files_live_and_closed_ones_leave_nothing() {
     wait_until_nothing_is_left(&mut live);
 }
 
-/// What a program held open when it was cut off.
+/// Unmounting deletes an unlinked file even if a process still has it open.
 #[test]
 fn an_unmount_leaves_no_orphans() {
     let mut live = Live::new();
@@ -149,7 +149,8 @@ fn an_unmount_leaves_no_orphans() {
     assert_eq!(live.ask("left"), "0 0");
 }
 
-/// As a container has it that was started after the mount.
+/// A container that was started after the mount has its own copy of the mount, which must not keep the server
+/// running.
 #[test]
 fn a_mount_that_another_namespace_has_too_is_cut_off() {
     let mut live = Live::new();
@@ -184,13 +185,13 @@ fn renames_with_flags() {
     rename(&live.path("c"), &a, RenameFlags::empty()).expect("rename");
     rename(&a, &b, RenameFlags::EXCHANGE).expect("exchange");
     assert_eq!((fs::read(&a).expect("a"), fs::read(&b).expect("b")), (b"b".to_vec(), b"a".to_vec()));
-    // A file and a directory, which takes what is in it along.
+    // Exchange a file with a directory, whose contents move with it.
     rename(&a, &dir, RenameFlags::EXCHANGE).expect("exchange");
     assert_eq!(fs::read(a.join("in")).expect("in"), b"in");
     assert_eq!(fs::read(&dir).expect("file"), b"b");
     assert_eq!(rename(&b, &live.path("none"), RenameFlags::EXCHANGE), Err(Errno::NOENT));
     assert_eq!(rename(&a, &a.join("in"), RenameFlags::EXCHANGE), Err(Errno::INVAL));
-    // As overlayfs hides what a layer below has.
+    // overlayfs uses a whiteout to hide a file of a lower layer.
     rename(&b, &live.path("moved"), RenameFlags::WHITEOUT).expect("leave a whiteout");
     let left = fs::symlink_metadata(&b).expect("stat");
     assert_eq!((left.mode(), left.rdev(), left.nlink()), (libc::S_IFCHR, 0, 1));

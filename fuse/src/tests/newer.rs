@@ -1,4 +1,5 @@
-//! What only the session that speaks the protocol itself can: answers that fuser does not know.
+//! Tests of newer FUSE features, which kosfs's own protocol implementation supports but the `fuser` backend
+//! does not.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -20,13 +21,13 @@ fn an_inode_knows_when_it_was_made() {
     let before = SystemTime::now();
     fs::write(live.path("file"), b"bytes").expect("write");
     fs::create_dir(live.path("dir")).expect("mkdir");
-    // Its other times move on.
+    // Changing the other timestamps must not change the birth time.
     let file = File::options().write(true).open(live.path("file")).expect("open");
     let later = before + Duration::from_secs(1000);
     file.set_times(fs::FileTimes::new().set_modified(later).set_accessed(later)).expect("set");
     for name in ["file", "dir"] {
         let made = fs::metadata(live.path(name)).expect("statx").created().expect("it is told");
-        // The kernel's clock of files is a tick behind.
+        // Allow some slack, because the kernel's clock for file timestamps lags by a tick.
         assert!(made > before - Duration::from_secs(1) && made < later, "{name}: {made:?}");
     }
     drop(file);
@@ -53,7 +54,7 @@ fn sync_and_syncfs_flush() {
     assert!(live.ended());
 }
 
-/// Past the page cache and through it.
+/// Covers both `O_DSYNC` writes that bypass the page cache and writes that go through it.
 #[test]
 fn a_write_by_a_descriptor_that_syncs_is_flushed_when_it_returns() {
     let mut live = Live::by("dev");
@@ -67,10 +68,10 @@ fn a_write_by_a_descriptor_that_syncs_is_flushed_when_it_returns() {
     assert!(live.ended());
 }
 
-/// A copy is a clone of extents, of any length.
+/// copy_file_range(2) clones extents, so the mount does not limit the length of a copy.
 #[test]
 fn one_call_copies_more_than_four_gibibytes() {
-    // Others ask for 1 GiB at a time.
+    // Older kernels copy only 1 GiB per request.
     if lacks_linux((6, 18)) {
         return;
     }
@@ -91,7 +92,7 @@ fn one_call_copies_more_than_four_gibibytes() {
         assert!(len > 0);
         (copied, calls) = (copied + len, calls + 1);
     }
-    // Linux itself copies 2 GiB less a page at a call.
+    // Linux itself limits each call to 2 GiB minus one page.
     assert!(calls <= 4, "{calls} calls");
     let target = File::open(live.path("target")).expect("open");
     assert_eq!(target.metadata().expect("stat").len(), LEN);

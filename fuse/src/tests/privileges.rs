@@ -1,4 +1,5 @@
-//! setuid, setgid and capabilities go with a change of contents or owner, as on a local filesystem.
+//! Tests that changing a file's contents or owner clears setuid, setgid and file capabilities, as on a local
+//! filesystem.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{ErrorKind, Write};
@@ -15,7 +16,7 @@ use super::{Live, put};
 
 const NOBODY: u32 = 65534;
 
-/// Run as a user without privilege; only this thread changes its user.
+/// Runs `act` on a new thread as an unprivileged user. Other threads keep their credentials.
 fn as_nobody(act: impl FnOnce() + Send) {
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -30,7 +31,8 @@ fn as_nobody(act: impl FnOnce() + Send) {
     });
 }
 
-/// A file of root's that all may write, execute and run as root.
+/// Creates a world-writable setuid and setgid file owned by root. Returns it with a function that reads its
+/// current mode.
 fn setuid(live: &Live, name: &str) -> (File, impl Fn() -> u32) {
     let path = live.path(name);
     put(&path, &[1; 10_000]);
@@ -41,7 +43,7 @@ fn setuid(live: &Live, name: &str) -> (File, impl Fn() -> u32) {
 
 type Change = fn(&File, &Path);
 
-/// All that change bytes.
+/// The operations that modify a file's contents.
 const CHANGES: [(&str, Change); 8] = [
     ("write", |file, _| file.write_all_at(b"new", 5).expect("write")),
     ("append", |_, path| {
@@ -78,7 +80,7 @@ fn a_change_by_others_clears_setuid_and_setgid_and_one_by_root_does_not() {
     let (file, mode) = setuid(&live, "chown");
     chown(live.path("chown"), Some(NOBODY), None).expect("chown");
     assert_eq!(mode(), 0o777, "chown by root too");
-    // setgid of a file that no group executes is no privilege.
+    // Without group execute permission, setgid grants no privilege and is not cleared.
     file.set_permissions(Permissions::from_mode(0o2767)).expect("chmod");
     as_nobody(|| file.write_all_at(b"new", 5).expect("write"));
     assert_eq!(mode(), 0o2767);
@@ -87,7 +89,7 @@ fn a_change_by_others_clears_setuid_and_setgid_and_one_by_root_does_not() {
 #[test]
 fn any_change_takes_capabilities_away() {
     let live = Live::new();
-    // Revision 2, effective, all of the first 32.
+    // A revision 2 capability set with the effective flag and the first 32 capabilities permitted.
     let capability = [&[1, 0, 0, 2], &[255; 4][..], &[0; 12]].concat();
     let name = "security.capability";
     let chown: (&str, Change) = ("chown", |_, path| chown(path, Some(NOBODY), None).expect("chown"));
@@ -104,7 +106,7 @@ fn any_change_takes_capabilities_away() {
     }
 }
 
-/// Also where a write goes past the page cache, in which the kernel takes none away.
+/// The kernel does not clear capabilities for writes that bypass the page cache, so the mount must.
 #[test]
 fn what_is_streamed_takes_capabilities_away() {
     let live = Live::new();
@@ -119,7 +121,7 @@ fn what_is_streamed_takes_capabilities_away() {
     }
 }
 
-/// The kernel keeps modes for a second, but not this one.
+/// The kernel caches a file's mode for a second, but a cleared setuid bit must take effect immediately.
 #[test]
 fn a_changed_program_runs_as_its_caller_at_once() {
     let live = Live::new();
@@ -129,7 +131,7 @@ fn a_changed_program_runs_as_its_caller_at_once() {
         loop {
             match Command::new(&path).arg("-u").uid(NOBODY).gid(NOBODY).output() {
                 Ok(out) => return String::from_utf8(out.stdout).expect("a number").trim().to_owned(),
-                // Another test's new process has our descriptors until it executes its program.
+                // A child forked by another test holds this test's write descriptor until it calls exec.
                 Err(e) if e.kind() == ErrorKind::ExecutableFileBusy => thread::yield_now(),
                 Err(e) => panic!("{e}"),
             }
@@ -146,7 +148,8 @@ fn a_changed_program_runs_as_its_caller_at_once() {
     }
 }
 
-/// Root without CAP_FSETID is as others are: the kernel says so for each write and truncation.
+/// Root without `CAP_FSETID` clears setuid like any other user. The kernel flags each write and truncation
+/// that must clear it.
 #[test]
 fn the_kernel_says_whose_changes_clear_setuid() {
     let live = Live::by("dev");

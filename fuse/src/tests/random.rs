@@ -1,5 +1,5 @@
-//! Random operations on two files against two byte arrays: on the filesystem without a mount, and
-//! through a mount by descriptors of every kind.
+//! Applies random operations to two files and compares the results with two byte arrays. The tests run both
+//! directly on `Fs` and through a kernel mount with every kind of descriptor.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::fd::AsFd;
@@ -15,13 +15,13 @@ use rustix::fs::{FallocateFlags, SeekFrom, copy_file_range, fallocate, seek};
 use super::{Live, Model, Rng, arena, create, put, read, unmounted};
 use crate::fs::{Allocate, Fs};
 
-/// Files stay below this: more than a stripe, and small enough to be read whole.
+/// The maximum file size, which is larger than a stripe but small enough to read in full.
 const BYTES_MAX: usize = 5 << 20;
-/// Small files do: about half of them fit the metadata.
+/// The maximum file size in the small-file rounds. About half of these files fit inline in the metadata.
 const SMALL_MAX: usize = 9000;
 const NAMES: [&str; 2] = ["a", "b"];
 
-/// What is tested: two files, called 0 and 1.
+/// The system under test, which provides two files with the indexes 0 and 1.
 trait Target {
     fn write(&mut self, file: usize, off: usize, data: &[u8]);
     fn append(&mut self, file: usize, data: &[u8]);
@@ -32,11 +32,11 @@ trait Target {
     fn seek(&mut self, file: usize, off: usize, data: bool) -> Option<usize>;
     fn size(&mut self, file: usize) -> usize;
     fn flush(&mut self, file: usize);
-    /// Drop what only memory holds, after flushing it.
+    /// Flushes everything and drops the in-memory state.
     fn restart(&mut self);
 }
 
-/// What the files must hold.
+/// The expected contents of the two files.
 type Bytes = [Vec<u8>; 2];
 
 fn write(bytes: &mut Vec<u8>, off: usize, data: &[u8]) {
@@ -44,7 +44,8 @@ fn write(bytes: &mut Vec<u8>, off: usize, data: &[u8]) {
     bytes[off..off + data.len()].copy_from_slice(data);
 }
 
-/// A range that is at most so long: mostly short, at times of whole pages or several stripes.
+/// Returns a random offset and length within `0..end`. Most ranges are short, but some cover whole pages or
+/// several stripes.
 fn range(rng: &mut Rng, end: usize) -> (usize, usize) {
     let len = match rng.below(8) {
         0 => rng.below(end),
@@ -58,11 +59,12 @@ fn range(rng: &mut Rng, end: usize) -> (usize, usize) {
 }
 
 fn data(rng: &mut Rng, len: usize) -> Vec<u8> {
-    // Zeros become holes.
+    // Sometimes write zeros, because they are stored as holes.
     if rng.below(4) == 0 { vec![0; len] } else { rng.bytes(len) }
 }
 
-/// Files stay below `max`.
+/// Applies `steps` random operations and checks each result. Files grow to at most `max` bytes. Returns the
+/// expected final contents.
 fn compare(target: &mut impl Target, rng: &mut Rng, steps: usize, max: usize) -> Bytes {
     let mut bytes = Bytes::default();
     for step in 0..steps {
@@ -122,7 +124,7 @@ fn compare(target: &mut impl Target, rng: &mut Rng, steps: usize, max: usize) ->
     bytes
 }
 
-/// Copy from the range to anywhere in either file, without an overlap.
+/// Copies a range to a random position in either file. Overlapping copies are skipped.
 fn copy(
     target: &mut impl Target,
     rng: &mut Rng,
@@ -143,7 +145,8 @@ fn copy(
     }
 }
 
-/// Holes hold nothing, data and holes end where the file does.
+/// Checks `SEEK_DATA` and `SEEK_HOLE` at a random offset: holes must contain only zeros, and both must fail
+/// past the end of the file.
 fn check_seek(
     target: &mut impl Target,
     rng: &mut Rng,
@@ -163,7 +166,7 @@ fn check_seek(
     assert!(data == Some(off) || hole == Some(off), "step {step}: neither data nor hole");
 }
 
-/// The filesystem without a mount.
+/// A target that calls `Fs` directly, without the kernel.
 struct Direct {
     fs: Fs<Model>,
     files: [Ino; 2],
@@ -222,7 +225,7 @@ fn the_filesystem_equals_a_byte_array() {
         let files = NAMES.map(|name| create(&fs, name));
         let mut target = &Direct { fs, files };
         let bytes = compare(&mut target, &mut rng, 500, max);
-        // What is flushed is all of it.
+        // After a flush, a new `Fs` on the same model must see all data.
         target.restart();
         assert_eq!(model.reserved.load(Ordering::Relaxed), 0, "no more is set aside than is buffered");
         let again = &Direct { fs: Fs::new(model.clone(), Vec::new(), arena()), files };
@@ -265,7 +268,7 @@ fn the_filesystem_equals_a_byte_array_while_it_is_flushed() {
     }
 }
 
-/// Also when the test fails, or its threads would run on.
+/// Sets a stop flag on drop, so that background threads also stop if the test panics.
 struct StopWhenDropped<'a>(&'a AtomicBool);
 
 impl Drop for StopWhenDropped<'_> {
@@ -274,15 +277,17 @@ impl Drop for StopWhenDropped<'_> {
     }
 }
 
-/// A mount, with descriptors of all kinds that are opened again and again in any order.
+/// A target that uses a kernel mount, through descriptors of every kind that are randomly closed and
+/// reopened.
 struct Mount {
-    /// Closed before the mount goes.
+    /// The open descriptors of each file. Declared first so that they are closed before the unmount.
     open: [[Option<File>; 4]; 2],
     live: Live,
     rng: Rng,
 }
 
-/// What a descriptor is opened with besides writing, and reading but for the last.
+/// The extra open flags of each kind of descriptor. The last kind is write-only, and the others are
+/// read-write.
 const KINDS: [i32; 4] = [0, libc::O_DIRECT, libc::O_APPEND, 0];
 const CACHED: usize = 0;
 const APPEND: usize = 2;
@@ -299,7 +304,7 @@ impl Mount {
 
     fn file(&mut self, file: usize, kind: usize) -> &File {
         if self.rng.below(10) == 0 {
-            // Closed here, or kept open while another mode is opened anew.
+            // Close a random descriptor, so that it is reopened later while others are still open.
             let kind = self.rng.below(4);
             self.open[file][kind] = None;
         }
@@ -392,7 +397,8 @@ impl Target for Mount {
 
     fn seek(&mut self, file: usize, off: usize, data: bool) -> Option<usize> {
         let from = if data { SeekFrom::Data(off as u64) } else { SeekFrom::Hole(off as u64) };
-        // An older munmap(2) returns before its pages are written, and this call does not wait for them.
+        // Before Linux 6.16, munmap(2) returns before dirty pages are written back, and lseek(2) does not
+        // wait for them.
         if !linux_since((6, 16)) {
             self.flush(file);
         }
@@ -426,7 +432,8 @@ fn a_mount_equals_a_byte_array_by_descriptors_of_every_kind() {
     compare(&mut target, &mut rng, 2000, BYTES_MAX);
 }
 
-/// No request waits for another one: of pages that are dirty in a mapping, for instance.
+/// With one server thread, a request that waits for another request, such as the write-back of mapped pages,
+/// would deadlock.
 #[test]
 fn one_thread_serves_descriptors_of_every_kind() {
     let mut rng = Rng::seeded(4);

@@ -1,4 +1,4 @@
-//! Sealed files beside other mounts.
+//! Tests of sealed files on a filesystem that has other mounts.
 
 use std::sync::atomic::Ordering;
 

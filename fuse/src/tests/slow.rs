@@ -1,4 +1,4 @@
-//! A fabric that is slow or refuses: requests end with an error that says so, and no byte is lost.
+//! Tests with a slow or failing `Fabric`. Requests must fail with the right error, and no data may be lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ use super::{Model, Rng, create, pinned, read, unmounted};
 use crate::fs::Fs;
 use crate::kernel_cache::no_copy;
 
-/// A filesystem whose requests wait for this long.
+/// Creates a filesystem whose requests time out after `millis` milliseconds.
 fn waits(millis: u64) -> (Arc<Model>, Fs<Model>) {
     let model = Arc::<Model>::default();
     (Arc::clone(&model), Fs::with_patience(model, Vec::new(), super::arena(), Duration::from_millis(millis)))
@@ -26,7 +26,7 @@ fn kind<T: std::fmt::Debug>(result: Result<T>) -> Kind {
 fn a_flush_that_takes_too_long_ends_and_is_done_later() {
     let (model, fs) = waits(2000);
     let file = create(&fs, "a");
-    // More stripes than are written at once.
+    // Use more stripes than a flush writes in parallel.
     let bytes = Rng::seeded(1).bytes(5 * STRIPE_BYTES_MAX);
     fs.write(file, Some(0), &bytes, false).expect("write");
     let (handle, _) = fs.open(file, (libc::O_RDWR, kos_types::Consistency::Strong), &no_copy).expect("open");
@@ -48,7 +48,7 @@ fn nobody_waits_for_the_flush_of_another_for_ever() {
     model.slow.store(60_000, Ordering::Relaxed);
     thread::scope(|scope| {
         let slow = scope.spawn(|| fs.files.flush(file));
-        // Until it writes its stripe, and holds the lock of the file's flushes for as long as that takes.
+        // Wait until the flush is blocked in the model while it holds the file's flush lock.
         while model.waiting.load(Ordering::Relaxed) == 0 {
             assert!(!slow.is_finished(), "it writes a stripe");
             thread::yield_now();
@@ -59,7 +59,7 @@ fn nobody_waits_for_the_flush_of_another_for_ever() {
         assert_eq!(kind(fs.files.flush(file)), Kind::TimedOut);
         assert_eq!(read(&fs, file, 0, 9).expect("its bytes are in memory"), b"bytes");
         assert!(!slow.is_finished(), "all of this was while it was flushed");
-        // Nothing may come back of a file that goes meanwhile.
+        // The stalled flush must not resurrect a file that is deleted in the meantime.
         fs.unlink((ROOT, b"a")).expect("unlink");
         fs.forget(file, 1);
         fs.files.reap();
@@ -90,7 +90,7 @@ fn a_read_that_is_slower_than_flushes_comes_to_its_end() {
     let (model, fs) = waits(60_000);
     let file = create(&fs, "a");
     pinned(&fs, file);
-    // Of two stripes, each of which takes as long as a flush.
+    // The read spans two stripes, and reading each takes as long as one flush.
     for at in [0, 5000] {
         fs.write(file, Some(at), &[1; 5000], false).expect("write");
         fs.files.flush(file).expect("flush");
@@ -111,10 +111,10 @@ fn a_read_that_is_slower_than_flushes_comes_to_its_end() {
     });
 }
 
-/// Programs that try a failed write again do not fill the memory.
+/// A program that keeps retrying a failed write must not exhaust the mount's memory.
 #[test]
 fn a_write_that_fails_has_buffered_nothing() {
-    // Enough for all of it when nothing is slow.
+    // The timeout is long enough to flush everything once the injected delay is removed.
     let (model, fs) = waits(2000);
     let file = create(&fs, "a");
     let part = Rng::seeded(2).bytes(1 << 20);
@@ -137,7 +137,8 @@ fn a_write_that_fails_has_buffered_nothing() {
     assert!(read(&fs, file, written - part.len() as u64, part.len()).expect("read") == part);
 }
 
-/// Files of one flush share a stripe, and the first commit brings it in.
+/// Files that are flushed together share a stripe, which the first commit registers. The other files must
+/// succeed even if that commit is refused.
 #[test]
 fn a_refused_commit_fails_its_own_file_only() {
     let (model, fs) = unmounted();

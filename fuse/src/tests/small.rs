@@ -1,4 +1,4 @@
-//! Few bytes go with the metadata: all of a small file, and small writes anywhere in others.
+//! Tests of data that is stored inline in the metadata: whole small files, and small writes to larger files.
 
 use kos_types::fabric::Files as _;
 use kos_types::limits::{INLINE_BYTES_MAX, INLINE_COMMIT_MAX};
@@ -22,11 +22,12 @@ fn a_file_leaves_the_metadata_when_it_grows_and_comes_back() {
     write(MAX - 10, &[2; 10]);
     expected.extend([2; 10]);
     assert_eq!(model.stripes(), 0, "all of it fits");
-    // One byte more: it goes to a stripe, as the file is pinned. What was there stays.
+    // One more byte exceeds the inline limit and goes to a stripe, because the file is pinned. The earlier
+    // data stays inline.
     write(MAX, &[3]);
     expected.push(3);
     assert_eq!(model.stripes(), 1);
-    // Of a file that is not small, neither the head nor bytes behind a hole are small.
+    // Once a pinned file exceeds the inline limit, even a small write near its start goes to a stripe.
     write(5, &[4; 5]);
     expected[5..10].fill(4);
     assert_eq!(model.stripes(), 2);

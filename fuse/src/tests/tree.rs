@@ -1,4 +1,5 @@
-//! Random changes of names against a tree in memory: on the filesystem without a mount, and through one.
+//! Applies random namespace operations and compares the results with an in-memory reference tree. The tests
+//! run both directly on `Fs` and through a kernel mount.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,12 +12,13 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use super::{Live, Model, Rng, put, read, root, unmounted};
 use crate::fs::Fs;
 
-/// So few that most operations meet something.
+/// The file names. There are few, so that most operations hit an existing entry.
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
-/// Entries of a listing that are asked for at once.
+/// The number of directory entries requested per call.
 const PAGE: usize = 3;
 
-/// Below the tree's top, `""`; a name in it is `"/a"`.
+/// A directory's path and a name in that directory. The root's path is `""`, and a child's path is like
+/// `"/a"`.
 type Name = (String, &'static str);
 
 #[derive(Debug, Clone)]
@@ -34,36 +36,36 @@ fn path((dir, name): &Name) -> String {
     format!("{dir}/{name}")
 }
 
-/// What stat and its kin show.
+/// The observable state of an inode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Seen {
     kind: FileKind,
     nlink: u64,
-    /// A file's bytes, or where a symbolic link leads.
+    /// The contents of a file, or the target of a symbolic link.
     bytes: Vec<u8>,
 }
 
-/// What is tested.
+/// The filesystem under test.
 trait Target {
-    /// An errno when it fails.
+    /// Applies an operation. Returns the errno if it fails.
     fn change(&mut self, op: &Op) -> std::result::Result<(), i32>;
-    /// With the inode's number.
+    /// Returns the state and inode number of a path, or `None` if it does not exist.
     fn see(&mut self, path: &str) -> Option<(Seen, u64)>;
     fn list(&mut self, dir: &str) -> Vec<(String, u64)>;
-    /// Forget what is cached.
+    /// Flushes buffered data and, on a kernel mount, drops all caches.
     fn restart(&mut self);
 }
 
-/// An inode of the tree, which may have several names.
+/// An inode of the reference tree, which may have several hard links.
 #[derive(Debug, Clone)]
 struct Node {
     kind: FileKind,
     bytes: Vec<u8>,
-    /// What the target calls it.
+    /// The inode number in the filesystem under test, once it has been observed.
     ino: Option<u64>,
 }
 
-/// Every path and the number of its inode in `nodes`.
+/// The reference tree. `names` maps each path to the index of its inode in `nodes`.
 #[derive(Debug, Default)]
 struct Spec {
     names: BTreeMap<String, usize>,
@@ -90,7 +92,7 @@ impl Spec {
         self.at(path).is_some_and(|node| self.nodes[node].kind == FileKind::Dir)
     }
 
-    /// The paths in a directory.
+    /// Returns the paths of a directory's direct children.
     fn inside<'a>(&'a self, dir: &'a str) -> impl Iterator<Item = &'a String> {
         self.names.keys().filter(move |path| path.rsplit_once('/').is_some_and(|(up, _)| up == dir))
     }
@@ -110,7 +112,7 @@ impl Spec {
         Some(Seen { kind, nlink: nlink as u64, bytes })
     }
 
-    /// Every reason against it: any one may be told.
+    /// Returns every errno that `op` may fail with. The list is empty if `op` must succeed.
     fn against(&self, op: &Op) -> Vec<i32> {
         let there = |name: &Name| self.at(&path(name)).is_some();
         let is_dir = |name: &Name| self.is_dir(&path(name));
@@ -151,7 +153,7 @@ impl Spec {
         reasons
     }
 
-    /// What nothing is against.
+    /// Applies an operation that is known to be valid.
     fn change(&mut self, op: &Op) {
         match op {
             Op::File(name, bytes) => self.add(path(name), FileKind::File, bytes),
@@ -165,7 +167,7 @@ impl Spec {
             }
             Op::Rename(from, to, mode) => {
                 let (from, to) = (path(from), path(to));
-                // Two names of one inode stay both.
+                // A rename between two hard links to the same inode does nothing.
                 if self.at(&from) == self.at(&to) {
                     return;
                 }
@@ -179,7 +181,7 @@ impl Spec {
         }
     }
 
-    /// Everything at and below a path, which is no more; by what comes after it.
+    /// Removes the subtree at `top`, and returns its entries with paths relative to `top`.
     fn take(&mut self, top: &str) -> Vec<(String, usize)> {
         let below = format!("{top}/");
         let all = self.names.extract_if(.., |path, _| path == top || path.starts_with(&below));
@@ -195,7 +197,7 @@ fn choose(rng: &mut Rng, spec: &Spec) -> Op {
     let dirs: Vec<&String> = spec.names.keys().filter(|path| spec.is_dir(path)).collect();
     let mut name = || (dirs[rng.below(dirs.len())].clone(), NAMES[rng.below(NAMES.len())]);
     let (one, two) = (name(), name());
-    // Trees stay so small that all of them can be looked at.
+    // Keep the tree small enough to compare in full.
     let grows = spec.names.len() < 60;
     match rng.below(16) {
         0 | 1 if grows => {
@@ -213,7 +215,7 @@ fn choose(rng: &mut Rng, spec: &Spec) -> Op {
     }
 }
 
-/// All names lead to the same inodes in both, which have the same numbers as before.
+/// Checks that the filesystem matches the reference tree, and that inode numbers are stable and unique.
 fn compare(target: &mut impl Target, spec: &mut Spec, what: &str) {
     let paths: Vec<(String, usize)> = spec.names.iter().map(|(path, &node)| (path.clone(), node)).collect();
     for (path, node) in &paths {
@@ -277,7 +279,7 @@ fn run(target: &mut impl Target, rng: &mut Rng, steps: usize) {
     }
 }
 
-/// The filesystem without a mount.
+/// A target that calls `Fs` directly, without the kernel.
 struct Direct {
     fs: Fs<Model>,
 }
@@ -360,7 +362,7 @@ fn the_filesystems_names_equal_a_tree() {
         let (model, fs) = unmounted();
         let mut target = Direct { fs };
         run(&mut target, &mut rng, 2000);
-        // From the leaves up.
+        // List the whole tree, then delete it from the leaves up.
         let mut spec = vec![(String::new(), ROOT.0)];
         let mut at = 0;
         while at < spec.len() {

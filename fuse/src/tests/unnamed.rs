@@ -1,4 +1,4 @@
-//! Files that are made without a name (O_TMPFILE), and those that get one.
+//! Tests of files that are created with `O_TMPFILE`, and of linking them into a directory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::names::wait_until_nothing_is_left;
 use super::{Live, put, read, root, unmounted};
 
-/// One of these flags more.
+/// Opens a file with `O_TMPFILE` and the additional `flags`.
 fn unnamed(dir: &Path, flags: i32) -> std::io::Result<File> {
     OpenOptions::new().read(true).write(true).mode(0o640).custom_flags(libc::O_TMPFILE | flags).open(dir)
 }
@@ -24,7 +24,7 @@ fn link(file: &File, to: &Path) -> Result<(), Errno> {
     linkat(file, "", CWD, to, AtFlags::EMPTY_PATH)
 }
 
-/// As programs do that may not use AT_EMPTY_PATH.
+/// Links the file through `/proc/self/fd`, as programs do that lack the privilege for `AT_EMPTY_PATH`.
 fn link_by_proc(file: &File, to: &Path) -> Result<(), Errno> {
     linkat(CWD, format!("/proc/self/fd/{}", file.as_raw_fd()), CWD, to, AtFlags::SYMLINK_FOLLOW)
 }
@@ -33,7 +33,7 @@ fn link_by_proc(file: &File, to: &Path) -> Result<(), Errno> {
 fn a_file_without_a_name_goes_with_the_kernels_word_and_a_named_one_stays() {
     let (model, fs) = unmounted();
     let make = || fs.create_unnamed(ROOT, (0o600, 0), root()).expect("made");
-    // As a session does: the kernel is told, or will not be.
+    // Like a FUSE backend, count a lookup for each inode that is returned to the kernel.
     let told = |ino: Ino| fs.looked_up(ino);
     let (gone, named, untold) = (make(), make(), make());
     for made in [&gone, &named] {
@@ -59,7 +59,7 @@ fn a_file_without_a_name_goes_with_the_kernels_word_and_a_named_one_stays() {
         b"not flushed",
         "what it has is not dropped"
     );
-    // From then on it is one like any other.
+    // Once linked, the file is unlinked and deleted like any other.
     told(named.ino);
     fs.unlink((ROOT, b"named")).expect("unlink");
     fs.forget(named.ino, 1);
@@ -91,7 +91,7 @@ fn a_file_is_made_without_a_name_and_given_one() {
     file.write_all(b" and more").expect("write");
     drop(file);
     assert_eq!(fs::read(other.join("second")).expect("read"), b"bytes and more");
-    // It takes no other file's place.
+    // Linking does not replace an existing file.
     put(&dir.join("taken"), b"old");
     let second = unnamed(&dir, 0).expect("O_TMPFILE");
     assert_eq!(link(&second, &dir.join("taken")), Err(Errno::EXIST));
@@ -121,20 +121,20 @@ fn what_gets_no_name_is_gone_when_it_is_closed() {
     let mut found = vec![0; bytes.len()];
     file.read_exact_at(&mut found, 0).expect("read");
     assert_eq!(found, bytes);
-    // Another open of it, through /proc.
+    // A second descriptor, opened through `/proc`, keeps the file alive.
     let again = File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).expect("open");
     drop(file);
     again.read_exact_at(&mut found, 0).expect("read");
     drop(again);
     wait_until_nothing_is_left(&mut live);
-    // The program that has it is killed.
+    // The file is deleted when the process that has it open is killed.
     let held = unnamed(&live.mem(), 0).expect("O_TMPFILE");
     held.write_all_at(&bytes, 0).expect("write");
     let mut program = Command::new("sleep").arg("60").stdin(Stdio::from(held)).spawn().expect("sleep");
     assert_eq!(live.ask("left").split_once(' ').map(|(_, orphans)| orphans.to_owned()).as_deref(), Some("1"));
     program.kill().and_then(|()| program.wait()).expect("kill");
     wait_until_nothing_is_left(&mut live);
-    // The mount ends.
+    // The file is deleted at unmount.
     let cut_off = unnamed(&live.mem(), 0).expect("O_TMPFILE");
     cut_off.write_all_at(&bytes, 0).expect("write");
     live.remount();
@@ -143,7 +143,7 @@ fn what_gets_no_name_is_gone_when_it_is_closed() {
     assert!(fs::read_dir(live.mem()).expect("list").next().is_none());
 }
 
-/// Names come and go from several threads, in directories that are removed meanwhile.
+/// Several threads link and unlink temporary files, some of whose directories are removed first.
 #[test]
 fn files_that_were_named_and_removed_leave_nothing() {
     let mut live = Live::by("dev");

@@ -1,4 +1,4 @@
-//! Requests that not every kernel sends: a socket stands in its place.
+//! Tests of FUSE requests that not every kernel sends. The test plays the kernel's role over a socket.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -10,12 +10,12 @@ use std::time::Duration;
 use super::{create, unmounted};
 use crate::session::{Own, Session};
 
-/// Far more than an answer takes on a busy machine.
+/// The timeout for a reply, with a wide margin for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(60);
 const INIT: u32 = 26;
 const SYNCFS: u32 = 50;
 
-/// The errno and the length of the answer to a request about the root.
+/// Sends a FUSE request for the root inode, and returns the reply's errno and length.
 fn ask(kernel: &mut UnixStream, opcode: u32, body: &[u8]) -> (i32, usize) {
     let header = [[40 + body.len() as u32, opcode], [7, 0], [1, 0], [0, 0], [77, 0]];
     let mut request: Vec<u8> = header.as_flattened().iter().flat_map(|word| word.to_ne_bytes()).collect();
@@ -26,7 +26,7 @@ fn ask(kernel: &mut UnixStream, opcode: u32, body: &[u8]) -> (i32, usize) {
     (i32::from_ne_bytes(*answer[4..].first_chunk().expect("a header")), len)
 }
 
-/// Linux sends SYNCFS since 6.18 only.
+/// The request is simulated, because only Linux 6.18 and later send `SYNCFS`.
 #[test]
 fn syncfs_flushes() {
     let (model, fs) = unmounted();

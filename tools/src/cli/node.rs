@@ -219,7 +219,7 @@ pub(crate) struct Rescue {
     pub(crate) from_backup: bool,
 }
 
-/// Where a node keeps its data.
+/// The `--state` option, which gives a node's data directories.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Place {
     /// Data directory of the node. For a node with several disks, repeat the option; the first directory identifies the node
@@ -227,7 +227,7 @@ pub(crate) struct Place {
     pub(crate) states: Vec<PathBuf>,
 }
 
-/// A node that was started before.
+/// Options that select an existing node by its data directory or mount point.
 #[derive(Debug, clap::Args)]
 pub(crate) struct At {
     #[command(flatten)]
@@ -238,7 +238,7 @@ pub(crate) struct At {
 }
 
 impl At {
-    /// Where its data is.
+    /// Returns the data directories of the selected node.
     pub(crate) fn place(&self) -> Outcome<Place> {
         let Some(dir) = &self.mount else { return Ok(self.place.clone()) };
         let found = mounts::resolve(dir).and_then(|dir| mounts::at(&dir));
@@ -255,7 +255,7 @@ impl At {
         state.map(|state| Place { states: vec![state] }).ok_or_else(|| Failure::not_running(none()))
     }
 
-    /// Where it is mounted, for a user who may not look at its data.
+    /// Returns the mount point to use when the user has no access to the data directory.
     pub(crate) fn mount(&self) -> PathBuf {
         let known = self.mount.clone().or_else(|| std::env::var_os("KOS_MOUNT").map(PathBuf::from));
         known.unwrap_or_else(|| PathBuf::from(MOUNT_DEFAULT))

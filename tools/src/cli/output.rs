@@ -1,4 +1,4 @@
-//! What a command prints, and how it ends: exit codes, failures and confirmations.
+//! Exit codes, error messages, output and confirmation prompts of `kos` commands.
 
 use crate::config;
 use kos_fuse::SessionKind;
@@ -13,7 +13,7 @@ pub(crate) enum Exit {
     Failed,
     NotRunning,
     Degraded,
-    /// What a job ended with.
+    /// A job's exit status, which `kos` passes on as its own.
     Job(u8),
 }
 
@@ -29,12 +29,12 @@ impl From<Exit> for u8 {
     }
 }
 
-/// Why a command ended otherwise than asked: one line that says what happened and what to do.
+/// The error of a failed command: its exit code, and a message that says what happened and what to do.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
     pub(crate) line: String,
-    /// Only the right was missing.
+    /// True if the command failed because a non-root user lacked permission.
     pub(crate) denied: bool,
 }
 
@@ -57,7 +57,8 @@ impl Failure {
         ))
     }
 
-    /// An error at a path. Where only the right is missing, the line to type says so.
+    /// Describes an I/O error on `path`. If a non-root user lacked permission, the message suggests the
+    /// `sudo` command line.
     pub(crate) fn at(doing: &str, path: &Path, error: &std::io::Error) -> Self {
         let denied =
             error.kind() == std::io::ErrorKind::PermissionDenied && !rustix::process::geteuid().is_root();
@@ -67,17 +68,18 @@ impl Failure {
     }
 }
 
-/// Prints one line; a reader that has gone away is no failure.
+/// Prints a line to stdout, ignoring errors such as a closed pipe.
 pub(crate) fn say(line: impl Display) {
     let _unheard = writeln!(std::io::stdout(), "{line}");
 }
 
-/// Prints one line about what went wrong; a closed stderr is no reason to stop, or to lose the exit code.
+/// Prints an error or warning to stderr. Write errors are ignored, so that they neither stop the command nor
+/// change its exit code.
 pub(crate) fn complain(line: impl Display) {
     let _unheard = writeln!(std::io::stderr(), "kos: {line}");
 }
 
-/// Whether who sits at the terminal agrees. Where nobody does, nobody is asked.
+/// Asks the user a yes/no question. Without a terminal, returns true without asking.
 pub(crate) fn confirms(question: &str) -> bool {
     if !(std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
         return true;
@@ -88,7 +90,8 @@ pub(crate) fn confirms(question: &str) -> bool {
         && matches!(answer.trim(), "y" | "Y" | "yes" | "Yes" | "YES")
 }
 
-/// The command line as root would have to type it, with the settings that sudo would drop.
+/// Returns the current command line prefixed with `sudo`, including the kosfs environment variables that sudo
+/// would drop.
 pub(crate) fn sudo_line() -> String {
     let mut words = vec!["sudo".to_owned()];
     let kept: Vec<String> = ["KOS_MOUNT", "KOS_STATE", config::VARIABLE, SessionKind::VARIABLE]
@@ -104,7 +107,7 @@ pub(crate) fn sudo_line() -> String {
     words.join(" ")
 }
 
-/// `kos`, or its whole path where root's PATH would not find it.
+/// Returns `kos`, or the executable's full path if it is not in root's usual `PATH`.
 fn program_word() -> String {
     const FOUND_BY_ROOT: [&str; 4] = ["/usr/local/bin", "/usr/bin", "/bin", "/usr/local/sbin"];
     match std::env::current_exe() {
@@ -115,7 +118,7 @@ fn program_word() -> String {
     }
 }
 
-/// Quotes a word for a POSIX shell where it needs it.
+/// Quotes a word for a POSIX shell if necessary.
 pub(crate) fn shell_word(word: &OsStr) -> String {
     let text = word.to_string_lossy();
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-=:,@%+".contains(c);

@@ -3,14 +3,15 @@
 use kos_rpc::limits::PORT;
 use std::net::SocketAddr;
 
-/// Reads an address of this machine, with a port or without.
+/// Parses an IP address with an optional port.
 pub(super) fn parse_address(text: &str) -> Result<SocketAddr, String> {
     let addr =
         text.parse().or_else(|_| text.trim_matches(['[', ']']).parse().map(|ip| SocketAddr::new(ip, PORT)));
     addr.map_err(|_error| format!("{text:?} is not an IP address; use the form 10.0.0.1 or 10.0.0.1:{PORT}"))
 }
 
-/// Reads a size as coreutils do: 512M, 2G and 1GiB count in 1024s, 1GB in 1000s, a bare number is bytes.
+/// Parses a size as coreutils do: 512M, 2G and 1GiB are binary units, 1GB is decimal, and a bare number is
+/// bytes.
 pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     let digits = text.chars().take_while(char::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);

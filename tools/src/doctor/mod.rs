@@ -1,4 +1,7 @@
-//! `kos doctor`: collects facts about this machine and the cluster, and prints the findings of `checks`.
+//! `kos doctor`: checks this machine and the cluster for common problems.
+//!
+//! `probes` collects facts by running a shell script locally and as a job on each worker. `checks` evaluates
+//! the facts without doing I/O, and `finding` merges and prints the results.
 
 mod checks;
 mod finding;
@@ -35,7 +38,7 @@ pub(crate) struct Doctor {
 }
 
 pub(crate) fn run(args: &Doctor) -> Outcome {
-    // This machine is checked even if kosfs does not run, which may be why it does not.
+    // Check this machine even if kosfs is not running, because the findings may explain why.
     let mount = find_mount(&args.place);
     let cluster = mount.as_ref().ok().map(|mount| (mount, status::of_cluster(mount).map(Value::Object)));
     let nodes = match &cluster {

@@ -1,11 +1,11 @@
-//! What the cluster loses if this machine stops now.
+//! Warns if stopping this machine could make files unreadable or cost the cluster its quorum.
 
 use serde_json::{Map, Value};
 
 /// With fewer metadata replicas there is no majority vote.
 const VOTERS_MIN: usize = 3;
 
-/// Warnings for the machine `host`, from the cluster's status.
+/// Returns the warnings about stopping the machine `host`, based on the cluster's status.
 pub(super) fn warnings(status: &Map<String, Value>, host: &str) -> Vec<&'static str> {
     let nodes = status.get("nodes").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
     let (own, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node["host"] == host);

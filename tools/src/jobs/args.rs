@@ -1,4 +1,5 @@
-//! What the user may type about jobs. Their options are the keys of their specifications, whatever those are.
+//! The command-line definitions of the job commands. Each job option of `kos submit` corresponds to a key of
+//! the job specification.
 
 use super::options::{JobOption, job_options};
 use crate::cli::{self, Failure, MOUNT_DEFAULT, Outcome};
@@ -10,7 +11,7 @@ use std::path::PathBuf;
 
 const EXIT_CODES_WAITING: &str = "Exit codes: after waiting, the highest exit status of the jobs. \
                                   Otherwise 0 success, 1 failure, 2 usage error, 3 not running.";
-/// Jobs that are looked at without another number.
+/// The default maximum number of jobs to list or search.
 pub(super) const LISTED_MAX: usize = 1000;
 const COMMAND: &str = "command";
 const FILES: &str = "files";
@@ -147,7 +148,7 @@ pub(crate) struct Jobs {
     pub(crate) place: Place,
 }
 
-/// Jobs, or all that the command is for.
+/// Selects either the named jobs or all of the user's jobs.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Chosen {
     /// Apply to all of your jobs
@@ -160,7 +161,7 @@ pub(crate) struct Chosen {
     pub(crate) place: Place,
 }
 
-/// One that a job can be listed in.
+/// Parses a job state for `kos ps --is`. The state `new` is refused, because new jobs are not listed.
 fn state(word: &str) -> Result<JobState, String> {
     let listed = || JobState::ALL.into_iter().filter(|&state| state != JobState::New);
     let all = || listed().map(|state| state.to_string()).collect::<Vec<_>>().join(", ");
@@ -169,7 +170,7 @@ fn state(word: &str) -> Result<JobState, String> {
         .ok_or_else(|| format!("unknown job state; use one of: {}", all()))
 }
 
-/// Whose jobs are meant.
+/// Options that select the mount on which a command operates.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Place {
     /// Mount point of kosfs
@@ -181,7 +182,7 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// The mount that is meant.
+    /// Returns the selected mount point.
     pub(crate) fn dir(&self) -> Outcome<PathBuf> {
         let Some(state) = &self.state else { return Ok(self.mount.clone()) };
         let failed = |error| Failure::at("read", state, &error);
@@ -197,7 +198,7 @@ impl Place {
     }
 }
 
-/// The keys that were given, with their values.
+/// The job specification keys that were given as options, with their values.
 #[derive(Debug)]
 pub(crate) struct Options(pub(crate) Vec<(&'static str, Vec<String>)>);
 

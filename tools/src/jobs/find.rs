@@ -1,4 +1,4 @@
-//! Which job somebody means.
+//! Resolves job IDs and names from the command line to jobs.
 
 use super::args::LISTED_MAX;
 use super::ps;
@@ -7,15 +7,15 @@ use crate::cli::{Failure, Outcome, complain};
 use std::ffi::OsStr;
 use std::path::Path;
 
-/// What somebody means: a job, or one task of it by its position.
+/// A job, and optionally the index of one of its tasks.
 #[derive(Debug)]
 pub(crate) struct Meant {
     pub(crate) job: Job,
     pub(crate) task: Option<u32>,
 }
 
-/// The job of a number, or the newest one dropped under a name; else the newest whose file calls it so. It is looked up once: a
-/// later one of that name is another job.
+/// Finds a job by its ID, by the name of its submitted file, or by its `name` key. A name selects the newest
+/// match. Resolve a name only once, because a later job can reuse it.
 pub(crate) fn find(tree: &Tree, word: &str) -> Outcome<Job> {
     match find_task(tree, word)? {
         Meant { job, task: None } => Ok(job),
@@ -26,7 +26,7 @@ pub(crate) fn find(tree: &Tree, word: &str) -> Outcome<Job> {
     }
 }
 
-/// The same, also of a task: by its own number, or as `12_4`.
+/// Like `find`, but also accepts a task, given by its own ID or as `12_4`.
 pub(crate) fn find_task(tree: &Tree, word: &str) -> Outcome<Meant> {
     let found = if word.bytes().all(|byte| byte.is_ascii_digit()) {
         let job = word.parse().ok().map(|id| tree.job(id)).filter(|job| job.dir.is_dir());
@@ -44,7 +44,7 @@ pub(crate) fn find_task(tree: &Tree, word: &str) -> Outcome<Meant> {
     })
 }
 
-/// The same, but of a name the newest job that has not ended, if there is one.
+/// Like `find_task`, but a name prefers the newest unfinished job.
 pub(crate) fn find_live(tree: &Tree, word: &str) -> Outcome<Meant> {
     let found = find_task(tree, word);
     let is_over = |job: &Job| job.status().is_ok_and(|status| status.has_ended());
@@ -62,7 +62,7 @@ const fn whole(job: Job) -> Meant {
     Meant { job, task: None }
 }
 
-/// The task with a number of its own: those of an array stand behind the array's.
+/// Finds an array task by its own ID. Task IDs follow the ID of their array job.
 fn numbered(tree: &Tree, id: u64) -> Option<Meant> {
     let job = tree.job(tree.numbers(".").ok()?.into_iter().filter(|&other| other < id).max()?);
     let status = job.status().ok()?;
@@ -71,7 +71,7 @@ fn numbered(tree: &Tree, id: u64) -> Option<Meant> {
     Some(Meant { job, task: u32::try_from(task).ok() })
 }
 
-/// `12_4`, as Slurm prints it: the array's number, and the task's in it.
+/// Finds a task from Slurm's notation, in which `12_4` is task 4 of array job 12.
 fn of_array(tree: &Tree, word: &str) -> Option<Meant> {
     let (id, number) = word.split_once('_')?;
     let job = Some(tree.job(id.parse().ok()?)).filter(|job| job.dir.is_dir())?;
@@ -79,7 +79,7 @@ fn of_array(tree: &Tree, word: &str) -> Option<Meant> {
     Some(Meant { job, task: Some(task) })
 }
 
-/// Says which other jobs of these names have not ended than those that were meant. Numbers mean one job each.
+/// For each job that was selected by name, warns about other unfinished jobs with the same name.
 pub(crate) fn name_others(tree: &Tree, meant: &[(&str, u64)]) {
     let is_name = |word: &str| !word.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_');
     let meant: Vec<_> = meant.iter().filter(|(word, _)| is_name(word)).collect();
@@ -99,7 +99,7 @@ pub(crate) fn name_others(tree: &Tree, meant: &[(&str, u64)]) {
     }
 }
 
-/// The newest of those that `kos ps -a` lists under this name.
+/// Returns the newest job that `kos ps -a` lists under `name`.
 fn called(tree: &Tree, name: &str) -> Option<Job> {
     let (jobs, _) = ps::find(tree, true, LISTED_MAX).ok()?;
     let own = jobs.iter().filter(|job| job.word("name") == name).map(|job| job.count("id"));

@@ -1,4 +1,4 @@
-//! `kos logs`: what a job printed, and with `-f` what it still prints.
+//! `kos logs`: prints a job's output, and follows it with `-f`.
 
 use super::args::Logs;
 use super::find::{Meant, find_task};
@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
-/// Between two looks for more.
+/// The interval at which `-f` polls for new output.
 const PERIOD: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 pub(super) const CHUNK: usize = 1 << 20;
 
@@ -40,7 +40,7 @@ pub(super) fn run(args: &Logs) -> Outcome {
     let mut chunk = vec![0; CHUNK];
     let mut is_silent = true;
     loop {
-        // Before the last bytes are read, not after.
+        // Check the state before reading, so that the job's final output is not missed.
         let is_last = !args.follow || job.status()?.has_ended();
         loop {
             let len = file.read(&mut chunk).map_err(failed)?;
@@ -62,7 +62,7 @@ pub(super) fn run(args: &Logs) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// The file that the task at a position prints to, if each has one.
+/// Returns the output file of the task with index `task`. Fails if the job's tasks share one file.
 pub(super) fn of_task(job: &Job, task: u32, errors: bool) -> Outcome<PathBuf> {
     let spec = job.spec()?;
     let file = if errors { spec.error.or(spec.output) } else { spec.output };
@@ -87,7 +87,7 @@ pub(super) fn of_task(job: &Job, task: u32, errors: bool) -> Outcome<PathBuf> {
     }
 }
 
-/// Where the last lines begin, read from behind.
+/// Returns the offset at which the last `lines` lines start, scanning backwards from the end.
 pub(super) fn start_of_last(file: &mut (impl Read + Seek), lines: usize) -> io::Result<u64> {
     let end = file.seek(SeekFrom::End(0))?;
     let (mut start, mut ends) = (end, 0);
@@ -97,7 +97,7 @@ pub(super) fn start_of_last(file: &mut (impl Read + Seek), lines: usize) -> io::
         file.seek(SeekFrom::Start(from))?;
         file.read_exact(&mut chunk)?;
         for at in (0..chunk.len()).rev().filter(|&at| chunk[at] == b'\n') {
-            // The one at the very end has no line behind it.
+            // A newline at the very end of the file does not start another line.
             ends += usize::from(from + at as u64 + 1 < end);
             if ends == lines {
                 return Ok(from + at as u64 + 1);
@@ -108,7 +108,7 @@ pub(super) fn start_of_last(file: &mut (impl Read + Seek), lines: usize) -> io::
     Ok(if lines == 0 { end } else { 0 })
 }
 
-/// False when nobody reads it any more.
+/// Writes to stdout. Returns false if the reader has closed the pipe.
 pub(super) fn print(bytes: &[u8]) -> Outcome<bool> {
     let mut out = io::stdout();
     match out.write_all(bytes).and_then(|()| out.flush()) {
@@ -118,11 +118,12 @@ pub(super) fn print(bytes: &[u8]) -> Outcome<bool> {
     }
 }
 
-/// Waits a moment. False when the other end of a pipe is closed meanwhile: no write would tell while the job is silent.
+/// Sleeps for one poll interval. Returns false if stdout's reader closes the pipe, which no write would
+/// detect while the job prints nothing.
 pub(super) fn pause() -> bool {
     let out = io::stdout();
     let mut watched = [PollFd::new(&out, PollFlags::empty())];
-    // A signal only makes it shorter.
+    // An interruption by a signal only shortens the sleep.
     poll(&mut watched, Some(&PERIOD)).map_or(true, |closed| closed == 0)
 }
 

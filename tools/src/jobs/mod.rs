@@ -1,5 +1,10 @@
-//! `kos submit`, `ps`, `logs`, `wait`, `cancel`, `suspend`, `resume` and `rm`: short words for what `cp`, `cat` and `echo` do
-//! with the files of the jobs' tree. They know no daemon and no socket, so they work on every mount.
+//! The job commands, such as `kos submit`, `ps`, `logs`, `wait`, `cancel` and `rm`.
+//!
+//! They are shortcuts for what `cp`, `cat` and `echo` can do with the files under `/kos/jobs`. They never
+//! contact the daemon directly, so they work on every mount.
+//!
+//! `args` defines the command line, `tree` accesses the job files, and `find` resolves job names. Most other
+//! modules implement one command.
 
 mod args;
 pub(crate) mod find;
@@ -32,7 +37,7 @@ use std::path::Path;
 use std::process;
 use tree::{Job, Tree};
 
-/// The word that ends a job, or with a number behind it one of its tasks.
+/// The `ctl` command that cancels a job, or a single task if the task's index follows.
 pub(crate) const CANCEL: &str = "kill";
 
 pub(crate) fn run(command: &Command) -> Outcome {
@@ -51,7 +56,7 @@ pub(crate) fn run(command: &Command) -> Outcome {
     }
 }
 
-/// The program that runs kernels knows them.
+/// Lists the compute kernels by running `kos-kernel`.
 fn kernels(place: &Place) -> Outcome {
     Tree::of(place)?;
     let program = up::program()?.with_file_name("kos-kernel");
@@ -60,14 +65,14 @@ fn kernels(place: &Place) -> Outcome {
     Ok(if ended.success() { Exit::Done } else { Exit::Failed })
 }
 
-/// How many jobs run on a worker, as far as a mount tells.
+/// Returns the number of jobs running on `worker`, or 0 if the jobs cannot be listed.
 pub(crate) fn running_on(mount: &Path, worker: &str) -> usize {
     let tree = Tree { dir: mount.join("jobs") };
     let jobs = ps::find(&tree, false, args::LISTED_MAX).map_or_else(|_unknown| Vec::new(), |(jobs, _)| jobs);
     jobs.iter().filter(|job| job.count("tasks_running") > 0 && job.word("node") == worker).count()
 }
 
-/// Gives each job a word, and says which could not take it.
+/// Sends a `ctl` command to each job, and reports each failure.
 fn tell(place: &Place, jobs: &[String], word: &str) -> Outcome {
     let tree = Tree::of(place)?;
     let (mut exit, mut meant) = (Exit::Done, Vec::new());
@@ -91,7 +96,8 @@ fn tell(place: &Place, jobs: &[String], word: &str) -> Outcome {
     Ok(exit)
 }
 
-/// Ends all of who asks that have not ended. One that ends meanwhile takes the word silently, or is gone.
+/// Cancels all unfinished jobs of the current user. A job that finishes or is removed meanwhile is not an
+/// error.
 fn cancel_all(place: &Place) -> Outcome {
     let tree = Tree::of(place)?;
     let own = ps::own(&tree, geteuid().as_raw(), false)?;
@@ -101,7 +107,7 @@ fn cancel_all(place: &Place) -> Outcome {
     }))
 }
 
-/// Does something to each job, and says where it could not.
+/// Applies `act` to each job, reporting failures without stopping.
 fn each(jobs: impl Iterator<Item = Outcome<Job>>, act: impl Fn(&Job) -> Outcome<()>) -> Exit {
     let mut exit = Exit::Done;
     for job in jobs {
@@ -113,7 +119,7 @@ fn each(jobs: impl Iterator<Item = Outcome<Job>>, act: impl Fn(&Job) -> Outcome<
     exit
 }
 
-/// Columns of the terminal that this is, if it is one.
+/// Returns the width of the terminal, or `None` if the stream is not a terminal.
 pub(crate) fn columns(of: &(impl AsFd + IsTerminal)) -> Option<usize> {
     const UNKNOWN: usize = 80;
     let size = || tcgetwinsize(of).ok().map(|size| size.ws_col.into()).filter(|&columns| columns > 0);

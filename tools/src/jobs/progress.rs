@@ -1,4 +1,4 @@
-//! One line about how far jobs are.
+//! Formats the progress line that is shown while waiting for jobs.
 
 use super::status::{Status, span};
 use crate::progress::bar;

@@ -1,5 +1,7 @@
-//! `kos ps`: the views say which jobs there are, so that only those that are shown are looked at: a few one by one, many in the
-//! table of all.
+//! `kos ps`: lists jobs.
+//!
+//! Job IDs come from the views, which are per-state directories such as `jobs/running`. Only the jobs to be
+//! shown are then read: individually if there are few, otherwise from the table `sched/jobs`.
 
 use super::args::Ps;
 use super::status::{Status, span};
@@ -17,12 +19,12 @@ use std::time::SystemTime;
 use std::{fs, iter};
 
 const HEAD: [&str; 9] = ["ID", "NAME", "USER", "STATE", "TASKS", "TIME", "NODE", "EXIT", "WHY"];
-/// Jobs that are looked at one by one: then the table has more than is asked for.
+/// Up to this many jobs are read individually instead of from the table of all jobs.
 const FEW: usize = 64;
-/// Views of jobs that have not ended; they come first.
+/// The number of leading entries in `JOBS_VIEWS` that list unfinished jobs.
 const LIVE: usize = 2;
 
-/// Which jobs somebody wants to see; all of them, where nothing is said.
+/// The filters of `kos ps`. An empty filter matches all jobs.
 struct Wanted<'a> {
     states: &'a [JobState],
     uid: Option<u64>,
@@ -77,10 +79,10 @@ pub(super) fn run(args: &Ps) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// At most `max` jobs, and how many are left out.
+/// Returns the status of at most `max` jobs, and the number of jobs omitted. `all` includes finished jobs.
 pub(crate) fn find(tree: &Tree, all: bool, max: usize) -> Outcome<(Vec<Status>, usize)> {
     let mut listed = BTreeMap::new();
-    // In the order in which a job passes through them: one that moves meanwhile is seen.
+    // Read the views in lifecycle order, so that a job that advances meanwhile is not missed.
     for (view, _) in &JOBS_VIEWS[..if all { JOBS_VIEWS.len() } else { LIVE }] {
         listed.extend(tree.numbers(view)?.into_iter().map(|id| (id, *view)));
     }
@@ -94,7 +96,8 @@ pub(crate) fn find(tree: &Tree, all: bool, max: usize) -> Outcome<(Vec<Status>, 
     Ok((looked.filter_map(Outcome::transpose).collect::<Outcome<_>>()?, left_out))
 }
 
-/// What one file tells of many jobs, by number. It leaves out those that not everybody may look at, and an earlier node has none.
+/// Reads the status of many jobs from `sched/jobs`, keyed by ID. That file omits jobs that are not
+/// world-readable, and older versions do not provide it.
 fn table_of(tree: &Tree, shown: &BTreeMap<u64, &str>) -> HashMap<u64, Status> {
     let text = fs::read_to_string(tree.dir.join("../sched/jobs")).unwrap_or_default();
     let mut found = Status::parse_table(&text, |id| shown.contains_key(&id));
@@ -106,8 +109,8 @@ fn table_of(tree: &Tree, shown: &BTreeMap<u64, &str>) -> HashMap<u64, Status> {
     found
 }
 
-/// Jobs of a user that have ended, or that have not. Somebody may have removed the links of some, and others are in between two
-/// views: those without one are looked at.
+/// Returns the IDs of a user's finished or unfinished jobs. Jobs that appear in no per-state directory are
+/// checked individually, because their link may have been removed or be moving between directories.
 pub(crate) fn own(tree: &Tree, uid: u32, has_ended: bool) -> Outcome<Vec<u64>> {
     let mut others: BTreeSet<u64> = tree.numbers(".")?.into_iter().collect();
     let mut own = Vec::new();
@@ -127,19 +130,20 @@ pub(crate) fn own(tree: &Tree, uid: u32, has_ended: bool) -> Outcome<Vec<u64>> {
     Ok(own)
 }
 
-/// Whose a job in a directory is, also where nothing else may be known.
+/// Returns the UID of a job's owner. This works even if the job's files are not readable.
 fn owner(dir: &Path, id: u64) -> Option<u32> {
     fs::symlink_metadata(dir.join(id.to_string())).ok().map(|entry| entry.uid())
 }
 
-/// Those that run and the newest of the others, at most `max`.
+/// Selects at most `max` jobs, preferring running jobs and then the newest.
 fn newest(listed: BTreeMap<u64, &str>, max: usize) -> BTreeMap<u64, &str> {
     let mut jobs: Vec<_> = listed.into_iter().collect();
     jobs.sort_by_key(|&(id, view)| (view == "running", id));
     jobs.split_off(jobs.len().saturating_sub(max)).into_iter().collect()
 }
 
-/// Its status, and `why` it does not run. None when it was removed meanwhile. Of a job that others may not read its view tells.
+/// Reads a job's status and adds `why`, the reason it is not running. Returns `None` if the job was removed.
+/// For an unreadable job, returns only its ID, state and owner.
 fn look(tree: &Tree, job: &Job, view: &str) -> Outcome<Option<Status>> {
     let is_gone = |e: &io::Error| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle);
     let mut status = match job.read("status") {
@@ -168,7 +172,7 @@ fn row(job: &Status, users: &HashMap<String, String>, now: SystemTime) -> [Strin
     [id, name, user, state, tasks, span(job.seconds(now)), node, exit, why]
 }
 
-/// The number of a user who is named, or given by number.
+/// Resolves a user name or numeric user ID to a UID.
 pub(crate) fn uid_of(user: &str, users: &HashMap<String, String>) -> Outcome<u64> {
     let none = || Failure::new(format!("{user}: no such user on this machine; use the numeric user ID"));
     kos_view::uid_of(user, users).ok_or_else(none)

@@ -1,4 +1,5 @@
-//! `kos rm`: removes jobs that have ended, as `rm -r` does, which would end the others as well.
+//! `kos rm`: removes finished jobs. Unlike `rm -r` on a job's directory, it refuses an unfinished job instead
+//! of cancelling it.
 
 use super::args::Chosen;
 use super::find::find;

@@ -1,8 +1,8 @@
-//! The specification of a program that was given as words of a command line.
+//! Builds a job specification from the command and options given to `kos submit`.
 
 use kos_types::quoted;
 
-/// As TOML. The node judges keys and values, not we.
+/// Returns the specification as TOML. Validating the keys and values is left to the leader.
 pub(super) fn text(options: &[(&str, Vec<String>)], command: &[String]) -> String {
     let mut out = format!("command = {}\n", list(command));
     for (key, values) in options {

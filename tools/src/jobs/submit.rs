@@ -1,4 +1,4 @@
-//! `kos submit`: writes files into the jobs' directory, as `cp` does, and tells what their jobs are called.
+//! `kos submit`: writes job files into the jobs directory, as `cp` would, and prints the job IDs.
 
 use super::args::Submit;
 use super::tree::{Job, Tree};
@@ -15,12 +15,13 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// How long somebody else may take to drop a file of the same name.
+/// How long to wait for a concurrent submission that uses the same file name.
 const TAKEN_MAX: Duration = Duration::from_secs(10);
 /// The sticky bit marks the files that [`submit`] writes. Other programs may take any time to write theirs.
 const SUBMISSION: u32 = 0o1000;
 const TAKEN: Duration = Duration::from_millis(5);
-/// The kernel tells of a close after it has returned: how long at most it is waited for what the job is then.
+/// How long to wait for a job to leave the state `new`. The kernel reports the last close only after close(2)
+/// has returned.
 const BEGINS_MAX: Duration = Duration::from_secs(1);
 
 pub(super) fn run(args: &Submit) -> Outcome {
@@ -60,7 +61,7 @@ pub(super) fn copy(tree: &Tree, path: &Path) -> Outcome<Job> {
     })?;
     let mode = file.metadata().map_err(failed)?.permissions().mode() & 0o777;
     let mut text = Vec::new();
-    // One byte too many is refused like any number of them.
+    // One byte over the limit is enough to get an oversized file rejected.
     file.take(JOB_SPEC_BYTES_MAX as u64 + 1).read_to_end(&mut text).map_err(failed)?;
     if text.is_empty() {
         return Err(Failure::new(format!("{}: the file is empty", path.display())));
@@ -89,10 +90,11 @@ fn command(tree: &Tree, args: &Submit) -> Outcome<Job> {
     submit(tree, Path::new(name), spec::text(options, &command).as_bytes(), 0o666)
 }
 
-/// Drops a text under the last name of a path.
+/// Submits `text` as a job file with the file name of `path`, and returns the job.
 ///
-/// A file is judged whenever a descriptor of it is closed, and leaves the directory with the last one. So while there is a
-/// second one nobody else can drop a file of that name, and the newest job of that name is ours.
+/// The file is parsed whenever one of its descriptors is closed, but leaves the directory only at the last
+/// close. Holding a second descriptor therefore reserves the name, which guarantees that the newest job with
+/// that name is this submission.
 pub(crate) fn submit(tree: &Tree, path: &Path, text: &[u8], mode: u32) -> Outcome<Job> {
     let refused = |why: String| Failure::new(format!("{}: {why}", path.display()));
     let name = path.file_name().ok_or_else(|| refused("not a valid job name; use a file name".to_owned()))?;
@@ -110,7 +112,7 @@ pub(crate) fn submit(tree: &Tree, path: &Path, text: &[u8], mode: u32) -> Outcom
     })?;
     let written = file.try_clone().and_then(|copy| file.write_all(text).map(|()| copy));
     let last = written.map_err(|e| {
-        // Half a script must not run.
+        // Remove the file, so that a partially written script does not run.
         let _left = fs::remove_file(&dropped);
         failed(e)
     })?;
@@ -159,15 +161,15 @@ fn create(path: &Path, mode: u32) -> io::Result<File> {
     }
 }
 
-/// close(2) with its error.
+/// Closes a file and returns the error of close(2), which dropping the file would discard.
 fn close(file: File) -> io::Result<()> {
     #[expect(unsafe_code, reason = "the standard library hides the error of close")]
-    // SAFETY: the descriptor is ours, and nothing else closes it.
+    // SAFETY: `into_raw_fd` gives up ownership of the descriptor, so nothing else closes it.
     let closed = unsafe { rustix::io::try_close(file.into_raw_fd()) };
     Ok(closed?)
 }
 
-/// Until others find it in the lists.
+/// Waits briefly until the job leaves the state `new` and appears in job listings.
 pub(crate) fn await_listed(job: &Job) {
     let start = Instant::now();
     while start.elapsed() < BEGINS_MAX && job.status().is_ok_and(|status| status.word("state") == "new") {
@@ -175,17 +177,17 @@ pub(crate) fn await_listed(job: &Job) {
     }
 }
 
-/// It is accepted all the same: a node that can run it may come.
+/// Warns if no node can run the job. The job stays queued, because a suitable node may join later.
 fn remark(job: &Job) {
     await_listed(job);
-    // One that is gone already has run.
+    // Ignore read errors, because the job may already have run and been removed.
     let why = job.read("why").unwrap_or_default();
     if let Some(why) = why.lines().next().filter(|line| is_nowhere(line)) {
         complain(format_args!("job {} is waiting: {why}", job.id));
     }
 }
 
-/// What the node wrote about a file, if an error of close says that it was judged.
+/// Returns the reason why a job file was rejected, if the error from close(2) indicates a rejection.
 fn why_rejected(tree: &Tree, name: &OsStr, e: &io::Error) -> Option<String> {
     let judged =
         matches!(e.kind(), ErrorKind::InvalidInput | ErrorKind::WouldBlock | ErrorKind::QuotaExceeded);

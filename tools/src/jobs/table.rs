@@ -1,7 +1,7 @@
-//! A table as wide as a terminal, or as its contents where there is none.
+//! Formats a text table, truncated to the terminal's width if there is a terminal.
 
 const GAP: usize = 2;
-/// The column that becomes narrower when all do not fit; the last one has what is left.
+/// The index of the column that shrinks if the table is too wide. The last column gets the remaining width.
 const NAME: usize = 1;
 const NAME_MIN: usize = 12;
 const LAST_MIN: usize = 20;
@@ -21,7 +21,7 @@ pub(crate) fn text<const N: usize>(rows: &[[String; N]], columns: Option<usize>)
     rows.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// Shows where something was left out.
+/// Truncates `text` to `width` characters, marking the cut with an ellipsis.
 fn cut(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.to_owned();

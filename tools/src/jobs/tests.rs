@@ -1,4 +1,4 @@
-//! The commands on plain files that look like the jobs' tree: they know nothing else of a node.
+//! Tests the job commands on plain files that imitate `/kos/jobs`, which is their only interface to kosfs.
 
 use super::args::{Command, Jobs, Place};
 use super::find::find;
@@ -11,13 +11,14 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use tempfile::TempDir;
 
-/// State and exit status, of a job that has ended.
+/// The final state and exit status of a job, or `None` if it has not finished.
 type End = Option<(&'static str, u8)>;
 
 struct Files(TempDir);
 
 impl Files {
-    /// Jobs by name, view, and how they ended.
+    /// Creates a fake jobs directory. Each job is given by its name, the per-state directory that lists it,
+    /// and its result.
     fn new(jobs: &[(&str, &str, End)]) -> Self {
         let files = Self(tempfile::tempdir().expect("temporary directory"));
         for dir in ["by-name", "queued", "running", "done", "failed", "rejected"] {

@@ -1,4 +1,4 @@
-//! The jobs' tree of a mount, and one job in it.
+//! Access to a mount's `jobs` directory and to the files of individual jobs.
 
 use super::args::Place;
 use super::status::Status;
@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Before a `wait` file that too many read is asked again.
+/// The delay before reading a `wait` file again after it refused the read because of too many waiters.
 const CROWDED: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
@@ -31,7 +31,7 @@ impl Tree {
         }
     }
 
-    /// What the node wrote about a file of this name that it did not take.
+    /// Returns the error message recorded for a rejected job file with this name.
     pub(crate) fn why_refused(&self, name: &OsStr) -> Option<String> {
         let mut told = name.to_owned();
         told.push(".error");
@@ -44,7 +44,7 @@ impl Tree {
         Some(self.job(id))
     }
 
-    /// Of the jobs in a view; `.` has all.
+    /// Returns the job IDs in a per-state directory such as `running`. Pass `.` for all jobs.
     pub(crate) fn numbers(&self, view: &str) -> Outcome<Vec<u64>> {
         let dir = self.dir.join(view);
         let names = fs::read_dir(&dir)
@@ -74,14 +74,14 @@ impl Job {
         Ok(Status::parse(&text))
     }
 
-    /// What was dropped.
+    /// Reads and parses the submitted job specification.
     pub(crate) fn spec(&self) -> Outcome<Spec> {
         let path = self.dir.join("spec");
         let text = fs::read(&path).map_err(|e| Failure::at("read", &path, &e))?;
         spec::parse(&text).map_err(|e| Failure::new(format!("{}: {e}", path.display())))
     }
 
-    /// Blocks until it has ended.
+    /// Blocks until the job has finished.
     pub(crate) fn await_end(&self) -> Outcome<()> {
         loop {
             match self.read("wait") {
@@ -92,7 +92,7 @@ impl Job {
         }
     }
 
-    /// Gives a job that has not ended a word.
+    /// Sends a command to the job's `ctl` file. Fails if the job has already finished.
     pub(crate) fn tell(&self, word: &str) -> Outcome<()> {
         let status = self.status()?;
         if status.has_ended() {
@@ -102,7 +102,7 @@ impl Job {
         self.write(word)
     }
 
-    /// Writes a word to `ctl`, which takes it silently from an ended job as well.
+    /// Writes a command to the job's `ctl` file. A finished job ignores the command without an error.
     pub(crate) fn write(&self, word: &str) -> Outcome<()> {
         let path = self.dir.join("ctl");
         let told = File::options().write(true).open(&path).and_then(|mut ctl| ctl.write_all(word.as_bytes()));

@@ -1,4 +1,5 @@
-//! `kos usage`: what tasks had that have ended, by month, user and group. The node keeps the sums, also of jobs that are removed.
+//! `kos usage`: prints the resources used by finished tasks, by month, user and group. The leader maintains
+//! the totals, which include removed jobs.
 
 use super::args::Usage;
 use super::ps::names;

@@ -1,4 +1,4 @@
-//! `kos wait`: until jobs have ended, with a line about how far they are where somebody watches.
+//! `kos wait`: waits for jobs to finish, and shows their progress if stderr is a terminal.
 
 use super::args::Jobs;
 use super::find::find;
@@ -12,7 +12,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, SystemTime};
 use std::{fs, panic, thread};
 
-/// Between two looks.
+/// The interval between updates of the progress line.
 const PERIOD: Duration = Duration::from_millis(200);
 
 pub(super) fn run(args: &Jobs) -> Outcome {
@@ -21,7 +21,7 @@ pub(super) fn run(args: &Jobs) -> Outcome {
     until_end(&jobs).map(Exit::Job)
 }
 
-/// Answers the highest exit status, and says of each job that is not done why.
+/// Waits for the jobs, reports each one that did not succeed, and returns the highest exit status.
 pub(crate) fn until_end(jobs: &[Job]) -> Outcome<u8> {
     match columns(&io::stderr()) {
         Some(columns) => watch(jobs, columns)?,
@@ -34,7 +34,7 @@ pub(crate) fn until_end(jobs: &[Job]) -> Outcome<u8> {
             let exit = status.count("exit");
             if status.word("state") == "failed" && exit > 0 && status.word("reason") == "-" {
                 let id = job.id;
-                // Where both go to one file the output has the errors.
+                // `stderr` is empty if both streams go to one file, in which case the errors are in `stdout`.
                 let has_errors = fs::metadata(job.dir.join("stderr")).is_ok_and(|errors| errors.len() > 0);
                 let errors = if has_errors { "--err " } else { "" };
                 complain(format_args!(
@@ -57,7 +57,7 @@ pub(crate) fn until_end(jobs: &[Job]) -> Outcome<u8> {
     Ok(highest)
 }
 
-/// Waits in a thread, and draws meanwhile.
+/// Waits for the jobs on another thread while this thread draws the progress line.
 fn watch(jobs: &[Job], columns: usize) -> Outcome<()> {
     let (end, ended) = mpsc::channel::<()>();
     thread::scope(|scope| {
@@ -79,7 +79,8 @@ fn watch(jobs: &[Job], columns: usize) -> Outcome<()> {
     })
 }
 
-/// What cannot be read is told by who waits for it.
+/// Refreshes the status of unfinished jobs. Read errors are ignored here, because the waiting thread reports
+/// them.
 fn look(jobs: &[Job], seen: &mut [Status]) {
     for (job, seen) in jobs.iter().zip(seen).filter(|(_, seen)| !seen.has_ended()) {
         if let Ok(text) = job.read("status") {

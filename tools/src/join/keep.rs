@@ -1,4 +1,5 @@
-//! `kos up` on a machine that joined a cluster, by hand and as the main process of a service: there it starts again what has ended.
+//! `kos up` on a cluster member. Under systemd, the command keeps running as the service's main process and
+//! restarts any part that exits.
 
 use super::Joined;
 use crate::cli::{self, Exit, Failure, Outcome};
@@ -15,11 +16,11 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long a service waits for the others, which may boot later than this machine.
+/// How long the systemd service waits for the other machines, which may boot later than this one.
 const OTHERS_LIMIT: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_secs(5);
 const MOUNTS: &str = "/proc/self/mountinfo";
-/// Far more than one try takes.
+/// The extra time requested from systemd for each start attempt, far more than an attempt needs.
 const TRY_LIMIT: Duration = Duration::from_secs(300);
 
 fn tell(news: &str) {
@@ -29,7 +30,7 @@ fn tell(news: &str) {
 }
 
 impl Joined {
-    /// Start the node and the mount, whichever is not there.
+    /// Starts the node and the mount unless they are already running. Under systemd, retries after a failure.
     pub(crate) fn resume(state: &State, tier_ram: Option<u64>) -> Outcome {
         let begun = Instant::now();
         loop {
@@ -38,7 +39,8 @@ impl Joined {
                 return Err(Failure::new("this machine is no longer a member of a cluster; run: kos up"));
             };
             match joined.up(state, tier_ram) {
-                // Its node runs meanwhile: the others may need it to begin.
+                // Leave the node running between attempts, because the other machines may need it in order to
+                // start.
                 Err(failure) if notify::socket().is_some() && begun.elapsed() < OTHERS_LIMIT => {
                     cli::complain(format_args!("{}; retrying", failure.line));
                 }
@@ -50,7 +52,7 @@ impl Joined {
         }
     }
 
-    /// Stay until somebody unmounts it.
+    /// Restarts this machine's processes whenever they exit, until the filesystem is unmounted.
     pub(crate) fn keep(&self, state: &State) -> Outcome {
         tell("READY=1");
         while self.is_mounted()? {
@@ -65,14 +67,14 @@ impl Joined {
         Ok(Exit::Done)
     }
 
-    /// Wait a while, or until it is unmounted.
+    /// Sleeps until the next check is due or the filesystem is unmounted.
     fn rest(&self) -> Outcome<()> {
         let failed = |error| Failure::at("watch", Path::new(MOUNTS), &error);
         let (began, table) = (Instant::now(), File::open(MOUNTS).map_err(failed)?);
         while let Some(left) = PAUSE.checked_sub(began.elapsed())
             && self.is_mounted()?
         {
-            // The kernel says when the table changes.
+            // The kernel signals `POLLPRI` when the mount table changes.
             let left = Timespec { tv_sec: left.as_secs().cast_signed(), tv_nsec: left.subsec_nanos().into() };
             match poll(&mut [PollFd::new(&table, PollFlags::PRI)], Some(&left)) {
                 Err(Errno::INTR) | Ok(_) => {}
@@ -86,7 +88,7 @@ impl Joined {
         if self.is_whole(state)? {
             return Ok(());
         }
-        // Whoever upgrades or ends it has the lock.
+        // Wait for a concurrent `kos upgrade` or `kos down`, which holds the lock, and then check again.
         let _lock = state.lock()?;
         if !self.is_mounted()? || self.is_whole(state)? {
             return Ok(());
@@ -94,7 +96,8 @@ impl Joined {
         Self::of(state)?.map_or(Ok(()), |joined| joined.up(state, None).map(drop))
     }
 
-    /// Whether all runs that belongs to this machine. A mount whose first machine is away only waits.
+    /// Returns whether this machine's mount, node and agent are all running. A mount that is waiting for the
+    /// leader counts as running.
     fn is_whole(&self, state: &State) -> Outcome<bool> {
         let failed = |error| Failure::at("access", &self.mount, &error);
         if matches!(probe::statfs(&self.mount, PROBE_LIMIT).map_err(failed)?, Answer::Error(_)) {

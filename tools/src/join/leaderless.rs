@@ -1,4 +1,5 @@
-//! Why nobody leads, as far as one machine can tell: its node says who has copies of the metadata, and each is called.
+//! Diagnoses why the cluster has no leader. The local node's status lists the metadata replicas, and each of
+//! their machines is probed over TCP.
 
 use crate::flush;
 use crate::state::State;
@@ -8,7 +9,7 @@ use serde::Deserialize;
 use std::net::SocketAddr;
 use std::thread;
 
-/// A machine that votes, or has a copy.
+/// A machine that votes in elections or holds a metadata replica.
 #[derive(Debug, Deserialize)]
 struct Copy {
     id: u16,
@@ -18,7 +19,8 @@ struct Copy {
     in_sync: bool,
 }
 
-/// For people; none where somebody could lead.
+/// Explains to the user why no leader can be elected. Returns `None` if an election is possible or the
+/// replicas are unknown.
 pub(super) fn why(state: &State) -> Option<String> {
     let copies = Vec::<Copy>::deserialize(status::written(state)?.get("copies")?).ok()?;
     let answers: Vec<bool> = thread::scope(|scope| {

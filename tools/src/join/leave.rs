@@ -1,4 +1,4 @@
-//! `kos down` and `kos upgrade` on a machine that joined a cluster, and the agent by which it runs jobs.
+//! `kos down` and `kos upgrade` on a cluster member, and management of the agent that runs the member's jobs.
 
 use super::Joined;
 use crate::cli::{Exit, Failure, Outcome, say};
@@ -13,7 +13,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 
-/// By this option an agent knows where to find the program that it is to take.
+/// The agent option that names the file from which the agent reads the command line of its upgrade.
 const NEXT: &str = "--next";
 
 fn end_agent(state: &State) -> Outcome<()> {
@@ -22,8 +22,8 @@ fn end_agent(state: &State) -> Outcome<()> {
 }
 
 impl Joined {
-    /// Have a node of this machine run jobs, beside its mount. An agent that is there keeps those that it has, and takes this
-    /// program then.
+    /// Starts the agent if this machine has a storage node. A running agent of another version keeps its
+    /// current jobs, and then switches to the installed binary.
     pub(crate) fn work(&self, state: &State) -> Outcome<()> {
         let failed = |error| Failure::at("find the agent of", &state.path, &error);
         let Some(node) = self.node else { return Ok(()) };
@@ -62,11 +62,12 @@ impl Joined {
         up::spawn(&words.map(OsStr::to_owned), std::slice::from_ref(state), log).map(drop)
     }
 
-    /// `kos down`: the cluster goes on without this machine.
+    /// Implements `kos down`: stops this machine's agent, mount and node. Returns whether the mount or the
+    /// node was running.
     pub(crate) fn down(&self, state: &State) -> Outcome<bool> {
-        // Its jobs stand in the mount, and begin again elsewhere.
+        // Stop the agent first, because its jobs keep the mount busy. They restart on other machines.
         end_agent(state)?;
-        // Not whether it answers: with the leader away that question would itself use the mount.
+        // Check only the mount table. If the leader is down, a probe would block and keep the mount busy.
         let was_mounted = self.is_mounted()?;
         if was_mounted {
             self.detach(state)?;
@@ -79,7 +80,8 @@ impl Joined {
         Ok(was_mounted || stopped)
     }
 
-    /// `kos upgrade`. A mount that the leader lets in no more is made anew.
+    /// Implements `kos upgrade`. If the leader no longer accepts the existing mount, the filesystem is
+    /// mounted again.
     pub(crate) fn upgrade(&self, state: &State) -> Outcome {
         let is_upgraded = nodes::upgrade(self.node(state))? > 0;
         if self.is_mounted()? && self.usable()?.is_none() {
@@ -98,7 +100,7 @@ impl Joined {
         Ok(Exit::Done)
     }
 
-    /// Why this machine runs no jobs, for people.
+    /// Returns a message that explains why this machine runs no jobs, if a reason was recorded.
     pub(super) fn without_jobs(&self, state: &State) -> Outcome<Option<String>> {
         if self.node.is_none() {
             return Ok(None);

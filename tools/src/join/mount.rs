@@ -1,4 +1,4 @@
-//! The mount of a machine that joined a cluster: whether it is there, and who serves it.
+//! Mounts, probes, upgrades and unmounts the filesystem on a cluster member.
 
 use super::Joined;
 use crate::cli::{Failure, Outcome, complain, say};
@@ -18,12 +18,12 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// As it is built, and as it is installed.
+/// The mount helper's name in the build directory, and its installed path.
 const MOUNT_PROGRAMS: [&str; 2] = ["mount-kosfs", "/sbin/mount.kosfs"];
 
-/// For what programs wrote to be flushed, before the mount goes all the same.
+/// How long to wait for buffered writes to be flushed before unmounting anyway.
 const FLUSH_LIMIT: Duration = Duration::from_secs(10);
-/// For a mount that is taken away to end its session.
+/// How long to wait after unmounting for the mount process to close its session.
 const LEAVE_LIMIT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(20);
 
@@ -42,19 +42,19 @@ impl Joined {
         Ok(found.is_some_and(|mount| mount.is_kosfs()))
     }
 
-    /// Whether the mount is there, and answers.
+    /// Returns whether the mount responds, or `None` if nothing is mounted.
     pub(super) fn mounted(&self) -> Outcome<Option<bool>> {
         Ok(self.answer()?.map(|answer| answer == Answer::Fuse))
     }
 
-    /// What the mount says, if it is there.
+    /// Probes the mount with statfs(2). Returns `None` if nothing is mounted.
     fn answer(&self) -> Outcome<Option<Answer>> {
         let answer = self.is_mounted()?.then(|| probe::statfs(&self.mount, PROBE_LIMIT)).transpose();
         answer.map_err(|error| Failure::at("access", &self.mount, &error))
     }
 
-    /// [`Self::mounted`], while the leader answers: one that never will again is taken away. Nobody serves it, or it is of
-    /// another build than the leader.
+    /// Like [`Self::mounted`], but removes a mount that returns errors. Call this only while the leader is
+    /// reachable. Errors then mean that the mount process is dead or incompatible with the leader.
     pub(super) fn usable(&self) -> Outcome<Option<bool>> {
         let answer = self.answer()?;
         if !matches!(answer, Some(Answer::Error(_))) {
@@ -68,19 +68,20 @@ impl Joined {
         Ok(None)
     }
 
-    /// Take it out of the tree, whoever uses it.
+    /// Forcibly unmounts the filesystem, even if it is in use.
     fn cut_off(&self) -> Outcome<()> {
         let cut = unmount(&self.mount, UnmountFlags::FORCE | UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
         cut.map_err(|errno| Failure::at("unmount", &self.mount, &errno.into()))
     }
 
-    /// Have what programs wrote flushed, and take the mount away. Those that still use it are cut off.
+    /// Flushes buffered writes and unmounts. Programs that still use the mount lose access to it.
     pub(super) fn detach(&self, state: &State) -> Outcome<()> {
         let failed = |error| Failure::at("stop the mount at", &self.mount, &error);
         let mut servers = MountServer::all(state).map_err(failed)?;
         servers.retain(|server| server.dir == self.mount);
         self.take_away(state, &servers)?;
-        // It tells the leader last. Where that is on this machine and ends first, the next one waits for the mount, and all with it.
+        // Wait for the mount process to close its session. If a local leader stopped first, the next leader
+        // would wait for this mount and stall all others.
         servers.iter().try_for_each(|server| server.await_end(LEAVE_LIMIT)).map_err(failed)
     }
 
@@ -97,7 +98,7 @@ impl Joined {
             Answer::Silence => {
                 let log = log.display();
                 complain(format_args!("{dir} does not answer: recent writes may be lost; see {log}"));
-                // Who asked it still uses it.
+                // Force the unmount, because the blocked fsync probe keeps the mount busy.
                 return self.cut_off();
             }
         };
@@ -107,7 +108,7 @@ impl Joined {
         }
         say(format_args!("{dir} is in use: programs lose access to the files that they have open there"));
         if serves {
-            // It takes what programs have written and still map, too.
+            // Let the mount process unmount, because it also flushes the dirty pages of memory mappings.
             servers
                 .iter()
                 .try_for_each(MountServer::end)
@@ -120,7 +121,8 @@ impl Joined {
         if self.is_mounted()? { self.cut_off() } else { Ok(()) }
     }
 
-    /// Have all mounts of this machine take the program beside this one, and say how that went. Answers whether there are any.
+    /// Upgrades this machine's mounts to the installed `mount.kosfs`, and prints each result. Returns whether
+    /// there are any mounts.
     pub(super) fn upgrade_mounts(&self, state: &State) -> Outcome<bool> {
         let answers = mount_servers::upgrade(state, &mount_program()?);
         let answers = answers.map_err(|error| Failure::at("upgrade the mounts of", &state.path, &error))?;
@@ -136,13 +138,14 @@ impl Joined {
         Ok(!answers.is_empty())
     }
 
-    /// What mounts it.
+    /// Builds the `mount.kosfs` command line for this machine's mount.
     fn mount_command(&self, state: &State, mode: Option<&str>) -> Outcome<Command> {
         let mut options = OsString::from("state=");
         options.push(&state.path);
         let mut command = Command::new(mount_program()?);
         command.args(mode).args([
-            // With a slash at its end it could not name the device by which sync(2) comes.
+            // The source must not end in a slash, because it also names the block device through which the
+            // mount receives sync(2).
             OsString::from(&self.host),
             self.mount.clone().into(),
             "-o".into(),
@@ -151,7 +154,7 @@ impl Joined {
         Ok(command)
     }
 
-    /// Become the process that serves the mount which a supervisor keeps.
+    /// Replaces this process with `mount.kosfs`, which takes over the mount that the supervisor holds open.
     pub(crate) fn take_over(&self, state: &State) -> Outcome {
         let mut command = self.mount_command(state, Some(TAKE_OVER))?;
         let error = command.arg0("mount.kosfs").exec();

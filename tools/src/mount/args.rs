@@ -1,4 +1,4 @@
-//! What mount(8) and fstab(5) may say: the source, the directory, the options.
+//! Parses the arguments that mount(8) passes to `mount.kosfs`: the source, the mount point and the options.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -8,55 +8,56 @@ use std::time::Duration;
 use kos_fuse::{MountFlags, SessionKind};
 use kos_rpc::hosts;
 
-/// The first word of the serving process.
+/// The first argument of the process that serves the mount.
 pub(crate) const SERVE: &str = "--serve";
-/// The first word of the process that watches it.
+/// The first argument of the mount's watchdog process.
 pub(crate) const WATCH: &str = "--watch";
 const SOCKET: &[u8] = b"kos.sock";
 const FORM: &str = "mount -t kosfs SOURCE DIR [-o OPTIONS]; run `mount.kosfs --help` for details";
 /// The output of `mount.kosfs --help`.
 pub(crate) const HELP: &str = include_str!("help.txt");
-/// Where a machine has what it proves itself with, unless `state=` says otherwise.
+/// The data directory that holds the machine's certificate, unless `state=` overrides it.
 const STATE: &str = "/var/lib/kosfs";
-/// How long requests wait for a daemon that is away, unless `timeout=` says otherwise.
+/// How long requests wait for an unreachable daemon, unless `timeout=` overrides it.
 const PATIENCE: Duration = Duration::from_mins(10);
-/// The same for the mount command itself, which the boot may wait for.
+/// How long the mount command waits for its first connection by default. It is short because the command may
+/// delay the boot.
 const FIRST_PATIENCE: Duration = Duration::from_secs(30);
 const PATIENCE_SECS_MAX: u64 = 3600;
 
-/// Whom to ask.
+/// How the mount reaches the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Server {
-    /// At this socket.
+    /// Through this Unix socket on the local machine.
     Socket(PathBuf),
-    /// On another machine, to which one of `HOST:PORT,…` leads.
+    /// Over the network, through any of the addresses in `HOST:PORT,…`.
     Machine(String),
 }
 
-/// One call.
+/// The parsed arguments of `mount.kosfs`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Args {
-    /// The source as it was given, for the table of mounts.
+    /// The source exactly as it was given, for display in the mount table.
     pub(crate) source: OsString,
     pub(crate) server: Server,
-    /// With the certificate of this machine.
+    /// The data directory that holds this machine's certificate.
     pub(crate) state: PathBuf,
-    /// Relative to the whole tree's root; empty is all of it.
+    /// The directory to mount, relative to the filesystem's root. Empty for the whole filesystem.
     pub(crate) subtree: PathBuf,
     pub(crate) dir: PathBuf,
     pub(crate) flags: MountFlags,
     pub(crate) patience: Duration,
-    /// How long the mount command waits for another machine.
+    /// How long the mount command waits for its first connection to a remote leader.
     pub(crate) first_patience: Duration,
     pub(crate) session: SessionKind,
-    /// Parts of it may be mounted with shifted users.
+    /// Whether ID-mapped mounts of this mount are allowed (the `idmap` option).
     pub(crate) shifts_users: bool,
-    /// Check, and mount nothing.
+    /// Whether to only validate the arguments, as `mount -f` requests.
     pub(crate) fake: bool,
 }
 
 impl Args {
-    /// The state of this machine's node.
+    /// Returns the data directory of this machine's node.
     pub(crate) fn own_state(&self) -> &Path {
         match &self.server {
             Server::Socket(socket) => socket.parent().unwrap_or(&self.state),
@@ -78,7 +79,7 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Args, String> {
             b"o" => options.push(
                 words.next().ok_or("-o needs a list of options, such as -o ro,timeout=60")?.as_os_str(),
             ),
-            // The type is known by the name of this program.
+            // Ignore the filesystem type, which is always kosfs.
             b"t" => drop(words.next()),
             [b'o', options_too @ ..] if !options_too.starts_with(b"-") => {
                 options.push(OsStr::from_bytes(options_too));
@@ -132,12 +133,12 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Args, String> {
     })
 }
 
-/// Whom to ask, and the directory of the tree behind it.
+/// Splits a mount source into the server and the subtree to mount.
 fn source_of(source: &OsStr) -> Result<(Server, PathBuf), String> {
     let text = source.as_bytes();
     let shown = source.to_string_lossy();
     let (named, below) = shown.find(":/").map_or((&*shown, ""), |at| (&shown[..at], &shown[at + 1..]));
-    // Two slashes are how URLs are written.
+    // Do not mistake the scheme of a URL such as `kos://host` for a host name.
     let may_be_hosts = named.as_bytes() != SOCKET && !named.contains('/') && !below.starts_with("//");
     let hosts = may_be_hosts.then(|| hosts(named)).transpose();
     if let Ok(Some(hosts)) = hosts {
@@ -167,7 +168,7 @@ fn subtree(below: impl AsRef<Path>, shown: &str) -> Result<PathBuf, String> {
     Ok(subtree)
 }
 
-/// Options that are flags of mount(2), and those that take one away.
+/// Sets or clears the mount(2) flag that `option` stands for. Returns false if it is not such an option.
 fn set_flag(flags: &mut MountFlags, option: &[u8]) -> bool {
     let (flag, on) = match option {
         b"ro" => (MountFlags::RDONLY, true),

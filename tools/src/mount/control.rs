@@ -1,4 +1,4 @@
-//! The leader's control files, as a mount shows them: each is read there when it is opened here.
+//! Exposes the leader's control files on this mount. Opening a file fetches its contents from the leader.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -10,10 +10,10 @@ use kos_kernels::gpu_memory;
 use kos_rpc::{Client, ControlInfo};
 use kos_types::{Kind, Result, lock};
 
-/// Between two looks whether another daemon answers.
+/// The interval at which the mount checks for a new leader.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// All that are shown, in the order that gave them their inodes.
+/// The control files on this mount, in the order that determines their inode numbers.
 pub(crate) type Shown = Arc<Mutex<Vec<ControlInfo>>>;
 
 pub(crate) fn files(client: &Arc<Client>, state: &Path, files: &[ControlInfo]) -> Vec<ControlFile> {
@@ -21,7 +21,7 @@ pub(crate) fn files(client: &Arc<Client>, state: &Path, files: &[ControlInfo]) -
         let (reader, name) = (Arc::clone(client), info.path.clone());
         let read = move || read_control(&reader, &name);
         let (writer, name) = (Arc::clone(client), info.path.clone());
-        // What is to be stable then is stable with the daemon: nothing waits here.
+        // Commands need no local sync, because the leader makes their effects durable.
         let write = if SETTINGS.contains(&name.as_str()) {
             WriteControl::Settings(Box::new(move |edit, bytes| edit_settings(&writer, &name, edit, bytes)))
         } else {
@@ -29,7 +29,7 @@ pub(crate) fn files(client: &Arc<Client>, state: &Path, files: &[ControlInfo]) -
         };
         let write = info.writable.then_some(write);
         if info.path == gpu_memory::FILE {
-            // Of this machine, wherever the others are.
+            // This file describes the local GPUs, so it is not fetched from the leader.
             let state = state.to_owned();
             let read = Box::new(move || gpu_memory::line(&state).into_bytes());
             return ControlFile { path: info.path, read, live: info.live, write, ask: None };
@@ -60,7 +60,8 @@ fn read_control(client: &Client, path: &str) -> Vec<u8> {
     client.control(path).unwrap_or_else(|e| format!("error {e}\n").into_bytes())
 }
 
-/// Nodes that belong to the cluster later have files, too: the daemon that knows them is another one.
+/// Starts a thread that adds new control files, such as those of newly joined nodes, whenever the leader's
+/// term changes.
 pub(crate) fn follow(client: Arc<Client>, state: PathBuf, shown: Shown, add: Arc<AddControl>) {
     thread::spawn(move || {
         let mut known = None;

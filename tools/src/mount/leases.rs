@@ -1,4 +1,4 @@
-//! The mount's leases: what holds them, and the connection to who grants them.
+//! Connects the mount's `LeaseClient` to the leader, which grants the leases.
 
 use std::mem;
 use std::sync::{Arc, Mutex, Weak};
@@ -10,19 +10,19 @@ use kos_rpc::{Client, LeaseEnd, LeaseLink};
 use kos_types::lease::{Cache, Epoch, Holdings, ToClient, ToLeader};
 use kos_types::{Result, SessionId, lock};
 
-/// The way to the daemon.
+/// The transport through which the lease client opens sessions and sends messages to the leader.
 struct Socket {
     client: Arc<Client>,
     link: LeaseLink,
     current: Mutex<Current>,
 }
 
-/// The session that was opened last: words of an earlier one's connection are not for it.
+/// The lease client's current session. Messages for any other session are ignored.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Current {
-    /// None: the one that the client has is taken next.
+    /// No session is open. The next open adopts the RPC client's session.
     None,
-    /// The one that the client has is to be left: it may have locks that the mount takes to be lost.
+    /// The RPC client's session must be replaced, because it may hold locks that the mount considers lost.
     Lost,
     Open(SessionId),
 }
@@ -52,14 +52,14 @@ impl Link for Socket {
     }
 }
 
-/// What hears of the connection.
+/// Forwards messages and events from the lease connection to the lease client.
 struct End {
     holder: Weak<LeaseClient>,
     socket: Arc<Socket>,
 }
 
 impl End {
-    /// If the words are for the present session.
+    /// Returns the lease client if `session` is the current session.
     fn holder(&self, session: SessionId) -> Option<Arc<LeaseClient>> {
         self.holder.upgrade().filter(|_| *lock(&self.socket.current) == Current::Open(session))
     }
@@ -68,7 +68,8 @@ impl End {
 impl LeaseEnd for End {
     fn connected(&self, session: SessionId, term: u64) -> bool {
         let present = *lock(&self.socket.current);
-        // It ended while nobody could say so. Sessions are numbered in order.
+        // Session IDs increase, so a higher ID means that the current session ended while the mount was
+        // disconnected.
         if matches!(present, Current::Open(present) if present < session) {
             self.holder.upgrade().iter().for_each(|holder| holder.replaced());
         }
@@ -94,20 +95,21 @@ impl LeaseEnd for End {
     }
 }
 
-/// Of which session the kernel's caches and the buffers are, as a process begins.
+/// The session that the kernel's caches and the write buffers belong to when the mount process starts.
 pub(crate) enum Start {
-    /// Of none, or of one for which the leader waits.
+    /// There is no earlier session, or the leader is still waiting for this mount to be taken over.
     Anew,
-    /// Of one that is lost.
+    /// The caches and buffers belong to a session that was lost.
     AfterLoss,
-    /// Of this one, which goes on.
+    /// The previous process's session continues with these leases.
     With(Holdings),
 }
 
-/// Hold leases for `cache`. Requests wait `away` for a daemon that does not listen.
+/// Starts the lease client that manages the leases for `cache`. The duration is how long requests wait for an
+/// unreachable leader.
 ///
 /// # Errors
-/// `Io` when there are no threads.
+/// `Io` if a thread cannot be started.
 pub(crate) fn hold(
     client: &Arc<Client>,
     away: Duration,

@@ -1,6 +1,11 @@
-//! `mount.kosfs`: what mount(8) runs for `mount -t kosfs HOST[:/subtree] DIR`, or with STATE/kos.sock on the same machine.
+//! `mount.kosfs`, the helper that mount(8) runs for `mount -t kosfs HOST[:/subtree] DIR`. On the node's own
+//! machine, the source can also be `STATE/kos.sock`.
 //!
-//! It starts itself again as the process that serves the mount, and returns when that answers.
+//! The helper starts itself again as a background process that serves the mount, and exits once the mount
+//! responds.
+//!
+//! `serve` is the main loop of that process. `leases` and `control` connect its leases and control files to
+//! the leader, `report` and `history` handle metrics, and `next` replaces the binary during an upgrade.
 
 mod args;
 mod control;
@@ -25,9 +30,9 @@ use serve::Origin;
 /// mount(8)'s exit codes.
 const USAGE: u8 = 1;
 const FAILED: u8 = 32;
-/// What the serving process says when the mount answers.
+/// The line that the serving process prints once the mount responds.
 const READY: &str = "ready\n";
-/// For the serving process beyond its wait for the daemon: far more than it takes.
+/// The startup time allowed for the serving process, in addition to its connection timeout.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 
 fn main() -> ExitCode {
@@ -58,14 +63,15 @@ fn main() -> ExitCode {
             None if takes_over => Origin::TakenOver,
             None => Origin::New,
         };
-        // Programs are not to wait for a disk of this machine that hangs.
+        // Log from a separate thread, so that a stalled local disk does not block filesystem requests.
         kos_types::log_in_thread();
         let served = serve::run(&args, origin);
         kos_types::log_written();
         let code = match served {
             Ok(()) => 0,
             Err(why) => {
-                // Heard by the starter before the mount answers, and by the log after.
+                // During startup, the parent process reads the error from stdout. Later errors only reach the
+                // log, through stderr.
                 if origin == Origin::New {
                     let _unheard = write!(io::stdout(), "{why}").and_then(|()| io::stdout().flush());
                 }
@@ -73,7 +79,8 @@ fn main() -> ExitCode {
                 FAILED
             }
         };
-        // A normal exit frees the TLS library's random number generator, which aborts if a search for the leader still uses it.
+        // Skip the exit handlers. They free the TLS library's random number generator, which aborts the
+        // process if a thread that is looking for the leader still uses it.
         signal_hook::low_level::exit(code.into());
     }
     if !rustix::process::geteuid().is_root() {
@@ -93,7 +100,7 @@ fn fail(code: u8, why: &str) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Start the serving process, and wait until its mount answers.
+/// Starts the serving process, and waits until its mount responds.
 fn start(words: &[std::ffi::OsString], args: &Args) -> Result<(), String> {
     let log = open_log(args).map_err(|e| format!("cannot open the log: {e}"))?;
     let mut command = Command::new("/proc/self/exe");
@@ -106,7 +113,7 @@ fn start(words: &[std::ffi::OsString], args: &Args) -> Result<(), String> {
         Some(said) if said.is_empty() => Err("the mount process exited without an error message".to_owned()),
         Some(said) => Err(said),
         None => {
-            // It is ours and has mounted nothing that anybody uses.
+            // Killing the child is safe, because its mount is not in use yet.
             let killed = child
                 .kill()
                 .map_or_else(|e| format!("; cannot stop the mount process: {e}"), |()| String::new());
@@ -115,21 +122,21 @@ fn start(words: &[std::ffi::OsString], args: &Args) -> Result<(), String> {
     }
 }
 
-/// All that the serving process says before it is ready or ends.
+/// Reads the serving process's stdout until the process is ready or exits. Returns `None` on a timeout.
 fn hear(child: &mut Child, deadline: Duration) -> Option<String> {
     let mut stdout = child.stdout.take()?;
     let (said, heard) = mpsc::channel();
     thread::spawn(move || {
         let mut text = String::new();
-        // What is not text is no word of ours.
+        // Ignore read errors, because the serving process prints only valid UTF-8.
         let _ended = stdout.read_to_string(&mut text);
         said.send(text)
     });
     heard.recv_timeout(deadline).ok()
 }
 
-/// Beside the daemon's log. A state that nothing can be written to has none; nor has a directory that is missing or empty: with a
-/// file in it, it could not become a state any more.
+/// Opens `log/mount.log` in the data directory. Falls back to `/dev/null` if that directory is unwritable,
+/// missing or empty, because a log file would prevent an empty directory from being initialized later.
 fn open_log(args: &Args) -> io::Result<File> {
     let state = match &args.server {
         Server::Socket(socket) => socket.with_file_name("."),

@@ -1,5 +1,6 @@
-//! `kos upgrade` has the process of a mount become another program. That has the same pid and words, and goes on with the same
-//! session: programs wait for a moment, and keep their files, locks and mappings.
+//! Replaces the mount process's binary during `kos upgrade`. The new binary is executed with the same PID and
+//! arguments, and resumes the same session. Applications pause briefly, but keep their open files, locks and
+//! mappings.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -20,32 +21,34 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::Shown;
 
-/// In the environment of a program that goes on: its standard input has all that it needs.
+/// The environment variable that tells the new binary to resume a mount from the state on its standard input.
 pub(crate) const GOES_ON: &str = "KOS_MOUNT_GOES_ON";
-/// The first word of a program that only says, by its exit code, whether it could go on with what is of the next word's format.
+/// The flag for a compatibility check. `mount.kosfs --takes FORMAT` exits with 0 if it can resume from state
+/// in that format.
 pub(crate) const TAKES: &str = "--takes";
-/// For a moment at which nothing is half done: names that the kernel answers lapse within 8 s, and a leader comes within 5.
+/// How long to wait for the mount to become quiescent. The kernel's cached directory entries expire within 8
+/// s, and a failover takes up to 5 s.
 const PATIENCE: Duration = Duration::from_secs(30);
 const TAKES_LIMIT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(5);
 
-/// The version of the note, and that of the memory.
+/// Returns the handoff format, which combines the versions of `Note` and of the shared memory layout.
 pub(crate) fn format() -> String {
     format!("1-{}", LAYOUT.escape_ascii())
 }
 
-/// What the next program is told.
+/// The state that the mount process passes to the new binary.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Note {
     pub(crate) dir: PathBuf,
     pub(crate) control: Vec<ControlInfo>,
     pub(crate) standing: Standing,
     pub(crate) holdings: Holdings,
-    /// Of the mount itself.
+    /// The serialized state of the FUSE layer.
     pub(crate) leftovers: String,
 }
 
-/// A process that serves a mount.
+/// The parts of the running mount process that an upgrade needs.
 pub(crate) struct Serving<'a> {
     pub(crate) state: &'a Path,
     pub(crate) dir: &'a Path,
@@ -56,14 +59,16 @@ pub(crate) struct Serving<'a> {
     pub(crate) control: &'a Shown,
 }
 
-/// Tell `kos` why this process has not become the program; nothing where it has.
+/// Writes the result for `kos upgrade` to the data directory. `why` is the reason for a failure, or empty on
+/// success.
 pub(crate) fn answer(state: &Path, why: &str) {
     if let Err(e) = whole_file::write(state, &format!("{NEXT_MOUNT}.{}", std::process::id()), why) {
         kos_types::log!("mount.kosfs: cannot write the reply to `kos upgrade` in {}: {e}", state.display());
     }
 }
 
-/// Nothing is tried with a program that would end the mount.
+/// Checks that `program` supports this handoff format, because executing an incompatible binary would kill
+/// the mount.
 fn check(program: &Path) -> Result<()> {
     let failed = |e| Error::io(&program.display().to_string(), &e);
     let mut command = Command::new(program);
@@ -79,7 +84,8 @@ fn check(program: &Path) -> Result<()> {
 }
 
 impl Serving<'_> {
-    /// Become the program that `kos upgrade` has named, or say why not.
+    /// Executes the binary that `kos upgrade` has requested. Returns only on failure, after reporting the
+    /// reason.
     pub(crate) fn upgrade(&self) {
         let why = self.program().map_or_else(
             |e| e,
@@ -104,7 +110,7 @@ impl Serving<'_> {
         check(&program).map(|()| program)
     }
 
-    /// It returns only where that fails.
+    /// Serializes the mount's state and executes `program`. Returns only on failure.
     fn become_program(&self, program: &Path, mut kept: Kept) -> Error {
         let control = lock(self.control);
         let mut exec = |holdings, standing| {

@@ -1,4 +1,4 @@
-//! Tells the leader how many calls this mount has answered, and how soon.
+//! Reports this mount's request counts and latencies to the leader.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
@@ -8,10 +8,10 @@ use std::time::Duration;
 use kos_rpc::{Client, own_host};
 use kos_types::Kind;
 
-/// Between two reports. A mount that was not used makes none.
+/// The interval between reports. An idle mount sends none.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// It goes on until the answer is dropped.
+/// Starts the reporting thread, which runs until the returned sender is dropped.
 pub(crate) fn start(client: Arc<Client>) -> Sender<()> {
     let (goes_on, ended) = mpsc::channel();
     thread::spawn(move || {
@@ -21,7 +21,8 @@ pub(crate) fn start(client: Arc<Client>) -> Sender<()> {
                 continue;
             }
             calls.host = own_host();
-            // What a leader does not get is lost: the next one counts from its own start on. Guests are not heard.
+            // A failed report is not retried, because a new leader starts counting from zero anyway. Guests
+            // are not permitted to report.
             let told = serde_json::to_vec(&calls).map(|json| client.report_calls(json));
             if matches!(told, Ok(Err(e)) if e.kind() == Kind::NotPermitted) {
                 return;

@@ -30,8 +30,9 @@ use crate::{control, history, report};
 
 /// How long a mount waits for a daemon of this machine that is just starting.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
-/// Requests served at once, also with few cores: each waits for the daemon, and while that is away
-/// a process that is just starting it may be closing a file of this mount.
+/// The number of requests served concurrently, regardless of the core count. Each thread blocks while the
+/// daemon is down, and the process that is restarting the daemon may need a free thread to close a file on
+/// this mount.
 const THREADS: usize = kos_rpc::limits::CLIENT_CONNECTIONS_MAX;
 
 type Outcome<T = ()> = Result<T, String>;
@@ -42,17 +43,17 @@ enum News {
     Unmounted,
 }
 
-/// Whose mount a process serves.
+/// How this process obtained its mount.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     New,
-    /// A daemon's, which a supervisor keeps.
+    /// The mount was taken over from a daemon, whose supervisor kept it open.
     TakenOver,
-    /// Its own, as another program.
+    /// This process already served the mount before it executed a new binary.
     GoesOn,
 }
 
-/// What a process begins with.
+/// The state with which the process starts serving.
 struct Beginning {
     origin: Origin,
     dir: PathBuf,
@@ -61,7 +62,8 @@ struct Beginning {
     leases: Start,
 }
 
-/// How long a mount waits for the first answer. At boot another machine, or the way there, may be later than this one.
+/// Returns how long to wait for the first connection. A remote leader gets more time, because at boot that
+/// machine or the network may come up later.
 pub(crate) const fn connect_wait(args: &Args) -> Duration {
     match args.server {
         Server::Socket(_) => CONNECT_WAIT,
@@ -69,11 +71,11 @@ pub(crate) const fn connect_wait(args: &Args) -> Duration {
     }
 }
 
-/// Serve a mount to its end.
+/// Serves the mount until it is unmounted, then closes its session.
 pub(crate) fn run(args: &Args, origin: Origin) -> Outcome {
     // Fails only for a group leader, which has its own session already.
     let _own_session = rustix::process::setsid();
-    // For top(1), which would call it exe.
+    // Set the process name, which top(1) would otherwise show as `exe`.
     let _named = rustix::thread::set_name(c"mount.kosfs");
     FailureTimeout::load(args.own_state()).map_err(|e| e.to_string())?;
     let (client, beginning) = if origin == Origin::GoesOn { go_on(args)? } else { begin(args, origin)? };
@@ -108,14 +110,15 @@ fn options(args: &Args, dir: &Path) -> Outcome<Options> {
     Ok(Options { server, dir, source, patience: args.patience })
 }
 
-/// While this file is there the leader waits for a mount that the daemon before it has left. Else others may have gone on without.
+/// Returns the marker file that exists while the leader waits for the previous daemon's mount to be taken
+/// over. Without it, other mounts may have made changes in the meantime.
 fn awaited(args: &Args) -> PathBuf {
     args.state.join(site::COPY).join(site::TAKES_OVER)
 }
 
 fn begin(args: &Args, origin: Origin) -> Outcome<(Arc<Client>, Beginning)> {
     let is_new = origin == Origin::New;
-    // Where it is mounted nobody answers yet.
+    // Do not resolve the path of an inherited mount, because no process serves it yet.
     let dir = if is_new { directory(&args.dir)? } else { args.dir.clone() };
     let supervised = if is_new {
         (start_watchdog().map_err(|e| format!("cannot start the watchdog: {e}"))?, Kept::default())
@@ -170,7 +173,7 @@ fn serve(args: &Args, client: &Arc<Client>, beginning: Beginning) -> Outcome {
         holder = Arc::downgrade(&held);
         Ok(Some(held as _))
     };
-    // Nobody listens any more when this process itself unmounts.
+    // The send can fail harmlessly: when this process itself unmounts, it no longer waits for events.
     let ended = move || _ = tells.send(News::Unmounted);
     let failed = |e: kos_types::Error| e.to_string();
     let mounted = kos_fuse::mount(Arc::clone(client), &options, Some((&link, kept)), files, lease, ended);
@@ -198,28 +201,30 @@ fn serve(args: &Args, client: &Arc<Client>, beginning: Beginning) -> Outcome {
                 Serving { state, dir: &dir, mounted, link, client, leases, control }.upgrade();
             }
             (Ok(News::Unmounted), _) => break mounted.finish().map_err(failed),
-            // As the first machine's: who uses it is cut off, and what he still maps is written out.
+            // Unmount as a standalone node does: write back mapped pages, and disconnect programs that still
+            // use the mount.
             _ if own => break mounted.unmount().map_err(failed),
             _ => break end(mounted, &dir),
         }
     }
 }
 
-/// The process that throws what the kernel keeps out, when this one does not run: it is stopped, or hangs.
+/// Starts the watchdog process, which invalidates the kernel's caches if this process is suspended or hangs.
 fn start_watchdog() -> io::Result<Link> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("mount.kosfs").arg(WATCH);
     kos_fuse::supervisor::watched(command)
 }
 
-/// Where the whole tree is for a moment; nobody but root may look in.
+/// Creates a root-only directory on which the whole filesystem is mounted briefly while a subtree is
+/// bind-mounted.
 fn hidden_dir() -> Outcome<PathBuf> {
     let dir = PathBuf::from(format!("/run/kosfs-{}", std::process::id()));
     DirBuilder::new().mode(0o700).create(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
     Ok(dir)
 }
 
-/// Show one directory of the tree at `whole` at `dir`, and the whole tree nowhere.
+/// Bind-mounts `subtree` at `dir`, then removes the temporary mount of the whole filesystem at `whole`.
 fn show_subtree(whole: &Path, subtree: &Path, dir: &Path) -> Outcome {
     let shown = bind(whole, subtree, dir).map_err(|e| match e.kind() {
         io::ErrorKind::NotFound => format!("there is no directory /{} in the filesystem", subtree.display()),
@@ -234,7 +239,7 @@ fn show_subtree(whole: &Path, subtree: &Path, dir: &Path) -> Outcome {
 fn bind(whole: &Path, subtree: &Path, dir: &Path) -> io::Result<()> {
     let root = File::open(whole)?;
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    // Its symbolic links belong to its users, and lead nowhere else.
+    // Users control the symbolic links, so resolve them without leaving the mount.
     let found = rustix::fs::openat2(&root, subtree, flags, Mode::empty(), ResolveFlags::IN_ROOT)?;
     Ok(mount_bind(format!("/proc/self/fd/{}", found.as_raw_fd()), dir)?)
 }
@@ -250,7 +255,8 @@ fn say_ready(args: &Args, origin: Origin, link: &Link) -> io::Result<()> {
     }
 }
 
-/// It ends then; from here on nobody listens.
+/// Tells the parent process that the mount is ready. The parent then exits, so stdout is redirected to
+/// `/dev/null`.
 fn tell_starter() -> io::Result<()> {
     io::stdout().write_all(READY.as_bytes())?;
     io::stdout().flush()?;
@@ -259,7 +265,7 @@ fn tell_starter() -> io::Result<()> {
     Ok(rustix::stdio::dup2_stdout(null)?)
 }
 
-/// A signal: flush, and take the mount away.
+/// Flushes buffered writes and unmounts lazily.
 fn end(mounted: Mounted, dir: &Path) -> Outcome {
     let flushed = mounted.flush_all();
     unmount(dir, UnmountFlags::DETACH).map_err(|e| format!("cannot unmount {}: {e}", dir.display()))?;

@@ -17,7 +17,7 @@ pub(super) struct Replica {
     is_usable: bool,
     was_in_sync: bool,
     pub(super) is_newest: bool,
-    /// Seconds since its last change.
+    /// Seconds since the replica's last change.
     age: Option<u64>,
 }
 
@@ -37,7 +37,7 @@ impl Replica {
         format!("{} ({})", self.node, if self.is_own { "this machine" } else { &self.host })
     }
 
-    /// One line for the user.
+    /// Describes the replica's state in one line for the user.
     pub(super) fn describe(&self) -> String {
         let state = match self.age {
             _ if !self.answers => "no answer".to_owned(),

@@ -1,21 +1,23 @@
-//! The comparison as an SVG: for each policy what ran when on which core, then the averages as bars.
+//! Draws the policy comparison as an SVG: a Gantt chart for each policy, followed by bars for the average
+//! times.
 
 use super::Run;
 use super::workload::Workload;
 use std::fmt::Write;
 
-/// Told apart by all common kinds of colour vision (Okabe and Ito). Owners beyond the last share grey.
+/// The colour of each job owner, from the colour-blind-safe Okabe-Ito palette. Further owners share the final
+/// grey.
 const COLOURS: [&str; 8] =
     ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00", "#f0e442", "#999999"];
 const BARS: [(&str, &str); 3] = [("wait", "#444444"), ("response", "#888888"), ("turnaround", "#bbbbbb")];
-/// Pixels.
+/// The layout dimensions, in pixels.
 const WIDTH: u64 = 1100;
 const LEFT: u64 = 130;
 const PLOT: u64 = WIDTH - LEFT - 70;
 const GAP: u64 = 26;
 const BAR: u64 = 12;
 
-/// Text under construction, and how far down it is.
+/// The SVG text so far, and the vertical position of the next element.
 struct Page {
     svg: String,
     y: u64,
@@ -54,7 +56,7 @@ impl Page {
             writeln!(self.svg, "<text x=\"{x}\" y=\"{y}\" text-anchor=\"{anchor}\">{text}</text>");
     }
 
-    /// Sizes are in tenths of a pixel across, so that short times are seen.
+    /// Draws a rectangle. `x` and `width` are in tenths of a pixel, so that short tasks stay visible.
     fn rect(&mut self, (x, width): (u64, u64), (y, height): (u64, u64), fill: &str) {
         let (x, width) = (x as f64 / 10.0, width.max(1) as f64 / 10.0);
         let _never_fails = writeln!(
@@ -73,7 +75,7 @@ impl Page {
         self.y += GAP;
     }
 
-    /// A row for each core of each node.
+    /// Draws one policy's Gantt chart, with a row for each core of each node.
     fn plan(&mut self, workload: &Workload, run: &Run<'_>, first: u64, ends: u64) {
         let cores: u64 = workload.nodes.iter().map(|node| u64::from(node.capacity.cpus)).sum();
         let row = (80 / cores).clamp(1, 10);
@@ -102,7 +104,7 @@ impl Page {
     }
 
     fn axis(&mut self, ends: u64) {
-        // A round number of seconds, so that there are five to twelve marks.
+        // Choose a round number of seconds that gives five to twelve tick marks.
         let steps = (0..).flat_map(|power| [1, 2, 5].map(|digit| digit * 10_u64.pow(power) * 1000));
         let step = steps.into_iter().find(|step| ends / step <= 12).unwrap_or(ends);
         for mark in (0..=ends / step).map(|count| count * step) {

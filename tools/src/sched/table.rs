@@ -1,15 +1,15 @@
-//! A table as people and spreadsheets save it: whichever character separates its cells, with quotes and empty rows. Nothing here
-//! knows what its columns mean.
+//! A tolerant CSV reader for handwritten files and spreadsheet exports. It detects the separator and handles
+//! quotes and empty rows, but does not interpret the columns.
 
 use csv::{ReaderBuilder, Trim};
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
 const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
-/// What spreadsheets write for a cell that they cannot work out.
+/// The error values that spreadsheets write for a cell that they cannot compute.
 const ERRORS: [&str; 7] = ["#N/A", "#REF!", "#VALUE!", "#DIV/0!", "#NAME?", "#NUM!", "#NULL!"];
 
-/// A row, and its line in the file.
+/// A row's cells, and its line number in the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Row {
     pub(super) line: usize,
@@ -17,16 +17,17 @@ pub(super) struct Row {
 }
 
 impl Row {
-    /// Cells that are numbers; none where nothing separates them.
+    /// Counts the numeric cells. A row with only one cell counts as 0, because it contains no separator.
     pub(super) fn numbers(&self) -> usize {
         let is_number = |cell: &&String| thousandths(cell).is_some();
         if self.cells.len() > 1 { self.cells.iter().filter(is_number).count() } else { 0 }
     }
 }
 
-/// The text with the usual line ends, if no line is taken for a comment that only begins as one.
+/// Normalizes line endings. Fails if a line starts with a spreadsheet error such as `#N/A`, which would be
+/// mistaken for a comment.
 pub(super) fn plain(text: &str) -> Result<Cow<'_, str>, String> {
-    // Classic Macs had others.
+    // Classic Mac OS ends lines with a carriage return alone.
     let text = if text.contains('\n') { Cow::Borrowed(text) } else { Cow::Owned(text.replace('\r', "\n")) };
     for (number, line) in (1..).zip(text.lines()) {
         if let Some(error) = ERRORS.into_iter().find(|error| line.starts_with(error)) {
@@ -38,7 +39,8 @@ pub(super) fn plain(text: &str) -> Result<Cow<'_, str>, String> {
     Ok(text)
 }
 
-/// The rows that have any words, and the character by which they have most numbers. Lines that begin with `#` are comments.
+/// Returns the separator that yields the most numeric cells, and the non-empty rows. Lines that start with
+/// `#` are comments.
 pub(super) fn read(text: &str) -> Result<(char, Vec<Row>), String> {
     let mut found = SEPARATORS.map(|separator| {
         let rows = split(text, separator);
@@ -58,28 +60,29 @@ pub(super) fn read(text: &str) -> Result<(char, Vec<Row>), String> {
 fn split(text: &str, separator: char) -> Vec<Row> {
     let mut reader = ReaderBuilder::new();
     reader.has_headers(false).flexible(true).comment(Some(b'#')).trim(Trim::All).delimiter(separator as u8);
-    // It is UTF-8, and in memory: no record fails.
+    // Reading cannot fail, because the input is valid UTF-8 in memory.
     let records = reader.from_reader(text.as_bytes()).into_records().map_while(Result::ok);
     let rows = records.map(|record| {
         let (at, line) = record.position().map_or((0, 1), |at| (at.byte() as usize, at.line() as usize));
-        // The reader was there before it passed over these.
+        // A record's reported position precedes the blank lines and comments that the reader skipped.
         let passed = text[at..].lines().take_while(|line| line.is_empty() || line.starts_with('#'));
         Row { line: line + passed.count(), cells: record.iter().map(str::to_owned).collect() }
     });
     rows.filter(|row| row.cells.iter().any(|cell| !cell.is_empty())).collect()
 }
 
-/// A number, however it is written: with a point or a comma, or as `1.2E+02`.
+/// Parses a number and returns it in thousandths. Accepts a decimal point, a decimal comma and exponents such
+/// as `1.2E+02`.
 pub(super) fn thousandths(cell: &str) -> Option<u64> {
     let number = cell.strip_prefix('+').unwrap_or(cell);
-    // Neither words as `inf`, nor what is below zero.
+    // Requiring a leading digit rejects negative numbers and words such as `inf`.
     let begins = number.starts_with(|c: char| c.is_ascii_digit());
     let number = number.replace(',', ".").parse::<f64>().ok().filter(|_| begins)?;
-    // Too large a number becomes the largest one.
+    // The conversion saturates at `u64::MAX`.
     Some((number * 1000.0).round() as u64)
 }
 
-/// Whether a number may be a thousand times as large: 1.234 is one and a bit to some, and to others a thousand.
+/// Returns whether the point or comma could be either a decimal mark or a thousands separator, as in `1.234`.
 pub(super) fn is_ambiguous(cell: &str) -> bool {
     cell.split_once(['.', ',']).is_some_and(|(whole, rest)| {
         let is_group = rest.len() == 3 && rest.bytes().all(|byte| byte.is_ascii_digit());

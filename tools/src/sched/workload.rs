@@ -1,5 +1,5 @@
-//! A recorded workload: a line for each job, `submit,run,cpus,priority,owner,name[,tasks[,limit]]`, times in seconds. A heading may
-//! give the columns another order.
+//! Parses a recorded workload. Each line is one job, `submit,run,cpus,priority,owner,name[,tasks[,limit]]`,
+//! with times in seconds. A header may reorder the columns.
 
 use kos_core::job::sched::sim::Load;
 use kos_core::job::sched::{NodeView, Preempt, Request, Resources, USER, Wishes};
@@ -7,26 +7,27 @@ use kos_types::JobId;
 
 use super::table::{self, Row};
 
-/// Tasks of one workload: more would not be seen in a chart, and take minutes.
+/// The maximum number of tasks. More would be unreadable in the chart and take minutes to simulate.
 const TASKS_MAX: u32 = 10_000;
 
 pub(super) struct Workload {
     pub(super) loads: Vec<Load>,
     pub(super) nodes: Vec<NodeView>,
-    /// By uid.
+    /// The names of the job owners, indexed by their simulated UID.
     pub(super) owners: Vec<String>,
 }
 
-/// Its columns, of which the last two may be missing.
+/// The columns in their default order. The last two are optional.
 const COLUMNS: [&str; 8] = ["submit", "run", "cpus", "priority", "owner", "name", "tasks", "limit"];
 const NEEDED: usize = 6;
 const LINE: &str = "submit,run,cpus,priority,owner,name[,tasks[,limit]]";
 const SECONDS_MAX: u32 = 10_000_000;
 
-/// Where each column is among a row's cells.
+/// For each entry of `COLUMNS`, the index of its cell in a row.
 type Order = [Option<usize>; COLUMNS.len()];
 
-/// As a heading names the columns: `# submit`, or `Limit (seconds)`.
+/// Derives the column order from a header. Only the first word of each cell counts, so `# submit` and `Limit
+/// (seconds)` both match.
 fn named<'a>(heading: impl Iterator<Item = &'a str>) -> Order {
     let word = |cell: &str| {
         let mut words = cell.split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty());
@@ -36,7 +37,7 @@ fn named<'a>(heading: impl Iterator<Item = &'a str>) -> Order {
     COLUMNS.map(|column| words.iter().position(|word| word == column))
 }
 
-/// The order that a comment or a title above the first row says, or else the usual one.
+/// Returns the column order given by a comment or header above the first data row, or else the default order.
 fn order(text: &str, separator: char, titles: &[Row], first: usize) -> Result<Order, String> {
     let usual: Order = std::array::from_fn(Some);
     let is_whole = |order: &Order| order[..NEEDED].iter().all(Option::is_some);
@@ -59,7 +60,8 @@ fn order(text: &str, separator: char, titles: &[Row], first: usize) -> Result<Or
 }
 
 impl Workload {
-    /// Read it, for so many nodes with so many cores. Titles may stand above the first row of numbers.
+    /// Parses a workload for `nodes` simulated nodes with `cpus` cores each. Title and header rows may
+    /// precede the first row that contains numbers.
     pub(super) fn parse(text: &str, nodes: u32, cpus: u32) -> Result<Self, String> {
         let node = |at| NodeView {
             name: format!("n{at}"),
@@ -100,7 +102,8 @@ impl Workload {
             let at = COLUMNS.iter().position(|known| *known == column).and_then(|column| order[column]);
             at.and_then(|at| cells.get(at)).map_or("", String::as_str)
         };
-        // In thousandths, as both ends are.
+        // Parses a column in thousandths. `least` and `unit` are also in thousandths, but `most` is in whole
+        // units.
         let number = |column: &str, least: u64, most: u32, unit: u64| {
             let (text, most) = (cell(column), u64::from(most) * 1000);
             if table::is_ambiguous(text) {
@@ -119,7 +122,7 @@ impl Workload {
         let millis = |column, least| number(column, least, SECONDS_MAX, 1);
         let is_said = |column| !cell(column).is_empty();
         let (owner, name) = (cell("owner"), cell("name").to_owned());
-        // Who types it may begin it with a capital.
+        // Owner names are case-insensitive.
         let known = self.owners.iter().position(|known| known.to_lowercase() == owner.to_lowercase());
         let uid = known.unwrap_or_else(|| {
             self.owners.push(owner.to_owned());
@@ -175,7 +178,7 @@ mod tests {
         }
     }
 
-    /// All that a workload says.
+    /// Parses a workload and returns its jobs and owners as strings for comparison.
     fn said(text: &str) -> Vec<String> {
         let workload = Workload::parse(text, 1, 4).unwrap_or_else(|why| panic!("{text:?}: {why}"));
         let owners = workload.owners;
