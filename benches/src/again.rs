@@ -170,7 +170,7 @@ pub(crate) fn many_mounts() {
     println!(
         "\n### Mounts that look at {NAMES} names of a directory, and one that replaces one ten times a second\n"
     );
-    println!("| mounts that look | a rename, median ms | 99 of 100 | a stat, mean us |\n|---|---|---|---|");
+    println!("| mounts that look | a rename, median ms | p99 | a stat, mean us |\n|---|---|---|---|");
     let mut readers = Vec::new();
     for count in [1, 8, 64] {
         readers.resize_with(count, || Second::mount(&daemon));

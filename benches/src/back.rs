@@ -55,7 +55,7 @@ fn snapshots() {
     let (mut daemon, mut rng, files) = (Daemon::start(), Rng::new(1), (FILES / *SCALE) as f64);
     let snapshot = daemon.mount().join("snap/hour");
     write_small(&daemon.mem(), &mut rng);
-    println!("\n### A snapshot each hour, of {files} files of 16 KiB that are all written anew meanwhile\n");
+    println!("\n### A snapshot each hour, of {files} files of 16 KiB that are all rewritten meanwhile\n");
     println!(
         "| | files /s | the daemon's CPU for each, with freeing, us | to take it, ms | to drop and free it, s |"
     );

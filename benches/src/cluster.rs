@@ -84,7 +84,7 @@ impl Cluster {
             let events = fs::read_to_string(cluster.root.join("mnt/sys/events")).expect("events");
             events.matches("now has an up-to-date metadata").count() >= cluster.disks.len()
         };
-        kos_tests::wait_for("copies of the metadata", copies);
+        kos_tests::wait_for("metadata replicas", copies);
         keep_in_memory(&cluster.dir());
         cluster
     }
@@ -295,10 +295,10 @@ fn from_another_machine(mut cluster: Cluster) {
     let addr = cluster.listen();
     let (mount, pid) = cluster.far(&addr, 1);
     println!("\n### The same six nodes, mounted as from another machine\n");
-    println!("| path | MB/s | CPU, s/GiB: all, the first node |\n|---|---|---|");
+    println!("| path | MB/s | CPU, s/GiB: all, the leader |\n|---|---|---|");
     let status = cluster.kos(&["status", "--json"]);
     let first = status.split_once("\"leader_pid\":").and_then(|(_, rest)| rest.split([',', '}']).next());
-    let first: u32 = first.and_then(|pid| pid.trim().parse().ok()).expect("the first node's pid");
+    let first: u32 = first.and_then(|pid| pid.trim().parse().ok()).expect("the leader's pid");
     let pids = [&cluster.pids[1..], &[first, pid]].concat();
     for work in OF_CLUSTERS.iter().filter(|work| matches!(work.kind, Kind::Bytes)) {
         let before = cpu_of(first);

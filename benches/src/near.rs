@@ -86,7 +86,7 @@ fn write(path: &Path, bytes: u64) {
 /// Unseals and reseals the file, so that no machine has any of it cached.
 fn anew(path: &Path) {
     // On the first call the file is not sealed yet.
-    assert!(matches!(unseal(path), Ok(()) | Err(Errno::NODATA)), "somebody reads it");
+    assert!(matches!(unseal(path), Ok(()) | Err(Errno::NODATA)), "the file is still open");
     seal(path);
     drop_caches();
 }
@@ -117,7 +117,7 @@ pub(crate) fn table() {
     row("on another machine, the first time", &time(&others[..1], &pids, anew), 1);
     row("on two others at once, the first time", &time(others, &pids, anew), 2);
     row("on another machine, once it has a copy", &time(&others[..1], &pids, everywhere), 1);
-    row("on the first machine", &time(&paths[..1], &pids, everywhere), 1);
+    row("on the leader's machine", &time(&paths[..1], &pids, everywhere), 1);
     if let Some(gluster) = Gluster::start() {
         let paths = [gluster.dir().join("model")];
         write(&paths[0], bytes());
@@ -143,7 +143,7 @@ pub(crate) fn at_once() {
     // Returns the total bytes sent to the five readers.
     let received = || {
         let count = |node| {
-            let cable = cluster.cable(node).expect("a cable");
+            let cable = cluster.cable(node).expect("a veth link");
             let count = fs::read_to_string(format!("/sys/class/net/{cable}/statistics/tx_bytes"));
             count.expect("a count").trim().parse::<u64>().expect("a count")
         };

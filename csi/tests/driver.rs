@@ -66,10 +66,10 @@ impl Driver {
             .arg(&told);
         let ran = curl.arg(format!("http://localhost/csi.v1.{name}")).output().expect("curl");
         assert!(ran.status.success(), "{name}: {ran:?}");
-        let heads = fs::read_to_string(heads).expect("its heads");
+        let heads = fs::read_to_string(heads).expect("the response headers");
         let code = heads.lines().find_map(|line| line.strip_prefix("grpc-status: ")).expect(&heads);
         match Code::from_bytes(code.as_bytes()) {
-            Code::Ok => Ok(fs::read(told).expect("its answer").split_off(5)),
+            Code::Ok => Ok(fs::read(told).expect("the response body").split_off(5)),
             code => {
                 assert!(heads.contains("grpc-message: "), "no reason: {heads}");
                 Err(code)
@@ -341,7 +341,7 @@ fn without_kosfs_nothing_is_made_and_pods_can_go_or_get_their_volume_anew() {
     );
     assert_eq!(driver.unpublish("kept", "goes"), Ok(Empty {}));
     daemon.spawn();
-    driver.publish("kept", "stays", false).expect("mounted anew");
+    driver.publish("kept", "stays", false).expect("remounted");
     assert_eq!(fs::read_to_string(stays.join("file")).expect("read"), "kept");
     assert_eq!(driver.unpublish("kept", "stays"), Ok(Empty {}));
     daemon.stop();

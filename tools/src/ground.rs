@@ -111,7 +111,7 @@ pub(crate) fn is_free(dir: &Path) -> Outcome<()> {
 /// A mount point that is ready for mounting. For a non-root user it is write-protected only after mounting,
 /// because mounting requires write access.
 #[derive(Debug)]
-#[must_use = "it is closed once the mount is there"]
+#[must_use = "the directory must be write-protected after mounting"]
 pub(crate) struct Ground(Option<File>);
 
 /// Ensures that `dir` is an empty directory to mount on, creating it if necessary.

@@ -1,5 +1,5 @@
-//! The state directory: which directories are ours, and the small files that `kos` and the daemon leave in them for
-//! each other. What the daemon keeps there besides is not looked at.
+//! Recognizes, creates and locks data directories, and accesses the small files through which `kos` and the
+//! daemon communicate. The daemon's metadata and shards are never read here.
 
 use crate::cli::{Failure, Outcome, Place};
 use crate::daemon::Run;
@@ -19,13 +19,14 @@ pub(crate) use kos_rpc::site::MARKER;
 pub(crate) const LOGS: &str = "log";
 pub(crate) const MADE_MOUNT_DIR: &str = "made-mount-dir";
 pub(crate) const CLOSED_MOUNT_DIR: &str = "closed-mount-dir";
-/// How the names of files end that are not whole yet.
+/// The suffix of temporary files that are still being written.
 const DRAFT: &str = ".new";
 const MARKER_TEXT: &str = "kosfs state, format 1\n";
-/// What a fresh disk may hold and still count as empty.
+/// A directory that contains only this entry, as a newly formatted disk does, counts as empty.
 pub(crate) const LOST_FOUND: &str = "lost+found";
 
-/// Longer than the longest `up` or `down` that may hold it.
+/// How long to wait for the data directory's lock. This exceeds the time for which `kos up` or `kos down`
+/// normally holds it.
 const LOCK_WAIT: Duration = Duration::from_secs(150);
 const LOG_BYTES_MAX: u64 = 16 << 20;
 const LOG_TAIL_BYTES: u64 = 16 << 10;
@@ -33,9 +34,9 @@ const LOG_TAIL_LINES: usize = 15;
 
 #[derive(Debug, Clone)]
 pub(crate) struct State {
-    /// As the user wrote it: what the daemon is given.
+    /// The path as the user wrote it, which is passed to the daemon.
     pub(crate) given: PathBuf,
-    /// Absolute, symlinks followed as far as it exists.
+    /// The absolute path, with symbolic links resolved if the directory exists.
     pub(crate) path: PathBuf,
 }
 
@@ -53,13 +54,14 @@ impl State {
         Ok(Self { given: given.to_path_buf(), path })
     }
 
-    /// All state directories given, in order.
+    /// Returns all data directories from the command line, in order.
     pub(crate) fn all(place: &Place) -> Outcome<Vec<Self>> {
         let at = |given: &PathBuf| Self::at(given).map_err(|error| Failure::at("find", given, &error));
         place.states.iter().map(at).collect()
     }
 
-    /// The directory that stands for the node: the first given, or the one which that belongs to.
+    /// Returns the node's primary data directory: the first one given or, if that is an additional disk, the
+    /// directory that it belongs to.
     pub(crate) fn of_node(place: &Place) -> Outcome<Self> {
         let states = Self::all(place)?;
         let Some(state) = states.into_iter().next() else { return Err(Failure::new("no --state given")) };
@@ -77,7 +79,8 @@ impl State {
         self.file("status.json")
     }
 
-    /// What the directory is; one with somebody else's files is refused by name.
+    /// Returns whether the directory is missing, empty or initialized by kosfs. Fails if it contains
+    /// unrelated files or has an unknown format.
     pub(crate) fn condition(&self) -> Outcome<Condition> {
         let failed = |error: io::Error| Failure::at("read the data directory", &self.path, &error);
         let entries = match std::fs::read_dir(&self.path) {
@@ -99,11 +102,11 @@ impl State {
         }
         for entry in entries {
             let name = entry.map_err(failed)?.file_name();
-            // A draft of the marker: another `up` is making this state, or one was cut short.
+            // Ignore a temporary marker file, which comes from a concurrent or interrupted `kos up`.
             let draft = name.to_str().is_some_and(|name| name.starts_with(MARKER) && name.ends_with(DRAFT));
             if name != LOST_FOUND && !draft {
                 if self.file(MARKER).exists() {
-                    // Another `up` has made it since the marker was looked for.
+                    // A concurrent `kos up` has initialized the directory since the marker was checked.
                     return self.condition();
                 }
                 return Err(Failure::new(format!(
@@ -116,7 +119,8 @@ impl State {
         Ok(Condition::Empty)
     }
 
-    /// Makes the directory where it is missing, readable to root alone as raw data lies in it, and marks it as ours.
+    /// Creates the directory if necessary and writes the kosfs marker file. A new directory is private to its
+    /// owner, because it will hold raw file data.
     pub(crate) fn create(&mut self) -> Outcome<()> {
         let made = make_dir(&self.path).and_then(|()| {
             self.path = self.path.canonicalize()?;
@@ -125,9 +129,10 @@ impl State {
         made.map_err(|error| Failure::at("create the data directory", &self.path, &error))
     }
 
-    /// Writes a small file so that it is there, whole, after a power cut.
+    /// Writes a small file atomically and durably.
     pub(crate) fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        // Each process its own, or one would rename what another is still writing.
+        // The temporary name includes the PID, so that one process cannot rename a file that another is still
+        // writing.
         let draft = self.file(&format!("{name}.{}{DRAFT}", std::process::id()));
         let mut file = File::create(&draft)?;
         file.write_all(bytes)?;
@@ -150,7 +155,7 @@ impl State {
         gone(std::fs::remove_file(self.file(name)))
     }
 
-    /// Keeps every other `up` and `down` of this state out until the file is dropped.
+    /// Locks the data directory against other `kos` commands until the returned file is dropped.
     pub(crate) fn lock(&self) -> Outcome<File> {
         let path = self.file(LOCK);
         let failed = |error: io::Error| Failure::at("lock", &path, &error);
@@ -160,7 +165,7 @@ impl State {
             let file =
                 File::options().create(true).truncate(false).write(true).open(&path).map_err(failed)?;
             match file.try_lock() {
-                // A wipe may have taken the file away while we waited for it.
+                // `kos down --wipe` may have deleted the lock file since it was opened.
                 Ok(()) if same_file(&file.metadata().map_err(failed)?, &path) => return Ok(file),
                 Ok(()) => continue,
                 Err(TryLockError::WouldBlock) if start.elapsed() < LOCK_WAIT => {}
@@ -180,7 +185,7 @@ impl State {
         }
     }
 
-    /// What the daemon wrote about itself. Half a file, as a crash leaves it, counts as none.
+    /// Reads the daemon's `run.json`. A file that cannot be parsed, as after a crash, counts as missing.
     pub(crate) fn run(&self) -> io::Result<Option<Run>> {
         Ok(self.read("run.json")?.and_then(|json| Run::parse(&json).ok()))
     }
@@ -189,17 +194,17 @@ impl State {
         self.remove("run.json")
     }
 
-    /// Tells the supervisor which program is to replace the daemon's.
+    /// Tells the supervisor which binary to upgrade the daemon to.
     pub(crate) fn name_upgrade(&self, program: &Path) -> io::Result<()> {
         self.write("upgrade", program.as_os_str().as_bytes())
     }
 
-    /// Tells the next daemon whether it may go on without what is lost of damaged metadata.
+    /// Records whether the next daemon may start with damaged metadata and give up the unreadable parts.
     pub(crate) fn accept_loss(&self, accepts: bool) -> io::Result<()> {
         if accepts { self.write("accept-loss", b"") } else { self.remove("accept-loss") }
     }
 
-    /// The mount directory that `up` had to make.
+    /// Returns the mount point if `kos up` created it.
     pub(crate) fn made_mount_dir(&self) -> io::Result<Option<PathBuf>> {
         Ok(self.read(MADE_MOUNT_DIR)?.map(|text| lines(&text).into_iter().next().unwrap_or_default()))
     }
@@ -212,7 +217,7 @@ impl State {
         self.remove(MADE_MOUNT_DIR)
     }
 
-    /// The mount directory that was there before, and takes no files now; with the mode that it had.
+    /// Returns the pre-existing mount point that `kos up` write-protected, with its original mode.
     pub(crate) fn closed_mount_dir(&self) -> io::Result<Option<(PathBuf, u32)>> {
         let text = self.read(CLOSED_MOUNT_DIR)?;
         Ok(text.and_then(|text| match &lines(&text)[..] {
@@ -230,27 +235,29 @@ impl State {
         self.remove(CLOSED_MOUNT_DIR)
     }
 
-    /// The state directories of the node that was started here, this one first; none before its first start.
+    /// Returns the node's list of data directories, with this one first. Returns `None` before the node's
+    /// first start.
     pub(crate) fn disks(&self) -> Outcome<Option<Disks>> {
         Disks::read(&self.path).map_err(|error| Failure::at("read", &self.file(LIST), &error))
     }
 
-    /// Their paths.
+    /// Returns the paths of the node's data directories.
     pub(crate) fn members(&self) -> Outcome<Vec<PathBuf>> {
         Ok(self.disks()?.map_or_else(Vec::new, |disks| disks.dirs()))
     }
 
-    /// Whether a node was ever started here.
+    /// Returns whether a node was ever started in this directory.
     pub(crate) fn has_node(&self) -> bool {
         self.file(LIST).exists()
     }
 
-    /// The first directory of the node that this one belongs to, where it is not the first itself.
+    /// If this is an additional data directory, returns the primary data directory of its node.
     pub(crate) fn belongs_to(&self) -> Outcome<Option<PathBuf>> {
         Ok(self.told()?.map(|(first, _)| first))
     }
 
-    /// The same, with all of them as far as it knows.
+    /// If this is an additional data directory, returns its node's primary directory and the copy of the disk
+    /// list that is stored here.
     pub(crate) fn told(&self) -> Outcome<Option<(PathBuf, Option<Disks>)>> {
         Disks::told(&self.path).map_err(|error| Failure::at("read", &self.file(FIRST), &error))
     }
@@ -259,7 +266,8 @@ impl State {
         self.path.join("log/fabricd.log")
     }
 
-    /// Opens the daemon's log at its end; a large one is put aside first. Also says where the end is.
+    /// Opens the daemon's log for appending, after rotating it if it is too large. Also returns the log's
+    /// current length.
     pub(crate) fn open_log(&self) -> io::Result<(File, u64)> {
         std::fs::create_dir_all(self.path.join(LOGS))?;
         let path = self.log_file();
@@ -271,12 +279,13 @@ impl State {
         Ok((log, end))
     }
 
-    /// Where the daemon's log ends now.
+    /// Returns the current length of the daemon's log.
     pub(crate) fn log_end(&self) -> u64 {
         std::fs::metadata(self.log_file()).map_or(0, |log| log.len())
     }
 
-    /// The last lines of the daemon's log behind `from`, indented, for a message; empty if there are none.
+    /// Returns the last lines of the daemon's log after offset `from`, indented for an error message. Empty
+    /// if there are none.
     pub(crate) fn log_tail(&self, from: u64) -> String {
         let Ok(bytes) = read_end(&self.log_file(), from) else { return String::new() };
         tail_lines(&String::from_utf8_lossy(&bytes), LOG_TAIL_LINES)

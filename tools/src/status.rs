@@ -1,4 +1,8 @@
-//! `kos status`: what the daemon last wrote about itself, checked against whether it lives and its mount answers.
+//! `kos status`: prints the health of this machine and its cluster.
+//!
+//! The report starts from the daemon's `status.json` or, on a cluster member, from `sys/status` on the mount.
+//! The command also checks that the daemon is running and that the mount responds. `reading` applies a
+//! timeout to reads from the mount, so that a hung mount cannot block the command.
 
 pub(crate) mod reading;
 
@@ -18,17 +22,17 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The daemon writes every second; one that is this late hangs.
+/// The daemon updates its status every second, so it is considered hung if the status is older than this.
 const AGE_MAX: Duration = Duration::from_secs(10);
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
 /// How long the leader may take to send the cluster's status; longer than a failover.
 const READ_LIMIT: Duration = Duration::from_secs(15);
-/// How the cluster is, below a mount.
+/// The cluster's status file, relative to the mount point.
 const STATUS: &str = "sys/status";
 
 pub(crate) fn run(args: &cli::Status) -> Outcome {
     let report = match report(args) {
-        // What everybody may read of a mount says the same.
+        // Without access to the data directory, use the world-readable status file on the mount.
         Err(failure) if failure.denied => {
             with_console(of_mount(&args.at.mount()).ok_or(failure)?, console::of_mount(&args.at.mount()))
         }
@@ -64,7 +68,7 @@ fn with_console(mut report: Report, address: Option<String>) -> Report {
     report
 }
 
-/// How full the GPUs of this machine are, where some of their memory is held.
+/// Adds this machine's GPU memory usage to the report, if the node has a GPU memory tier.
 fn add_gpus(report: &mut Report, node: &State) {
     let Some(socket) = socket(&node.path).ok().filter(|socket| socket.exists()) else { return };
     match gpu_memory::status(&socket, PROBE_LIMIT) {
@@ -84,7 +88,7 @@ fn add_gpus(report: &mut Report, node: &State) {
     }
 }
 
-/// From the mount alone, if it answers.
+/// Builds a report from the mount's status file alone. Returns `None` if the mount does not respond.
 fn of_mount(mount: &Path) -> Option<Report> {
     let dir = mounts::resolve(mount).ok()?;
     mounts::at(&dir).ok()?.filter(mounts::Mount::is_kosfs)?;
@@ -96,7 +100,7 @@ fn of_mount(mount: &Path) -> Option<Report> {
     Some(Report { body, remarks })
 }
 
-/// What whoever leads says below a mount, if that answers.
+/// Reads the leader's status through a mount. Fails if the mount does not respond.
 pub(crate) fn of_cluster(mount: &Path) -> Outcome<Map<String, Value>> {
     let silent = || {
         Failure::new(format!(
@@ -112,12 +116,13 @@ pub(crate) fn if_prompt(mount: &Path) -> Option<Map<String, Value>> {
     merged(&read_within(&mount.join(STATUS), PROBE_LIMIT).ok()??)
 }
 
-/// What the daemon of a state last wrote, if it can be read.
+/// Returns the status that the daemon last wrote to its data directory, if it is readable.
 pub(crate) fn written(node: &State) -> Option<Map<String, Value>> {
     merged(&std::fs::read(node.status_file()).ok()?)
 }
 
-/// What a daemon of an earlier version calls the worker that it is itself.
+/// Returns the name of the worker that runs inside the daemon process `pid`. Only older versions have such a
+/// worker.
 pub(crate) fn own_worker(node: &State, pid: i32) -> Option<String> {
     let body = written(node)?;
     let own = body["workers"].as_array()?.iter().find(|worker| worker["pid"] == pid)?;
@@ -138,7 +143,7 @@ fn exit_of(body: &Value) -> Exit {
     }
 }
 
-/// Every field that is promised, with what is known without a daemon.
+/// Returns a status with a default value for every field that the JSON output guarantees.
 fn blank(health: &str) -> Map<String, Value> {
     let body = json!({
         "health": health,
@@ -159,7 +164,8 @@ fn blank(health: &str) -> Map<String, Value> {
     }
 }
 
-/// The daemon's own words over the blank; none if they are no JSON object.
+/// Parses the daemon's status and fills in defaults for missing fields. Returns `None` if it is not a JSON
+/// object.
 fn merged(written: &[u8]) -> Option<Map<String, Value>> {
     let Ok(Value::Object(fields)) = serde_json::from_slice(written) else { return None };
     let mut body = blank("degraded");
@@ -211,13 +217,13 @@ fn of_living(node: &State, daemon: &Daemon) -> io::Result<Report> {
     Ok(Report { body, remarks })
 }
 
-/// What the daemon has its users know.
+/// Returns the notes for the user that a status contains.
 fn remarks_in(body: &Map<String, Value>) -> Vec<String> {
     let told = body.get("remarks").and_then(Value::as_array);
     told.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// The same of a daemon that serves a state.
+/// Returns the notes for the user from the status file in a data directory.
 pub(crate) fn remarks(node: &State) -> Vec<String> {
     written(node).map_or_else(Vec::new, |body| remarks_in(&body))
 }
@@ -229,11 +235,11 @@ fn mark_mount(body: &mut Map<String, Value>, dir: &str, state: &str) {
     }
 }
 
-/// Of a machine that belongs to another one's cluster: how both are.
+/// Builds the report for a cluster member by combining its own health with the cluster's.
 fn of_joined(state: &State, joined: &Joined) -> Outcome<Report> {
     let Standing { mut health, mut mounted, mut remarks } = joined.status(state)?;
     let mut body = blank(health);
-    // Guests see no such file.
+    // On a guest machine the status file does not exist, which gives `Ok(None)`.
     let read =
         if mounted == Some(true) { read_within(&joined.mount().join(STATUS), READ_LIMIT) } else { Ok(None) };
     match read.map(|bytes| bytes.map(|bytes| merged(&bytes))) {
@@ -260,7 +266,7 @@ fn of_joined(state: &State, joined: &Joined) -> Outcome<Report> {
     body.insert("health".to_owned(), health.into());
     body.insert("mounts".to_owned(), mounted.map(mount).into_iter().collect());
     body.insert("mount_source".to_owned(), Value::Null);
-    // Those of this machine, whoever leads.
+    // Show this machine's disks rather than the leader's.
     let own = recover::keeps_record(state).then(|| written(state)?.remove("disks")).flatten();
     body.extend(own.map(|disks| ("disks".to_owned(), disks)));
     body.insert("remarks".to_owned(), remarks.clone().into());
@@ -356,7 +362,7 @@ fn as_text(body: &Value, remarks: &[String]) -> String {
     lines.join("\n")
 }
 
-/// A value as a person reads it.
+/// Formats a JSON value for display, with `-` for null.
 fn word(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),

@@ -1,5 +1,4 @@
-//! `kos sync`: fsync of the mount's root directory, which the daemon answers when everything written before is
-//! durable.
+//! `kos sync`: calls fsync on the mount's root directory, which returns once all earlier writes are durable.
 
 use crate::cli::{self, Exit, Failure, Outcome, say};
 use crate::daemon::Daemon;
@@ -12,13 +11,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The RAM tier of a large machine takes its time on a slow disk.
+/// The sync timeout. It is long because a machine with much RAM can have much data to write to a slow disk.
 const LIMIT: Duration = Duration::from_secs(300);
 const PROGRESS: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(args: &cli::Sync) -> Outcome {
     match mount_of(args) {
-        // Everybody may have a mount synced.
+        // Any user may sync the mount, even without access to the data directory.
         Err(failure) if failure.denied => sync(&args.at.mount(), None).map_err(|_other| failure),
         found => found.and_then(|(node, dir)| sync(&dir, Some(&node))),
     }

@@ -1,4 +1,5 @@
-//! `kos units`, which systemd runs at boot: has kosfs.service begin after the disks that /etc/kosfs.toml names, and end before them.
+//! `kos units`: a systemd generator that makes `kosfs.service` start after the node's disks are mounted, and
+//! stop before they are unmounted.
 
 use crate::cli::{self, Exit, Failure, Outcome};
 use kos_rpc::Disks;
@@ -6,13 +7,14 @@ use std::fmt::Write as _;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// Below the directory that systemd gives its generators.
+/// The generated drop-in file, relative to the generator's output directory.
 const DROP_IN: &str = "kosfs.service.d/disks.conf";
 
 pub(crate) fn run(args: &cli::Units) -> Outcome {
     let file = args.dir.join(DROP_IN);
     let mut states = args.place.states.clone();
-    // Those that were added since: where the first one is not there yet, what the file names is waited for.
+    // Include the disks added with `kos disk add`. If the first data directory is not mounted yet, only the
+    // disks in the configuration file are known.
     let known = states.first().and_then(|first| Disks::read(first).ok()?);
     let known = known.iter().flat_map(Disks::dirs).filter(|dir| !args.place.states.contains(dir));
     states.extend(known);
@@ -24,7 +26,7 @@ pub(crate) fn run(args: &cli::Units) -> Outcome {
 
 fn drop_in(states: &[PathBuf], mount: Option<&Path>) -> String {
     let mut text = "[Unit]\n".to_owned();
-    // Of several disks one may be missing: they are wanted, not required.
+    // Use `Wants` instead of `Requires`, because a node can start with one of its disks missing.
     let below = mount.and_then(Path::parent);
     for dir in states.iter().map(PathBuf::as_path).chain(below) {
         for point in dir.ancestors().filter(|dir| dir.parent().is_some()) {
@@ -39,7 +41,7 @@ fn drop_in(states: &[PathBuf], mount: Option<&Path>) -> String {
     text
 }
 
-/// What systemd calls the mount at a path: systemd.unit(5), "String Escaping".
+/// Returns the name of systemd's mount unit for a path. See "String Escaping" in systemd.unit(5).
 fn unit(point: &Path) -> String {
     let path = point.as_os_str().as_bytes();
     let path = path.strip_prefix(b"/").unwrap_or(path);
@@ -63,7 +65,7 @@ mod tests {
 
     #[test]
     fn mounts_have_systemds_names() {
-        // As systemd-escape --path --suffix=mount says.
+        // The expected names come from `systemd-escape --path --suffix=mount`.
         for (path, name) in [
             ("/data", "data.mount"),
             ("/data/a-b", "data-a\\x2db.mount"),

@@ -1,4 +1,5 @@
-//! `kos up`: checks that everything may be ours, starts the daemon, and waits until its mount answers.
+//! `kos up`: checks the data directories and the mount point, starts the daemon, and waits until the mount
+//! responds.
 
 use crate::backup;
 use crate::cli::{self, Exit, Failure, Outcome, say};
@@ -31,7 +32,7 @@ use std::time::{Duration, Instant};
 
 const START_LIMIT: Duration = Duration::from_secs(60);
 const SERVICE_START_LIMIT: Duration = Duration::from_secs(300);
-/// How long a running daemon may take to show that its mount answers, or to end.
+/// How long to wait for the mount of an already running daemon to respond, or for that daemon to exit.
 const RUNNING_LIMIT: Duration = Duration::from_secs(10);
 pub(crate) const PROBE_LIMIT: Duration = Duration::from_secs(5);
 const PROGRESS: Duration = Duration::from_secs(5);
@@ -52,14 +53,15 @@ pub(crate) fn run(args: &cli::Up) -> Outcome {
     {
         return joined.keep(&node);
     }
-    // The node runs all the same: whoever waits for the news will say that it did not come.
+    // Only warn, because the node is running. systemd reports the missing notification itself.
     if let Err(error) = notify::ready(&node) {
         cli::complain(format_args!("cannot notify the service manager that the node is ready: {error}"));
     }
     Ok(done)
 }
 
-/// How long a start may take. A service manager has nobody who would look and wait again.
+/// Returns the startup timeout. It is longer under systemd, where no user can repeat the command to keep
+/// waiting.
 fn start_limit() -> Duration {
     if notify::socket().is_some() { SERVICE_START_LIMIT } else { START_LIMIT }
 }
@@ -127,7 +129,7 @@ fn up(args: &cli::Up) -> Outcome {
     if started.is_ok() {
         ground.covered(node, &mount);
     } else if Daemon::find(node)?.is_none() {
-        // They are of no use without the first one.
+        // Stop the other local nodes, which are useless without the leader.
         nodes::stop(nodes::here(node)?)?;
         ground::remove_made(node).map_err(|error| Failure::at("clean up in", &node.path, &error))?;
         let may_join = states.len() == 1 && !args.accept_loss && rustix::process::geteuid().is_root();
@@ -139,7 +141,7 @@ fn up(args: &cli::Up) -> Outcome {
     started
 }
 
-/// Root needs the device alone, others fusermount3 besides.
+/// Checks that this user can mount. Root needs only `/dev/fuse`, and other users also need `fusermount3`.
 fn refuse_without_rights() -> Outcome<()> {
     let is_root = rustix::process::geteuid().is_root();
     if let Err(error) = File::options().read(true).write(true).open("/dev/fuse") {
@@ -163,7 +165,8 @@ fn refuse_without_rights() -> Outcome<()> {
     found.map_err(|error| Failure::new(format!("{error}, or: {}", cli::sudo_line())))
 }
 
-/// No two of the directories may lie in one another: the mount would hide data, or a wipe would go too far.
+/// Fails if any data directory or the mount point contains another. The mount would hide data, or a wipe
+/// would delete too much.
 pub(crate) fn refuse_overlaps(states: &[State], mount: &Path) -> Outcome<()> {
     let states: Vec<&Path> = states.iter().map(|state| state.path.as_path()).collect();
     for (nth, one) in states.iter().enumerate() {
@@ -179,8 +182,8 @@ pub(crate) fn refuse_overlaps(states: &[State], mount: &Path) -> Outcome<()> {
     Ok(())
 }
 
-/// Makes the state directories ours and keeps others out: those that are given, and those that the first one remembers.
-/// Nothing is made where something would be refused.
+/// Initializes the node's data directories and returns its lock. The list is completed from the disk list in
+/// the first directory. All checks run before any directory is created.
 fn take(states: &mut Vec<State>, mount: &Path) -> Outcome<File> {
     let given = states.clone();
     loop {
@@ -191,8 +194,8 @@ fn take(states: &mut Vec<State>, mount: &Path) -> Outcome<File> {
                  --state {first}"
             )));
         }
-        // Before the states: another up of them marks them first and mounts then, so that its mount
-        // is never seen here beside states that look unmarked.
+        // Check the mount point before the data directories. A concurrent `kos up` initializes them before it
+        // mounts, so this order never sees its mount together with uninitialized directories.
         let ground = ground::is_free(mount);
         let known = given[0].disks()?;
         let disks = disk::of_node(&given, known.clone())?;
@@ -210,7 +213,7 @@ fn take(states: &mut Vec<State>, mount: &Path) -> Outcome<File> {
             state.create()?;
         }
         let lock = states[0].lock()?;
-        // Whoever held the lock before may have wiped, or changed the list.
+        // Retry if the previous lock holder wiped the directory or changed the disk list.
         if states[0].condition()? == Condition::Ours && states[0].disks()? == known {
             disk::record(&disks, states, &given)?;
             return Ok(lock);
@@ -218,10 +221,11 @@ fn take(states: &mut Vec<State>, mount: &Path) -> Outcome<File> {
     }
 }
 
-/// A daemon of this state lives: says so, or why that is not what was asked. None if it ended meanwhile.
+/// Reports that the daemon is already running. Fails if its mount does not respond or is not at the requested
+/// mount point. Returns `None` if the daemon exits meanwhile.
 fn already_running(node: &State, daemon: &Daemon, asked: Option<&Path>) -> Outcome<Option<Exit>> {
     let pid = daemon.pid;
-    // Without run.json it is still starting, and has as long as one that was started now.
+    // A daemon without `run.json` is still starting, so it gets the full startup timeout.
     let limit = if daemon.run.is_some() { RUNNING_LIMIT } else { start_limit() };
     match await_mount(node, &|run| daemon.wrote(run), &mut || daemon.lives(node), limit)? {
         Waited::Ended => Ok(None),
@@ -252,7 +256,7 @@ fn start(states: &[State], mount: &Path, args: &[OsString]) -> Outcome {
     let mut child = spawn(args, states, log)?;
     let pid = child.id().cast_signed();
     let mut exit = None;
-    // The daemon is this child's, where that is its supervisor.
+    // The child process is either the daemon or its supervisor.
     let ours = |run: &Run| run.pid == pid || run.supervisor == Some(pid);
     let waited = await_mount(node, &ours, &mut || still_runs(&mut child, &mut exit), start_limit())?;
     let (shown, log) = (mount.display(), node.log_file());
@@ -270,7 +274,7 @@ fn start(states: &[State], mount: &Path, args: &[OsString]) -> Outcome {
         Waited::Ended => {
             let tail = node.log_tail(log_end);
             let why = exit.unwrap_or_else(|| "no exit status".to_owned());
-            // What it said is more use than anything said here about leftovers.
+            // Ignore cleanup errors, because the daemon's log is more useful to the user.
             let _cleaned = clean_leftovers(node, Some(mount));
             Err(Failure::new(format!(
                 "fabricd exited ({why}) before {shown} was mounted; the log {} ends with:{tail}",
@@ -299,7 +303,7 @@ fn still_runs(child: &mut Child, exit: &mut Option<String>) -> bool {
     }
 }
 
-/// The daemon's program that lies beside this one.
+/// Returns the path of the `fabricd` binary in the same directory as `kos`.
 pub(crate) fn program() -> Outcome<PathBuf> {
     let own = std::env::current_exe()
         .map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
@@ -313,8 +317,8 @@ pub(crate) fn program() -> Outcome<PathBuf> {
     )))
 }
 
-/// Starts the daemon that lies beside this program. It makes a session of its own, which it could not as the leader
-/// of a process group: so it is given none.
+/// Starts `fabricd` with its output redirected to `log`. The child gets no process group of its own, because
+/// it calls setsid(2), which fails for a group leader.
 pub(crate) fn spawn(args: &[OsString], states: &[State], log: File) -> Outcome<Child> {
     let program = program()?;
     let failed = |error: io::Error| Failure::at("start", &program, &error);
@@ -323,7 +327,7 @@ pub(crate) fn spawn(args: &[OsString], states: &[State], log: File) -> Outcome<C
     command.stdin(Stdio::null()).stdout(log.try_clone().map_err(failed)?).stderr(log);
     command.env_remove(notify::SOCKET);
     if states.iter().all(|state| state.given.is_absolute()) {
-        // Otherwise it would keep the user's directory busy.
+        // Otherwise the daemon would keep the user's working directory busy.
         command.current_dir("/");
     }
     command.spawn().map_err(failed)
@@ -331,7 +335,8 @@ pub(crate) fn spawn(args: &[OsString], states: &[State], log: File) -> Outcome<C
 
 fn daemon_args(states: &[State], mount: &Path, tier_ram: u64, session: Option<SessionKind>) -> Vec<OsString> {
     let mut args = Vec::new();
-    // The others cannot take over what an earlier daemon has mounted.
+    // Only the `dev` FUSE backend can take over the mount of a previous daemon, so the others get no
+    // supervisor.
     if session.unwrap_or_default() == SessionKind::Dev {
         args.push(daemon::SUPERVISE.into());
     }
@@ -348,13 +353,13 @@ fn daemon_args(states: &[State], mount: &Path, tier_ram: u64, session: Option<Se
 
 #[derive(Debug)]
 enum Waited {
-    /// The daemon, and where.
+    /// The mount responds. Holds the daemon's PID and the mount point.
     Answers(i32, PathBuf),
     Ended,
     Late,
 }
 
-/// Waits until the daemon says that its mount is there, and the mount says so too.
+/// Waits until the daemon has written `run.json` and its mount responds.
 fn await_mount(
     node: &State,
     is_meant: &dyn Fn(&Run) -> bool,
@@ -387,7 +392,8 @@ fn await_mount(
     }
 }
 
-/// Where the mount of a daemon answers, if both live: without the daemon the mount may only wait for the next one.
+/// Returns the mount point if the daemon is running and its mount responds. The daemon is checked first,
+/// because without it a probe may block until the next daemon starts.
 pub(crate) fn answers(node: &State, run: &Run) -> io::Result<Option<PathBuf>> {
     let dir = mounts::resolve(&run.mount)?;
     let is_there = run.serves(node) && mounts::at(&dir)?.is_some_and(|mount| mount.is_kosfs());

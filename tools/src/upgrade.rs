@@ -1,5 +1,5 @@
-//! `kos upgrade`: has the supervisor replace the daemon by the program beside this one, under the same mount. It asks,
-//! waits and tells; what is done when the new program fails, the supervisor decides.
+//! `kos upgrade`: asks the supervisor to replace the daemon with the installed binary without unmounting,
+//! then waits and reports the result. The supervisor decides what happens if the new binary fails.
 
 use crate::cli::{self, Exit, Failure, Outcome, say};
 use crate::console;
@@ -23,11 +23,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Longer than a daemon may take to hand over.
+/// How long to wait for the new daemon. This exceeds the time that the old daemon may take to hand over.
 const LIMIT: Duration = Duration::from_secs(60);
-/// For all mounts to write out what they have, to a slow disk.
+/// The time allowed for all mounts to flush, even to a slow disk.
 const FLUSH_LIMIT: Duration = Duration::from_secs(120);
-/// A program only has to say its version.
+/// The timeout for `fabricd --version`.
 const VERSION_LIMIT: Duration = Duration::from_secs(10);
 const PROGRESS: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
@@ -43,9 +43,11 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
     let _lock = node.lock()?;
     if let Some(joined) = Joined::of(&node)? {
         match recover::first_here(&node)? {
-            // Another machine leads, to which all others bring what they have.
+            // No flush is needed: another machine becomes the leader, and the mounts send their buffered
+            // writes there.
             Some(first) if recover::keeps_record(&node) => refuse_unknown(&first, &args.without)?,
-            // It ends with the node beside it, and begins anew.
+            // With the older protocol, the leader restarts together with the local storage node, so flush all
+            // mounts first.
             Some(first) => {
                 let daemon = Daemon::find(&first)?;
                 let run = daemon.as_ref().and_then(|daemon| daemon.run.as_ref());
@@ -72,10 +74,10 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// What a daemon of an earlier version runs itself ends with it, and begins anew: said before, and asked where somebody can
-/// answer.
+/// Warns, and asks for confirmation on a terminal, if the upgrade will restart jobs. This affects jobs that
+/// an older daemon runs itself instead of through an agent.
 fn allow_restarts(node: &State) -> Outcome<()> {
-    // One that hangs is replaced without a look at its jobs.
+    // A hung daemon is replaced without checking its jobs.
     let Some(run) = node.run().ok().flatten() else { return Ok(()) };
     let Ok(Some(mount)) = answers(node, &run) else { return Ok(()) };
     let count = status::own_worker(node, run.pid).map_or(0, |worker| jobs::running_on(&mount, &worker));
@@ -99,16 +101,16 @@ pub(crate) fn not_running(node: &State) -> Failure {
     ))
 }
 
-/// Whose mounts need not answer before a daemon is replaced.
+/// The machines whose unresponsive mounts do not block the replacement of the daemon.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Without<'a> {
-    /// Those of these machines.
+    /// Only the listed machines.
     These(&'a [String]),
-    /// Anybody's: it cannot wait.
+    /// All machines, because the replacement is urgent.
     Anybody,
 }
 
-/// Each of these names is a node's, or an address.
+/// Fails unless each `--without` value is a known node or an IP address.
 fn refuse_unknown(node: &State, without: &[String]) -> Outcome<()> {
     let members = nodes::cluster(node)?.members;
     for name in without.iter().filter(|name| name.parse::<IpAddr>().is_err()) {
@@ -123,7 +125,7 @@ fn refuse_unknown(node: &State, without: &[String]) -> Outcome<()> {
     Ok(())
 }
 
-/// Have all mounts write out what they have; some may not answer.
+/// Flushes all mounts. Fails if a mount does not respond, unless `without` covers its machine.
 fn flush_all(node: &State, run: &Run, without: Without<'_>) -> Outcome<Flushed> {
     let Without::These(without) = without else {
         let flushed = flush::all_mounts(node, run, FLUSH_LIMIT)?;
@@ -147,7 +149,8 @@ fn flush_all(node: &State, run: &Run, without: Without<'_>) -> Outcome<Flushed> 
     )))
 }
 
-/// Have the program beside this one go on with the mount of the daemon. Answers the process before, the one now, and its version.
+/// Replaces the daemon with the installed binary while keeping its mount. Returns the old PID, the new PID
+/// and the new version.
 pub(crate) fn replace(node: &State, without: Without<'_>) -> Outcome<(i32, i32, String)> {
     let failed = |error: io::Error| Failure::at("replace the daemon of", &node.path, &error);
     let daemon = Daemon::find(node)?.ok_or_else(|| not_running(node))?;
@@ -180,7 +183,7 @@ pub(crate) fn replace(node: &State, without: Without<'_>) -> Outcome<(i32, i32, 
     Ok((old, new, version))
 }
 
-/// What a daemon wrote that can be replaced, and who replaces it.
+/// Checks that the daemon can be replaced while mounted. Returns its `run.json` and its supervisor's PID.
 fn supervised(daemon: &Daemon) -> Outcome<(&Run, i32)> {
     let pid = daemon.pid;
     let Some(run) = &daemon.run else {
@@ -201,7 +204,7 @@ fn supervised(daemon: &Daemon) -> Outcome<(&Run, i32)> {
     Ok((run, supervisor))
 }
 
-/// What a program says of itself: also whether it can be executed at all.
+/// Returns the version that a `fabricd` binary reports, which also proves that the binary runs.
 fn version_of(program: &Path) -> Outcome<String> {
     let failed = |error: io::Error| Failure::at("run", program, &error);
     let mut command = Command::new(program);
@@ -223,7 +226,8 @@ fn version_of(program: &Path) -> Outcome<String> {
     version.ok_or_else(|| Failure::new(format!("{} did not report its version", program.display())))
 }
 
-/// The next daemon, once its mount answers.
+/// Waits until the new daemon's mount responds, and returns its PID. Returns `None` on a timeout or if the
+/// supervisor exits.
 fn await_next(node: &State, daemon: &Daemon, old: &Run) -> io::Result<Option<i32>> {
     let start = Instant::now();
     let mut told = PROGRESS;

@@ -13,7 +13,7 @@ use std::{io, thread};
 
 /// Nodes do not cache smaller files; only the page cache holds them.
 pub(crate) const CACHED_BYTES_MIN: u64 = 64 << 10;
-/// The number of files that one command handles.
+/// The maximum number of files that one command handles.
 const FILES_MAX: usize = 1_000_000;
 /// The number of files that are requested at the same time.
 const WINDOW: usize = 8;

@@ -26,7 +26,7 @@ fn a_killed_reader_of_a_slow_file_dies_at_once() {
     reader.kill().expect("kill");
     let killed = Instant::now();
     while reader.try_wait().expect("wait").is_none() {
-        assert!(killed.elapsed() < SOON, "it waits for its answer");
+        assert!(killed.elapsed() < SOON, "the killed reader is still blocked");
         thread::sleep(Duration::from_millis(10));
     }
     live.ask("slow 0");
@@ -103,7 +103,7 @@ fn who_writes_faster_than_the_disk_holds_no_others_up() {
         let absent = live.path("absent");
         assert!(!on_first_processor("test").arg("-e").arg(absent).status().expect("test").success());
         assert!(asked.elapsed() < SOON, "{session}: it waited for the writer");
-        assert!(writer.try_wait().expect("wait").is_none(), "{session}: it waits for room");
+        assert!(writer.try_wait().expect("wait").is_none(), "{session}: the writer is throttled");
         live.ask("slow 0");
         assert!(writer.wait().expect("wait").success(), "{session}");
         assert!(live.ended());

@@ -73,7 +73,7 @@ fn the_next_process_has_the_bytes_sizes_and_times() {
         }
         after.flush_all(None).expect("flush");
     }
-    assert_eq!(model.reserved.load(Ordering::Relaxed), set_aside, "what was set aside again is given back");
+    assert_eq!(model.reserved.load(Ordering::Relaxed), set_aside, "recovered reservations are released");
 }
 
 #[test]

@@ -79,7 +79,7 @@ fn everything_that_was_unlinked_goes() {
         }
     };
     unlinked(GROUP_MAX);
-    assert_eq!((model.orphans(), model.stripes()), (vec![], 0), "as many as go together");
+    assert_eq!((model.orphans(), model.stripes()), (vec![], 0), "a full batch is deleted");
     unlinked(GROUP_MAX - 1);
     assert_eq!(model.orphans().len(), GROUP_MAX - 1);
     fs.end();

@@ -26,7 +26,7 @@ fn an_inode_knows_when_it_was_made() {
     let later = before + Duration::from_secs(1000);
     file.set_times(fs::FileTimes::new().set_modified(later).set_accessed(later)).expect("set");
     for name in ["file", "dir"] {
-        let made = fs::metadata(live.path(name)).expect("statx").created().expect("it is told");
+        let made = fs::metadata(live.path(name)).expect("statx").created().expect("a birth time");
         // Allow some slack, because the kernel's clock for file timestamps lags by a tick.
         assert!(made > before - Duration::from_secs(1) && made < later, "{name}: {made:?}");
     }

@@ -227,7 +227,7 @@ fn the_filesystem_equals_a_byte_array() {
         let bytes = compare(&mut target, &mut rng, 500, max);
         // After a flush, a new `Fs` on the same model must see all data.
         target.restart();
-        assert_eq!(model.reserved.load(Ordering::Relaxed), 0, "no more is set aside than is buffered");
+        assert_eq!(model.reserved.load(Ordering::Relaxed), 0, "a flush releases all reservations");
         let again = &Direct { fs: Fs::new(model.clone(), Vec::new(), arena()), files };
         for (file, bytes) in bytes.iter().enumerate() {
             assert!({ again }.read(file, 0, BYTES_MAX) == *bytes, "flushed: file {file}");
@@ -264,7 +264,7 @@ fn the_filesystem_equals_a_byte_array_while_it_is_flushed() {
             drop(stops);
         });
         target.fs.flush_all(None).expect("flush");
-        assert_eq!(model.reserved.load(Ordering::Relaxed), 0, "no more is set aside than is buffered");
+        assert_eq!(model.reserved.load(Ordering::Relaxed), 0, "a flush releases all reservations");
     }
 }
 

@@ -40,11 +40,11 @@ fn what_a_copy_has_is_read_from_it_while_the_file_is_sealed() {
     let [small, large] = [LEN - 1, LEN].map(|len| sealed(&fs, &len.to_string(), len));
     let ends = |ino| read(&fs, ino, LEN as u64 - 3, 9).expect("read");
     open(&fs, large);
-    assert_eq!(ends(large), [1; 3], "there is none");
+    assert_eq!(ends(large), [1; 3], "not cached yet");
     model.copies.store(true, Ordering::Relaxed);
     open(&fs, small);
     assert_eq!((ends(small), ends(large)), (vec![1; 2], vec![COPIED; 3]));
-    assert_eq!(read(&fs, large, LEN as u64, 9), Ok(Vec::new()), "behind its end");
+    assert_eq!(read(&fs, large, LEN as u64, 9), Ok(Vec::new()), "past the end of the file");
     fs.files.forget_seals();
     assert_eq!(ends(large), [1; 3], "others may have changed it since");
 }

@@ -32,7 +32,7 @@ fn a_flush_that_takes_too_long_ends_and_is_done_later() {
     let (handle, _) = fs.open(file, (libc::O_RDWR, kos_types::Consistency::Strong), &no_copy).expect("open");
     model.slow.store(1100, Ordering::Relaxed);
     assert_eq!(kind(fs.fsync(file, handle)), Kind::TimedOut);
-    fs.closing(file, handle, (0, 0)).expect("it was told");
+    fs.closing(file, handle, (0, 0)).expect("fsync reported the error");
     assert!(read(&fs, file, 0, bytes.len()).expect("read") == bytes);
     model.slow.store(0, Ordering::Relaxed);
     fs.fsync(file, handle).expect("fsync");
@@ -154,15 +154,15 @@ fn a_refused_commit_fails_its_own_file_only() {
     assert_eq!(
         kind(fs.closing(files[0], handles[0], (0, 0))),
         Kind::QuotaExceeded,
-        "a close does not take it"
+        "close does not clear the error"
     );
     fs.closing(files[1], handles[1], (0, 0)).expect("not its error");
     fs.closing(files[2], handles[2], (0, 0)).expect("not its error");
     model.refused.store(0, Ordering::Relaxed);
     fs.flush_all(None).expect("flush");
     assert_eq!(kind(fs.fsync(files[0], handles[0])), Kind::QuotaExceeded);
-    fs.closing(files[0], handles[0], (0, 0)).expect("told");
-    fs.fsync(files[0], handles[0]).expect("told once");
+    fs.closing(files[0], handles[0], (0, 0)).expect("fsync reported the error");
+    fs.fsync(files[0], handles[0]).expect("the error is reported once");
     for file in files {
         assert_eq!(read(&fs, file, 0, 8).expect("read"), file.0.to_le_bytes());
     }

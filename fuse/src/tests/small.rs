@@ -58,16 +58,16 @@ fn few_bytes_that_are_to_last_go_with_the_metadata() {
     write(300_000, 60_000);
     write(400_000, INLINE_COMMIT_MAX - 123_005);
     fs.files.flush(ino).expect("flush");
-    assert_eq!(model.stripes(), 0, "as many as may be");
+    assert_eq!(model.stripes(), 0, "exactly at the inline limit");
     write(5000, 3000);
     write(500_000, 60_000);
     write(600_000, 60_000);
     write(700_000, INLINE_COMMIT_MAX - 122_999);
     fs.files.flush(ino).expect("flush");
-    assert_eq!(model.stripes(), 1, "one more");
+    assert_eq!(model.stripes(), 1, "one byte over the inline limit");
     write(800_000, 64 << 10);
     fs.files.flush(ino).expect("flush");
-    assert_eq!(model.stripes(), 2, "what may be a hole");
+    assert_eq!(model.stripes(), 2, "large enough to contain a hole");
     assert!(read(&fs, ino, 0, 1 << 20).expect("read") == expected);
 }
 

@@ -136,7 +136,7 @@ mod tests {
     fn the_last_lines_are_found_from_behind() {
         let last = |text: &[u8], lines| start_of_last(&mut Cursor::new(text), lines).expect("reads");
         assert_eq!([0, 1, 2, 3, 9].map(|lines| last(b"a\nbb\nccc\n", lines)), [9, 5, 2, 0, 0]);
-        assert_eq!([1, 2].map(|lines| last(b"a\nbb", lines)), [2, 0], "the last one goes on");
+        assert_eq!([1, 2].map(|lines| last(b"a\nbb", lines)), [2, 0], "no trailing newline");
         assert_eq!(last(b"", 3), 0);
         let long = [vec![b'x'; CHUNK + 7], vec![b'\n'], vec![b'y'; CHUNK]].concat();
         assert_eq!(last(&long, 1), CHUNK as u64 + 8);

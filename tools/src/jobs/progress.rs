@@ -37,8 +37,8 @@ mod tests {
         assert_eq!(line(&[status([1, 1, 0, 0])]), "/ running 1m05s");
         let bar = "[#########...........]";
         assert_eq!(
-            line(&[status([100, 4, 45, 1])]),
-            format!("{bar} 45 of 100 done, 4 running, 1 failed, 1m05s")
+            line(&[status([200, 4, 91, 1])]),
+            format!("{bar} 91 of 200 done, 4 running, 1 failed, 1m05s")
         );
         let three = [status([1, 0, 1, 0]), status([1, 0, 0, 1]), status([2, 2, 0, 0])];
         assert_eq!(line(&three), "[##########..........] 1 of 4 done, 2 running, 1 failed, 1m05s");

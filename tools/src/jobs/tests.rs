@@ -140,7 +140,7 @@ fn words_go_to_the_jobs_that_have_not_ended() {
         Files::new(&[("a", "running", None), ("b", "done", Some(("done", 0))), ("c", "queued", None)]);
     let told = |jobs: &[&str], word| {
         let Jobs { jobs, place } = files.words(jobs);
-        tell(&place, &jobs, word).expect("told")
+        tell(&place, &jobs, word).expect("sent")
     };
     assert_eq!(told(&["a", "b", "c"], "kill"), Exit::Failed);
     let heard = || ["1", "2", "3"].map(|id| fs::read_to_string(files.path(id).join("ctl")).expect("ctl"));
@@ -149,7 +149,7 @@ fn words_go_to_the_jobs_that_have_not_ended() {
     for id in ["1", "3"] {
         fs::write(files.path(id).join("ctl"), "").expect("ctl");
     }
-    assert_eq!(cancel_all(&files.place()).expect("told"), Exit::Done);
+    assert_eq!(cancel_all(&files.place()).expect("sent"), Exit::Done);
     assert_eq!(heard(), ["kill", "", "kill"], "all that have not ended");
 }
 

@@ -56,7 +56,7 @@ impl Page {
             writeln!(self.svg, "<text x=\"{x}\" y=\"{y}\" text-anchor=\"{anchor}\">{text}</text>");
     }
 
-    /// Draws a rectangle. `x` and `width` are in tenths of a pixel, so that short tasks stay visible.
+    /// Adds a rectangle. `x` and `width` are in tenths of a pixel, so that short tasks stay visible.
     fn rect(&mut self, (x, width): (u64, u64), (y, height): (u64, u64), fill: &str) {
         let (x, width) = (x as f64 / 10.0, width.max(1) as f64 / 10.0);
         let _never_fails = writeln!(
@@ -75,7 +75,7 @@ impl Page {
         self.y += GAP;
     }
 
-    /// Draws one policy's Gantt chart, with a row for each core of each node.
+    /// Adds one policy's Gantt chart, with a row for each core of each node.
     fn plan(&mut self, workload: &Workload, run: &Run<'_>, first: u64, ends: u64) {
         let cores: u64 = workload.nodes.iter().map(|node| u64::from(node.capacity.cpus)).sum();
         let row = (80 / cores).clamp(1, 10);

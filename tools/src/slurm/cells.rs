@@ -1,4 +1,4 @@
-//! Columns of a width that somebody chose.
+//! Column widths and alignment in Slurm's output formats.
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Side {
@@ -7,20 +7,21 @@ pub(super) enum Side {
     Right,
 }
 
-/// How a value is written: without a width as it is.
+/// The width and alignment of a column. Without a width, values are printed unchanged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Cell {
     pub(super) width: Option<usize>,
     pub(super) side: Side,
-    /// What is cut off is told by a `+`.
+    /// Whether a truncated value ends in `+`.
     pub(super) marks: bool,
 }
 
-/// Wider ones are a mistake.
+/// The largest column width that is accepted.
 const WIDTH_MAX: usize = 4096;
 
 impl Cell {
-    /// `10`, or with a dot in front for the right side; the side is `side` without one.
+    /// Parses a width such as `10`. A leading dot, as in `.10`, aligns to the right. Otherwise `side`
+    /// applies.
     pub(super) fn of_width(text: &str, side: Side) -> Result<Self, String> {
         let (digits, side) = text.strip_prefix('.').map_or((text, side), |digits| (digits, Side::Right));
         if digits.is_empty() {
@@ -45,10 +46,10 @@ impl Cell {
     }
 }
 
-/// Text, and the letter behind it with its width.
+/// A piece of a format string: literal text, optionally followed by a field's letter and column format.
 pub(super) type Part<'a> = (&'a str, Option<(char, Cell)>);
 
-/// Of a format such as `%i %.9P`.
+/// Splits a format string such as `%i %.9P` into its pieces.
 pub(super) fn parts(format: &str) -> Result<Vec<Part<'_>>, String> {
     let (mut parts, mut rest) = (Vec::new(), format);
     while let Some((text, field)) = rest.split_once('%') {

@@ -1,4 +1,4 @@
-//! Jobs as Slurm's clients know them: a line for each, and for each task of an array.
+//! Lists jobs as Slurm does, with one entry per plain job and one per task of an array job.
 
 use super::state::State;
 use crate::cli::Outcome;
@@ -11,10 +11,10 @@ use std::collections::HashMap;
 use std::fs;
 use std::rc::Rc;
 
-/// The newest jobs are looked at: as many as one file has.
+/// Only this many of the newest jobs are listed, which is as many as `sched/jobs` holds.
 const JOBS_MAX: usize = 10_000;
 
-/// A job with what was dropped, which is read only where somebody asks for what it says.
+/// A job's status, and its specification, which is loaded on first use.
 #[derive(Debug)]
 pub(super) struct Job {
     pub(super) status: Status,
@@ -32,7 +32,8 @@ impl Job {
         partition_of(&script).is_some_and(|own| own.split(',').any(|one| partitions.contains(&one)))
     }
 
-    /// What another version accepted and this one cannot read asks for nothing.
+    /// Returns the job's specification. Falls back to the default if it cannot be read, for example because
+    /// another version accepted it.
     pub(super) fn spec(&self, tree: &Tree) -> &Spec {
         self.spec.get_or_init(|| tree.job(self.status.count("id")).spec().unwrap_or_default())
     }
@@ -53,38 +54,38 @@ fn partition_of(script: &str) -> Option<&str> {
     found.map(|value| value.trim_matches(['"', '\'']))
 }
 
-/// A job without tasks of its own numbers, or one of those tasks.
+/// One row of Slurm output: a plain job, or one task of an array job.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) job: Rc<Job>,
-    /// Its own.
+    /// The unique numeric ID of this job or task.
     pub(super) number: u64,
-    /// Its number in the array.
+    /// The task's array index, or `None` for a plain job.
     pub(super) task: Option<u32>,
     pub(super) state: State,
     pub(super) exit: Option<u64>,
-    /// Where it runs, or ran.
+    /// The node on which the job or task runs or ran.
     pub(super) node: Option<String>,
 }
 
 impl Entry {
-    /// `12`, or `12_3`.
+    /// Returns the Slurm job ID: `12` for a job, or `12_3` for an array task.
     pub(super) fn id(&self) -> String {
         let id = self.job.status.count("id");
         self.task.map_or_else(|| id.to_string(), |task| format!("{id}_{task}"))
     }
 }
 
-/// Which entries somebody asks for; all, where nothing is said.
+/// The filters of a Slurm command. An empty list matches everything.
 #[derive(Debug, Default)]
 pub(super) struct Wanted<'a> {
-    /// Numbers: `12`, `12_3`, or a step, as `12.0`.
+    /// IDs of jobs (`12`), array tasks (`12_3`) or job steps (`12.0`).
     pub(super) jobs: Vec<&'a str>,
     pub(super) uids: Vec<u64>,
     pub(super) names: Vec<&'a str>,
-    /// In any of these; short or long.
+    /// Slurm state names, in short or long form.
     pub(super) states: Vec<&'a str>,
-    /// Those that have ended as well.
+    /// Whether to include finished jobs.
     pub(super) ended: bool,
 }
 
@@ -101,8 +102,8 @@ impl Wanted<'_> {
     }
 }
 
-/// The newest jobs that may be looked at. Not by the views: a job that goes from one to another meanwhile would be missing, and
-/// clients take those for ended.
+/// Returns the newest readable jobs. The per-state directories are not used, because a job that moves between
+/// them could be missed, and clients treat a missing job as finished.
 fn newest(tree: &Tree) -> Outcome<Vec<Status>> {
     let mut ids = tree.numbers(".")?;
     ids.sort_unstable();
@@ -112,7 +113,7 @@ fn newest(tree: &Tree) -> Outcome<Vec<Status>> {
     Ok(ids.split_off(ids.len().saturating_sub(JOBS_MAX)).into_iter().filter_map(job).collect())
 }
 
-/// What there is of it, in order; and which jobs there are not.
+/// Returns the entries that match the filter, and the requested job IDs that do not exist.
 pub(super) fn find<'a>(tree: &Tree, wanted: &Wanted<'a>) -> Outcome<(Vec<Entry>, Vec<&'a str>)> {
     let (mut entries, mut missing) = (Vec::new(), Vec::new());
     if wanted.jobs.is_empty() {
@@ -121,7 +122,7 @@ pub(super) fn find<'a>(tree: &Tree, wanted: &Wanted<'a>) -> Outcome<(Vec<Entry>,
     }
     for &id in &wanted.jobs {
         if id.contains('.') {
-            // Of its steps nothing is kept.
+            // kosfs keeps no records of job steps.
             continue;
         }
         let is_number = id.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_');
@@ -144,7 +145,7 @@ pub(super) fn find<'a>(tree: &Tree, wanted: &Wanted<'a>) -> Outcome<(Vec<Entry>,
     Ok((entries, missing))
 }
 
-/// A job's entries.
+/// Returns one entry for a plain job, or one per task for an array job.
 fn of(tree: &Tree, status: Status) -> Vec<Entry> {
     let first = status.count("first_task_id");
     let job = Rc::new(Job { status, spec: OnceCell::new() });
@@ -162,7 +163,8 @@ fn of(tree: &Tree, status: Status) -> Vec<Entry> {
     vec![Entry { number: status.count("id"), task: None, state, exit, node, job: Rc::clone(&job) }]
 }
 
-/// Those of an array. Only some have a line in `tasks`: of the others the first ones are done, and the rest have not begun.
+/// Returns the entries of an array job. The job's `tasks` file lists only some tasks. Of the unlisted tasks,
+/// those with low indexes have completed and the rest have not started.
 fn tasks(tree: &Tree, job: &Rc<Job>, first: u64) -> Vec<Entry> {
     let status = &job.status;
     let text = tree.job(status.count("id")).read("tasks").unwrap_or_default();

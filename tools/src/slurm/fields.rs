@@ -1,4 +1,4 @@
-//! What the columns of `squeue` and `sacct` are called, and what stands in them.
+//! The names and values of the output columns of `squeue` and `sacct`.
 
 use super::PARTITION;
 use super::entries::Entry;
@@ -14,9 +14,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Field {
-    /// `12`, or `12_3`.
+    /// The Slurm job ID: `12` for a job, or `12_3` for an array task.
     Id,
-    /// A task's own number.
+    /// The unique numeric ID of a job or array task.
     Number,
     ArrayId,
     Task,
@@ -43,11 +43,11 @@ pub(super) enum Field {
     Ended,
     Exit,
     Dir,
-    /// What jobs do not have here, as an account.
+    /// A Slurm field that kosfs has no equivalent for, such as the account. It is always empty.
     Nothing,
 }
 
-/// Each with the letter and the names that `squeue` has for it, the heading for the letter, and the name of `sacct`.
+/// Each field with its `squeue -o` letter, `squeue -O` name, `squeue -o` heading and `sacct` name.
 const FIELDS: &[(Field, char, &str, &str, &str)] = &[
     (Field::Id, 'i', "JobArrayID", "JOBID", "JobID"),
     (Field::Number, 'A', "JobID", "JOBID", ""),
@@ -87,32 +87,32 @@ const FIELDS: &[(Field, char, &str, &str, &str)] = &[
     (Field::Nothing, ' ', "", "", "AllocTRES"),
 ];
 
-/// By the letter of `squeue -o`, with its heading.
+/// Returns the field and heading for a format letter of `squeue -o`.
 pub(super) fn by_letter(letter: char) -> Option<(Field, &'static str)> {
     let found = FIELDS.iter().find(|(_, own, ..)| *own == letter && letter != ' ');
     found.map(|&(field, _, _, heading, _)| (field, heading))
 }
 
-/// By the name of `squeue -O`, in any case.
+/// Returns the field for a name of `squeue -O`, ignoring case.
 pub(super) fn by_name(name: &str) -> Option<Field> {
     let found = FIELDS.iter().find(|(_, _, own, ..)| !own.is_empty() && own.eq_ignore_ascii_case(name));
     found.map(|(field, ..)| *field)
 }
 
-/// By the name of `sacct`, in any case, with the name as it is headed.
+/// Returns the field and heading for a column name of `sacct`, ignoring case.
 pub(super) fn by_account(name: &str) -> Option<(Field, &'static str)> {
     let found = FIELDS.iter().find(|(.., own)| !own.is_empty() && own.eq_ignore_ascii_case(name));
     found.map(|&(field, .., own)| (field, own))
 }
 
-/// What all entries are looked at with.
+/// Formats field values, using lookup tables that all entries share.
 pub(super) struct Look<'a> {
     tree: &'a Tree,
-    /// Names by number.
+    /// User names by UID.
     users: HashMap<String, String>,
-    /// Machines by the names of their nodes.
+    /// Host names by node name, loaded on first use.
     hosts: OnceCell<HashMap<String, String>>,
-    /// Seconds since 1970.
+    /// The current time, in seconds since the Unix epoch.
     pub(super) now: u64,
 }
 
@@ -167,26 +167,26 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// The name of the machine, by which clients reach it.
+    /// Returns the host name of the entry's node, because clients use this value to connect.
     fn node(&self, entry: &Entry) -> String {
         let node = entry.node.clone().unwrap_or_default();
         let hosts = self.hosts.get_or_init(|| hosts(self.tree));
         hosts.get(&node).cloned().unwrap_or(node)
     }
 
-    /// Which it ran.
+    /// Returns how many seconds the entry's job has run.
     fn seconds(&self, entry: &Entry) -> u64 {
         let ended = at(entry, "ended").unwrap_or(self.now);
         at(entry, "started").map_or(0, |from| ended.saturating_sub(from))
     }
 }
 
-/// A time of its job, in seconds since 1970.
+/// Returns the job's timestamp `key`, such as `started`, in seconds since the Unix epoch.
 pub(super) fn at(entry: &Entry, key: &str) -> Option<u64> {
     unix_seconds(entry.job.status.0.get(key)?.as_str()?)
 }
 
-/// Of nodes that are called otherwise than their machines.
+/// Reads the host name of each node from the `nodes` directory.
 fn hosts(tree: &Tree) -> HashMap<String, String> {
     let nodes = fs::read_dir(tree.dir.join("../nodes")).into_iter().flatten().flatten();
     let host = |node: fs::DirEntry| {
@@ -199,19 +199,19 @@ fn hosts(tree: &Tree) -> HashMap<String, String> {
     nodes.filter_map(host).collect()
 }
 
-/// `D-HH:MM:SS`, without days where there are none.
+/// Formats a duration as `[D-]HH:MM:SS`.
 fn clock(seconds: u64) -> String {
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
     let days = if days > 0 { format!("{days}-") } else { String::new() };
     format!("{days}{hours:02}:{minutes:02}:{:02}", seconds % 60)
 }
 
-/// To the second, in UTC, as our files have it.
+/// Truncates a UTC timestamp from a status file to whole seconds. A missing timestamp becomes `Unknown`.
 fn time(text: &str) -> String {
     text.split_once('.').map_or_else(|| "Unknown".to_owned(), |(seconds, _)| format!("{seconds}Z"))
 }
 
-/// `STATUS:SIGNAL`.
+/// Formats an exit status as Slurm's `STATUS:SIGNAL`.
 fn exit(status: u64) -> String {
     if status > 128 { format!("0:{}", status - 128) } else { format!("{status}:0") }
 }

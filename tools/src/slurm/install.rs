@@ -1,4 +1,5 @@
-//! `kos slurm DIR`: this program under the names of Slurm's commands, in a directory that belongs in PATH.
+//! `kos slurm DIR`: creates symbolic links to `kos` that are named after Slurm's commands, in a directory for
+//! the user to add to `PATH`.
 
 use super::NAMES;
 use crate::cli::{Exit, Failure, Outcome, complain, say, shell_word};
@@ -17,7 +18,7 @@ pub(crate) fn run(args: &Install) -> Outcome {
     let own = env::current_exe().map_err(|e| Failure::at("find", Path::new("kos"), &e))?;
     fs::create_dir_all(&args.dir).map_err(|e| Failure::at("make", &args.dir, &e))?;
     let dir = fs::canonicalize(&args.dir).map_err(|e| Failure::at("resolve", &args.dir, &e))?;
-    // All or none.
+    // Check all names first, so that a conflict installs nothing.
     let others = NAMES.map(|name| dir.join(name)).into_iter().filter(|path| !is_ours(path, &own));
     let others: Vec<_> = others.map(|path| path.display().to_string()).collect();
     if !others.is_empty() {
@@ -38,7 +39,7 @@ pub(crate) fn run(args: &Install) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Nothing is there, or a link that we made.
+/// Returns whether `path` is missing or is a link to `kos` from an earlier installation.
 fn is_ours(path: &Path, own: &Path) -> bool {
     match fs::read_link(path) {
         Ok(target) => target.file_name() == own.file_name(),
@@ -46,7 +47,7 @@ fn is_ours(path: &Path, own: &Path) -> bool {
     }
 }
 
-/// What is to be typed, where other programs would be found, or none.
+/// Prints an `export PATH` command, unless `PATH` already resolves all Slurm commands to `dir`.
 fn tell_path(dir: &Path) {
     let path = env::var_os("PATH").unwrap_or_default();
     let found = |name: &str| env::split_paths(&path).map(|dir| dir.join(name)).find(|path| path.exists());

@@ -1,4 +1,8 @@
-//! Slurm's commands, as workflow tools call them: this program under their names. They know jobs only by the files of a mount.
+//! Slurm-compatible commands for workflow tools. `kos` acts as `sbatch`, `squeue` and so on when it is
+//! invoked under that name, and accesses jobs only through the files of a mount.
+//!
+//! Each command has its own module. `options` parses their arguments, `entries` and `state` translate jobs to
+//! Slurm's model, and `fields` and `cells` format the output.
 
 mod cells;
 mod entries;
@@ -25,16 +29,16 @@ use std::ffi::OsStr;
 use std::io::Write;
 use std::path::Path;
 
-/// What clients ask the version for: since when there is an option.
+/// The Slurm version to report. Clients use it to decide which options are available.
 const VERSION: &str = "slurm 22.05.8";
-/// How the one cluster and its one queue are called.
+/// The name of the only cluster and of its only partition.
 const PARTITION: &str = "kos";
 
-/// Under which names this program is one of them. The last two are about accounts, which there are not.
+/// The Slurm commands that `kos` emulates. The last two do nothing, because kosfs has no Slurm accounts.
 pub(crate) const NAMES: [&str; 9] =
     ["sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol", "srun", "sacctmgr", "sshare"];
 
-/// A call of one of them.
+/// An invocation of a Slurm command: its name and arguments.
 #[derive(Debug, clap::Args)]
 #[command(disable_help_flag = true)]
 pub(crate) struct Call {
@@ -45,13 +49,13 @@ pub(crate) struct Call {
     words: Vec<String>,
 }
 
-/// The name that a program was started by, if it is one of them.
+/// Returns the Slurm command that `program` (`argv[0]`) names, if any.
 pub(crate) fn called(program: &OsStr) -> Option<&'static str> {
     let name = Path::new(program).file_name()?;
     NAMES.into_iter().find(|own| name == *own)
 }
 
-/// Why one of them did not do what it was asked for, as it prints it behind its name.
+/// The error message of a Slurm command, which is printed after the command's name.
 struct Why(String);
 
 impl From<String> for Why {
@@ -100,12 +104,12 @@ pub(crate) fn run(call: &Call) -> Outcome {
     }))
 }
 
-/// A closed stderr is no reason to stop.
+/// Prints an error to stderr, prefixed with the command's name. Write errors are ignored.
 fn complain(name: &str, why: &str) {
     let _unheard = writeln!(std::io::stderr(), "{name}: {why}");
 }
 
-/// Numbers of users who are named, or given by number; with `me` of who asks, too.
+/// Resolves user names or numeric IDs to UIDs. If `me` is set, adds the current user.
 fn users_of(names: &[&str], me: bool) -> Said<Vec<u64>> {
     let users = users();
     let mut uids = names.iter().map(|name| uid_of(name, &users)).collect::<Outcome<Vec<_>>>()?;

@@ -1,8 +1,8 @@
-//! Options as getopt_long(3) has them, which Slurm's clients rely on: long ones may be shortened, letters stand together behind one
-//! dash, and all may stand among the other words.
+//! An option parser with the getopt_long(3) behaviour that Slurm's clients rely on. Long options can be
+//! abbreviated, short options can be combined, and options can be mixed with positional arguments.
 
-/// One of a program's options; they are written down as `NAME,L`, with `=` in place of the comma where it wants a value, `:` where
-/// it takes one that is joined to it, and a letter behind that if it has one.
+/// The definition of an option. Its text form is the long name, a marker and an optional short letter, as in
+/// `jobs=j`. The marker is `,` for no value, `=` for a required value, or `:` for an optional attached value.
 #[derive(Clone, Copy)]
 struct Known<'a> {
     name: &'a str,
@@ -10,10 +10,10 @@ struct Known<'a> {
     letter: Option<char>,
 }
 
-/// What was typed.
+/// A parsed command line.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Typed {
-    /// By their whole names.
+    /// The options with their values, each under its full long name.
     options: Vec<(String, Option<String>)>,
     pub(super) words: Vec<String>,
 }
@@ -28,13 +28,13 @@ impl Typed {
         self.options.iter().rev().find(|(own, _)| own == name)?.1.as_deref()
     }
 
-    /// All values of an option, in lists with commas or one by one.
+    /// Returns all values of an option, whether it was repeated or given a comma-separated list.
     pub(super) fn list(&self, name: &str) -> Vec<&str> {
         let of = self.options.iter().filter(|(own, _)| own == name).filter_map(|(_, value)| value.as_deref());
         of.flat_map(|value| value.split(',')).map(str::trim).filter(|one| !one.is_empty()).collect()
     }
 
-    /// All but these, in their order.
+    /// Returns the options that are not listed in `but`, in command-line order.
     pub(super) fn others<'a>(
         &'a self,
         but: &'a [&str],
@@ -44,7 +44,8 @@ impl Typed {
     }
 }
 
-/// Reads words by the options that a program knows. With `stops` the first word that is none ends them: others belong to a script.
+/// Parses `words` against the option definitions in `known`. If `stops` is set, parsing stops at the first
+/// positional argument, because the remaining arguments belong to a script.
 pub(super) fn parse(known: &str, words: &[String], stops: bool) -> Result<Typed, String> {
     let known: Vec<_> = known.split_whitespace().map(known_one).collect();
     let (mut typed, mut words) = (Typed::default(), words.iter());
@@ -95,7 +96,7 @@ fn long_one<'a>(known: &[Known<'a>], word: &str) -> Result<(Known<'a>, Option<St
     Ok((option, value.map(str::to_owned)))
 }
 
-/// Several letters, the last of which may have its value behind it.
+/// Parses a group of short options such as `hj12`, the last of which may have an attached value.
 fn lettered<'a>(known: &[Known<'a>], letters: &str) -> Result<Vec<(Known<'a>, Option<String>)>, String> {
     let mut options = Vec::new();
     for (at, letter) in letters.char_indices() {

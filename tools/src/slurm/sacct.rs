@@ -1,4 +1,5 @@
-//! `sacct`: all jobs that there are, ended ones too. Of steps nothing is kept, and `-X`, which leaves them out, changes nothing.
+//! `sacct`: lists jobs, including finished ones. kosfs keeps no records of job steps, so `-X`, which hides
+//! them, has no effect.
 
 use super::cells::{Cell, Side};
 use super::entries::{Wanted, find};
@@ -16,7 +17,7 @@ const OPTIONS: &str = "accounts=A allclusters,L allocations,X allusers,a array, 
 const FORMAT: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
 const BRIEF: &str = "JobID,State,ExitCode";
 const WIDTH: usize = 10;
-/// The only column that stands on the left, and that of dates.
+/// The default widths of the job ID column and of the timestamp columns.
 const ID_WIDTH: usize = 12;
 const TIME_WIDTH: usize = 20;
 
@@ -26,7 +27,7 @@ pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
     let columns = columns(typed.value("format").unwrap_or(usual))?;
     let mut users = typed.list("user");
     users.extend(typed.list("uid"));
-    // Without a word about users they are one's own, but where jobs are named.
+    // Show only the current user's jobs, unless users or job IDs were specified.
     let is_own = users.is_empty() && !typed.has("allusers") && !typed.has("jobs");
     let wanted = Wanted {
         jobs: typed.list("jobs"),
@@ -63,7 +64,7 @@ pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
     Ok(())
 }
 
-/// `JobID,State%20`: names with widths.
+/// Parses a list of column names with optional widths, such as `JobID,State%20`.
 fn columns(format: &str) -> Result<Vec<(Field, &'static str, Cell)>, String> {
     let one = |word: &str| {
         let (name, width_said) = word.split_once('%').unwrap_or((word, ""));

@@ -1,4 +1,5 @@
-//! `sbatch`: drops a script with its options among those at the script's head, where they count more, and tells its number.
+//! `sbatch`: submits a script and prints the job ID. Command-line options are appended to the script's header
+//! as `#SBATCH` lines, so that they override the script's own.
 
 use super::options::{self, Typed};
 use super::{Said, Why};
@@ -15,7 +16,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// What its clients pass, and what is refused with a reason by who reads the script.
+/// The options that are recognized. Some are unsupported, and are listed so that the job parser can reject
+/// them with a reason.
 const OPTIONS: &str = "account=A acctg-freq= array=a batch= begin=b chdir=D clusters=M comment= constraint=C contiguous, \
     core-spec=S cores-per-socket= cpu-freq= cpus-per-gpu= cpus-per-task=c deadline= delay-boot= dependency=d distribution=m \
     error=e exclude=x exclusive: export= get-user-env: gpu-bind= gpu-freq= gpus=G gpus-per-node= gpus-per-socket= \
@@ -25,11 +27,13 @@ const OPTIONS: &str = "account=A acctg-freq= array=a batch= begin=b chdir=D clus
     power= prefer= priority= profile= propagate: qos=q quiet,Q reboot, requeue, reservation= signal= sockets-per-node= \
     spread-job, switches= thread-spec= threads-per-core= time=t time-min= tmp= use-min-nodes, verbose,v version,V wait,W \
     wait-all-nodes= wckey= wrap=";
-/// Those that are not for the script.
+/// The options that `sbatch` handles itself instead of adding them to the script.
 const OWN: &[&str] = &["parsable", "quiet", "verbose", "wait", "wrap"];
-/// Slurm's jobs reach the network. What follows tells them from others, which stay until somebody removes them.
+/// The header line added to every script. It grants network access, as Slurm does, and its comment marks the
+/// job for automatic removal.
 const MARK: &str = "#KOS --network=yes # sbatch";
-/// No client removes its jobs, so these go so long after their end; at each call of so many it is looked for them.
+/// How long finished `sbatch` jobs are kept, since Slurm clients never remove them. The cleanup runs when a
+/// new job's ID is a multiple of `LOOKS_EACH`.
 const KEPT_SECS: u64 = 7 * 86_400;
 const LOOKS_EACH: u64 = 100;
 
@@ -38,7 +42,7 @@ pub(super) fn run(tree: &Tree, words: &[String]) -> Said<Exit> {
     let (name, script, mode) = script(&typed)?;
     let text = with_options(&script, &name, &typed, &mount(tree))?;
     let job = submit::submit(tree, Path::new(&dropped_as(&name)), text.as_bytes(), mode)?;
-    // Who asks next finds it.
+    // Wait until the job is listed, so that an immediate `squeue` finds it.
     submit::await_listed(&job);
     if typed.has("parsable") {
         say(job.id);
@@ -51,7 +55,7 @@ pub(super) fn run(tree: &Tree, words: &[String]) -> Said<Exit> {
     if typed.has("wait") { Ok(Exit::Job(wait::until_end(&[job])?)) } else { Ok(Exit::Done) }
 }
 
-/// What the job is called, its text, and who may read it.
+/// Returns the script's name, text and file mode. The script comes from `--wrap`, a file or stdin.
 fn script(typed: &Typed) -> Said<(String, String, u32)> {
     let (name, mut text, mode) = match (typed.value("wrap"), typed.words.first()) {
         (Some(_), Some(_)) => return Err("error: Script arguments not permitted with --wrap option".into()),
@@ -81,20 +85,21 @@ fn script(typed: &Typed) -> Said<(String, String, u32)> {
     Ok((name, text, mode))
 }
 
-/// One byte too many is refused like any number of them.
+/// Reads a script up to one byte over the size limit, which is enough to get an oversized script rejected.
 fn read(from: impl Read) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
     from.take(JOB_SPEC_BYTES_MAX as u64 + 1).read_to_end(&mut text)?;
     Ok(text)
 }
 
-/// The mount, as directories in it are called.
+/// Returns the canonical mount point, for comparison with the working directory.
 fn mount(tree: &Tree) -> PathBuf {
     let dir = tree.dir.parent().unwrap_or(&tree.dir);
     fs::canonicalize(dir).unwrap_or_else(|_unknown| dir.to_owned())
 }
 
-/// The script with all that was typed, and what Slurm's jobs have without it: a file beside the script that they print to.
+/// Adds the command-line options to the script's header, along with Slurm's defaults for the job name and the
+/// output file.
 fn with_options(script: &str, name: &str, typed: &Typed, mount: &Path) -> Said<String> {
     let mut lines = vec![MARK.to_owned()];
     for (option, value) in typed.others(OWN) {
@@ -120,9 +125,10 @@ fn with_options(script: &str, name: &str, typed: &Typed, mount: &Path) -> Said<S
     let chdir = asked.slurm.as_ref().and_then(|slurm| slurm.chdir.as_deref());
     let here = std::env::current_dir().unwrap_or_default();
     let begins = chdir.map_or_else(|| here.clone(), |chdir| here.join(chdir));
-    // Elsewhere jobs cannot write: they print to files of their own alone.
+    // Jobs cannot write outside these directories. A job that starts elsewhere keeps its output in its own
+    // job directory.
     if ["mem", "home"].iter().any(|dir| begins.starts_with(mount.join(dir))) {
-        // What is in its way is no pattern.
+        // Escape `%`, so that the directory's path is not expanded as a filename pattern.
         let dir = begins.to_string_lossy().replace('%', "%%");
         for (option, file) in printed(&asked).into_iter().filter(|(_, file)| !file.starts_with('/')) {
             lines.push(line(&format!("{option}="), &format!("{dir}/{file}"))?);
@@ -131,7 +137,7 @@ fn with_options(script: &str, name: &str, typed: &Typed, mount: &Path) -> Said<S
     Ok(inserted(script, &lines))
 }
 
-/// Files that a job is to print to, seen from where it begins.
+/// Returns the job's `output` and `error` file patterns. Relative paths start at the job's working directory.
 fn printed(asked: &Spec) -> Vec<(&'static str, &str)> {
     let is_one = asked.array == Array::ONE || asked.ranks.is_some();
     let own = if is_one { "slurm-%j.out" } else { "slurm-%A_%a.out" };
@@ -139,7 +145,7 @@ fn printed(asked: &Spec) -> Vec<(&'static str, &str)> {
     output.into_iter().chain(asked.error.as_deref().map(|error| ("error", error))).collect()
 }
 
-/// A line of the script's head.
+/// Formats an option as a quoted `#SBATCH` line.
 fn line(option: &str, value: &str) -> Result<String, Why> {
     let quote = if value.contains('"') { '\'' } else { '"' };
     if value.contains('\n') || value.contains(quote) {
@@ -151,27 +157,28 @@ fn line(option: &str, value: &str) -> Result<String, Why> {
     Ok(format!("#SBATCH {quote}--{option}{value}{quote}"))
 }
 
-/// Behind the last comment of its head, where they count more than those above.
+/// Inserts `lines` at the end of the script's comment header, where they override earlier options.
 fn inserted(script: &str, lines: &[String]) -> String {
     let is_head = |line: &&str| line.trim().is_empty() || line.trim_start().starts_with('#');
     let end: usize = script.split_inclusive('\n').take_while(is_head).map(str::len).sum();
     [&script[..end], &lines.join("\n"), "\n", &script[end..]].concat()
 }
 
-/// The name under which it is dropped: one that is no number, and none that copiers use for unfinished files.
+/// Returns a valid job file name for the script. Numeric names are reserved for job IDs, and temporary-file
+/// names do not create jobs.
 fn dropped_as(name: &str) -> String {
     let is_plain = !name.starts_with('.') && !["~", ".tmp", ".part"].iter().any(|end| name.ends_with(end));
     let is_number = name.bytes().all(|byte| byte.is_ascii_digit());
     if is_plain && !is_number { name.to_owned() } else { format!("sbatch{name}.sh") }
 }
 
-/// Removes those jobs of who asks that came so and have ended long ago.
+/// Removes the current user's `sbatch` jobs that finished more than `KEPT_SECS` ago.
 fn remove_old(tree: &Tree) -> Said {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let mut ended = ps::own(tree, geteuid().as_raw(), true)?;
     ended.sort_unstable();
     for job in ended.into_iter().map(|id| tree.job(id)) {
-        // Somebody else may have removed it.
+        // Another process may have removed the job.
         let Ok(status) = job.status() else { continue };
         let is_old = |key: &str| {
             let at = status.0.get(key).and_then(|at| unix_seconds(at.as_str()?));

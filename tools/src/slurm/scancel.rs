@@ -1,4 +1,4 @@
-//! `scancel`: jobs and tasks that have ended already are none of its failures.
+//! `scancel`: cancels jobs and array tasks. Cancelling a job that has already finished is not an error.
 
 use super::entries::{Entry, Wanted, find};
 use super::options::{self, Typed};
@@ -77,7 +77,7 @@ pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
     let mut told = Vec::new();
     for entry in &entries {
         let id = entry.job.status.count("id");
-        // A whole array is told once.
+        // Cancel a whole array with one command instead of one per task.
         let is_whole = wanted.states.is_empty()
             && nodes.is_empty()
             && (wanted.jobs.is_empty() || wanted.jobs.iter().any(|job| job.parse() == Ok(id)));

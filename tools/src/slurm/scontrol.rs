@@ -1,4 +1,4 @@
-//! `scontrol`: what clients ask of it, and words for jobs.
+//! `scontrol`: the queries that workflow tools use, and commands that suspend, resume and requeue jobs.
 
 use super::entries::{Wanted, find};
 use super::fields::{Field, Look};
@@ -8,7 +8,8 @@ use crate::jobs::tree::Tree;
 
 const OPTIONS: &str =
     "all,a clusters=M details,d future,F help,h hide, oneliner,o quiet,Q uid=u verbose,v version,V";
-/// Clients ask how large an array may be, and how long a job is known after its end.
+/// The output of `scontrol show config`, from which clients read the maximum array size and how long finished
+/// jobs stay visible.
 const CONFIG: &str = "MaxArraySize            = 1001\nMinJobAge               = 300 sec";
 const SHOWN: [(&str, Field); 13] = [
     ("JobId", Field::Number),
@@ -66,7 +67,7 @@ fn show(tree: &Tree, ids: &[&str], in_a_line: bool) -> Said {
     Ok(())
 }
 
-/// Gives a job a word, or a task of an array.
+/// Sends a `ctl` command to a job or to one task of an array.
 fn tell(tree: &Tree, id: &str, word: &str) -> Said {
     let (entries, _) = find(tree, &Wanted { jobs: vec![id], ..Wanted::default() })?;
     let entry = entries.first().ok_or("error: Invalid job id specified")?;
@@ -85,7 +86,7 @@ fn tell(tree: &Tree, id: &str, word: &str) -> Said {
     Ok(tree.job(job.count("id")).write(&word)?)
 }
 
-/// `a,node[1-3,07]`, one by one.
+/// Expands a Slurm host list such as `a,node[1-3,07]` to individual names.
 fn hosts(list: &str) -> Result<Vec<String>, String> {
     const HOSTS_MAX: usize = 100_000;
     let wrong = || format!("error: Invalid hostlist: {list}");

@@ -1,4 +1,4 @@
-//! `sinfo`: the one queue, and who runs its jobs.
+//! `sinfo`: shows the only partition and its workers.
 
 use super::cells::{parts, unknown};
 use super::{PARTITION, Said, options};
@@ -13,7 +13,7 @@ const OPTIONS: &str = "all,a clusters=M dead,d exact,e Format=O format=o federat
     version,V";
 const FORMAT: &str = "%9P %5a %.10l %.6D %6t %N";
 
-/// Those of the same state.
+/// The workers that are in the same Slurm state.
 #[derive(Default)]
 struct Group {
     names: Vec<String>,
@@ -33,7 +33,7 @@ pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
     let mut lines = Vec::new();
     for (state, group) in groups {
         let line = line(format, |letter| value(letter, state, &group))?;
-        // What is the same of all is told once.
+        // Print identical lines only once.
         if !lines.contains(&line) {
             say(&line);
             lines.push(line);
@@ -79,7 +79,7 @@ fn heading(letter: char) -> Option<String> {
 
 fn value(letter: char, state: &str, group: &Group) -> Option<String> {
     Some(match letter {
-        // Jobs go there that name none.
+        // The asterisk marks the default partition.
         'P' => format!("{PARTITION}*"),
         'R' => PARTITION.to_owned(),
         'a' => "up".to_owned(),

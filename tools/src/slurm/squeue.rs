@@ -1,4 +1,4 @@
-//! `squeue`: jobs that have not ended, or with `-t` others that somebody may still ask for.
+//! `squeue`: lists unfinished jobs. With `-t`, it can also list recently finished jobs.
 
 use super::cells::{Cell, Part, Side, parts, unknown};
 use super::entries::{Wanted, find};
@@ -12,10 +12,10 @@ const OPTIONS: &str = "account=A all,a array,r array-unique, clusters=M cluster=
     reservation=R sort=S start, state=t states=t steps=s user=u users=u verbose,v version,V";
 const FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const WIDTH: usize = 20;
-/// So long a job is listed after its end, where somebody asks for those.
+/// How long a finished job remains visible to `squeue -t`.
 const KEPT_SECS: u64 = 3600;
 
-/// Text, and behind it a value.
+/// Literal text, optionally followed by a field with its heading and column format.
 struct Column {
     text: String,
     field: Option<(Field, String, Cell)>,
@@ -61,7 +61,7 @@ fn line(columns: &[Column], value: impl Fn(Field, &str) -> String) -> String {
     columns.iter().map(column).collect()
 }
 
-/// `%i %.9P`.
+/// Parses a `-o` format such as `%i %.9P`.
 fn lettered(format: &str) -> Result<Vec<Column>, String> {
     let column = |(text, field): Part<'_>| {
         let named = |(letter, cell)| {
@@ -73,7 +73,7 @@ fn lettered(format: &str) -> Result<Vec<Column>, String> {
     parts(format)?.into_iter().map(column).collect()
 }
 
-/// `JobArrayID:10,State`: columns of twenty where no width is said.
+/// Parses a `-O` format such as `JobArrayID:10,State`. The default column width is 20.
 fn named(names: &str) -> Result<Vec<Column>, String> {
     let one = |name: &str| {
         let (name, width) = name.split_once(':').unwrap_or((name, ""));

@@ -1,4 +1,4 @@
-//! `srun`: the one that jobs find in the mount starts their steps.
+//! `srun`: executes the mount's `bin/srun` script, which starts job steps.
 
 use super::Said;
 use crate::cli::{Exit, Failure};

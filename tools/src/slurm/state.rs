@@ -1,6 +1,6 @@
-//! States, as Slurm calls them.
+//! Maps kosfs job states to Slurm's states.
 
-/// Of a job or a task.
+/// The Slurm state of a job or task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     Pending,
@@ -14,7 +14,8 @@ pub(super) enum State {
 }
 
 impl State {
-    /// What `status` or `tasks` says. Clients take a suspended job for one that has ended.
+    /// Converts a state and reason from a job's `status` or `tasks` file. A suspended job is reported as
+    /// running or pending, because clients treat `SUSPENDED` as finished.
     pub(super) fn of(state: &str, reason: &str, has_begun: bool) -> Self {
         match state {
             "running" => Self::Running,
@@ -31,7 +32,7 @@ impl State {
         }
     }
 
-    /// Its long name and its short one.
+    /// Returns the state's long and short Slurm names.
     pub(super) const fn names(self) -> (&'static str, &'static str) {
         match self {
             Self::Pending => ("PENDING", "PD"),
@@ -54,7 +55,8 @@ impl State {
         !matches!(self, Self::Pending | Self::Running)
     }
 
-    /// One word: clients give up all their jobs where a failure has another one.
+    /// Returns the one-word value of Slurm's `Reason` field. Clients abandon all their jobs if a failure has
+    /// a reason that they do not expect.
     pub(super) const fn reason(self) -> &'static str {
         match self {
             Self::Pending => "Resources",

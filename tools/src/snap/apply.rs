@@ -1,4 +1,5 @@
-//! Does what a stream says, below one directory and nowhere else: no link is followed on the way to a name.
+//! Applies the operations of a snapshot stream to the destination directory. Symbolic links in paths are
+//! never followed, so a stream cannot modify anything outside that directory.
 
 use super::attributes::{self, by_descriptor, let_owner_in};
 use super::bytes;
@@ -12,31 +13,33 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, symlink};
 use std::path::{Path, PathBuf};
 
-/// Files that were written and wait for their sync together; a process may have 1024 open.
+/// The maximum number of written files that stay open for a batched sync, well below the usual limit of 1024
+/// descriptors.
 const UNSYNCED_MAX: usize = 256;
 
-/// A name in a directory that is held open.
+/// A directory entry, addressed through an open descriptor of its parent directory.
 struct Name {
     _dir: File,
     dir: PathBuf,
     path: PathBuf,
 }
 
-/// The file that bytes are for.
+/// The file that the stream's data operations currently apply to.
 struct Current {
     name: Name,
-    /// Only once something is to be changed: a file that was merely renamed keeps its seal.
+    /// Opened at the first modification, so that a file that was only renamed stays sealed.
     writer: Option<File>,
 }
 
 pub(super) struct Target {
     top: File,
-    /// The directory in it that has what is held.
+    /// The temporary directory in `top` that holds inodes while they are being renamed or linked.
     held: PathBuf,
     current: Option<Current>,
-    /// Open for reading: a file that is open for writing cannot be sealed.
+    /// The files that await a sync. They are open read-only, because a file that is open for writing cannot
+    /// be sealed.
     unsynced: Vec<File>,
-    /// A sync has failed: the next one may not tell.
+    /// Whether a sync has failed. This is remembered because a later fsync may not report the error again.
     has_failed: bool,
 }
 
@@ -44,7 +47,7 @@ fn refused(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// Make a directory for its owner alone, unless it was made before.
+/// Creates a directory with mode 0700, unless it already exists.
 fn make_dir(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(path) {
         Err(error)
@@ -56,7 +59,8 @@ fn make_dir(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Make something under a name, in the place of what was made there before a break.
+/// Creates an entry at `path` with the given function, replacing any file left there by an interrupted
+/// transfer.
 fn make(path: &Path, make: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
     match make(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -67,14 +71,14 @@ fn make(path: &Path, make: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
 }
 
 fn open_file(path: &Path, how: OFlags) -> io::Result<File> {
-    // A pipe in its place would wait.
+    // `O_NONBLOCK` keeps the open from hanging if the path is a FIFO.
     let how = how | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(open(path, how, Mode::RUSR | Mode::WUSR)?);
     if file.metadata()?.is_file() { Ok(file) } else { Err(refused("it is not a regular file")) }
 }
 
 impl Target {
-    /// In `top`, where nothing else has the name `held`.
+    /// `top` is the destination directory, and `held` is an unused name in it for the temporary directory.
     pub(super) fn new(top: File, held: &str) -> Self {
         Self {
             held: by_descriptor(&top).join(held),
@@ -100,13 +104,14 @@ impl Target {
         Ok(Name { path: path.join(OsStr::from_bytes(last)), dir: path.join("."), _dir: dir })
     }
 
-    /// The same of one that is to come or go.
+    /// Resolves a path that is about to be created or removed, and makes its parent directory writable.
     fn changing(&self, below: &[u8]) -> io::Result<Name> {
         let name = self.name(below)?;
         let_owner_in(&name.dir).map(|()| name)
     }
 
-    /// Do it; `data` came with it. Of the file that it is about, so many bytes `came` before a break.
+    /// Applies one operation with its payload `data`. The last argument is the offset up to which the current
+    /// file has already been received.
     pub(super) fn apply(&mut self, op: &Op, data: &[u8], came: u64) -> io::Result<()> {
         match op {
             Op::Hold(path, number) => self.hold(path, *number),
@@ -172,7 +177,7 @@ impl Target {
         match fs::symlink_metadata(&held) {
             Ok(found) if found.is_dir() => fs::rename(held, &name.path),
             Ok(_) => make(&name.path, |path| fs::hard_link(&held, path)),
-            // A directory that has its name already.
+            // An interrupted transfer has already moved the directory into place.
             Err(_) if fs::symlink_metadata(&name.path).is_ok_and(|found| found.is_dir()) => Ok(()),
             Err(error) => Err(error),
         }
@@ -213,7 +218,7 @@ impl Target {
         Ok(self.current()?.writer.insert(writer))
     }
 
-    /// All that was done is on stable storage when this returns.
+    /// Makes all changes so far durable.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         let writer = self.current.as_ref().and_then(|current| current.writer.as_ref());
         if std::mem::replace(&mut self.has_failed, true) {
@@ -221,7 +226,7 @@ impl Target {
         }
         self.unsynced.iter().chain([&self.top]).try_for_each(File::sync_all)?;
         self.has_failed = false;
-        // The one that is being written is the last.
+        // Keep the last file in the list if it is still being written.
         let done = self.unsynced.len().saturating_sub(usize::from(writer.is_some()));
         self.unsynced.drain(..done);
         Ok(())

@@ -1,4 +1,4 @@
-//! Owners, modes, times, extended attributes and seals: read from one inode, and given to another.
+//! Reads and applies an inode's owner, mode, timestamps, extended attributes and seal.
 
 use super::stream::{Attributes, Time};
 use crate::seal::SEAL;
@@ -16,16 +16,18 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// Says of a directory what it has received.
+/// The attribute in which a destination directory records its received snapshot or the progress of a
+/// transfer.
 pub(super) const MARK: &str = "user.kosfs.received";
 
-/// Whether it stays behind: it is about one site's memory, machines or quotas.
+/// Returns whether an attribute is excluded from transfers because it is specific to one cluster, like memory
+/// placement and quotas.
 fn stays(name: &[u8]) -> bool {
     matches!(name, PIN | TYPE | NEAR | TIER) || xattr::is_quota(name) || name == MARK.as_bytes()
 }
 
 fn names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
-    // The most that the kernel lists.
+    // The kernel limits the list of names to the same size as a value.
     let mut list = vec![0; XATTR_VALUE_BYTES_MAX];
     let len = llistxattr(path, &mut list[..])?;
     let names = list[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty() && !stays(name));
@@ -44,7 +46,7 @@ fn is_sealed(path: &Path, found: &Metadata) -> io::Result<bool> {
     Ok(found.is_file() && value(path, SEAL.as_bytes())?.as_deref() == Some(SEALED))
 }
 
-/// Let a file's bytes be changed.
+/// Unseals a file, if it is sealed, so that its contents can be modified.
 pub(super) fn unseal(path: &Path) -> io::Result<()> {
     match lremovexattr(path, SEAL) {
         Err(Errno::NODATA) => Ok(()),
@@ -57,7 +59,7 @@ pub(super) fn read(path: &Path, found: &Metadata) -> io::Result<Attributes> {
     for name in names(path)? {
         extended.extend(value(path, &name)?.map(|value| (name, value)));
     }
-    // Access lists come last, as they may close it to its owner.
+    // Reverse order applies ACLs after user attributes, because an ACL may remove the owner's write access.
     extended.sort_unstable_by(|one, other| other.cmp(one));
     Ok(Attributes {
         mode: found.mode() & 0o7777,
@@ -69,12 +71,12 @@ pub(super) fn read(path: &Path, found: &Metadata) -> io::Result<Attributes> {
     })
 }
 
-/// An inode, by a path that leads to it whatever becomes of its names.
+/// Returns a path that refers to this open inode even if it is renamed.
 pub(super) fn by_descriptor(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-/// Change a mode. chmod(2) itself would follow a link that somebody has put there.
+/// Changes a mode without following a symbolic link at `path`, which chmod(2) would do.
 fn change_mode(path: &Path, change: impl FnOnce(u32) -> u32) -> io::Result<()> {
     let inode = File::from(open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
     let found = inode.metadata()?;
@@ -85,28 +87,31 @@ fn change_mode(path: &Path, change: impl FnOnce(u32) -> u32) -> io::Result<()> {
     fs::set_permissions(by_descriptor(&inode), Permissions::from_mode(new))
 }
 
-/// Let its owner change it, where he is not root. It gets its mode back with its attributes.
+/// Gives the owner full access to `path`, unless this process is root. The mode is restored when the inode's
+/// attributes are applied.
 pub(super) fn let_owner_in(path: &Path) -> io::Result<()> {
     if geteuid().is_root() { Ok(()) } else { change_mode(path, |mode| mode | 0o700) }
 }
 
-/// Have it have these and no others.
+/// Applies `wanted` to `path`, and removes the extended attributes that are not in `wanted`.
 pub(super) fn give(path: &Path, wanted: &Attributes) -> io::Result<()> {
     let (uid, gid) = (Uid::from_raw(wanted.owner.0), Gid::from_raw(wanted.owner.1));
     let mode = match chownat(CWD, path, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW) {
-        // Whoever is not root owns all that he receives, and a setuid bit would be his.
+        // A non-root receiver owns all received files, so clear setuid and setgid, which would grant that
+        // user's privileges.
         Err(Errno::PERM) if !geteuid().is_root() => wanted.mode & 0o1777,
         owned => owned.map(|()| wanted.mode)?,
     };
     let_owner_in(path)?;
-    // Unasked: its directory may be about to seal it, as it was just closed.
+    // Unseal without checking first, because a `seal=on-close` policy may be about to seal the file that was
+    // just closed.
     if !wanted.is_sealed && fs::symlink_metadata(path)?.is_file() {
         unseal(path)?;
     }
     let is_wanted = |name: &[u8]| {
         wanted.is_sealed && name == SEAL.as_bytes() || wanted.extended.iter().any(|(known, _)| known == name)
     };
-    // Also the list that it has from its directory.
+    // This also removes an ACL that was inherited from the parent directory.
     for name in names(path)?.iter().filter(|name| !is_wanted(name)) {
         lremovexattr(path, name.as_slice())?;
     }

@@ -1,4 +1,4 @@
-//! The bytes of files with holes: where they are, where two files differ, and their hash.
+//! Finds data ranges in sparse files, and compares and hashes their contents.
 
 use super::stream::{DATA_BYTES_MAX, Hash};
 use rustix::fs::{SeekFrom, seek};
@@ -8,10 +8,10 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
-/// Bytes are compared and hashed by so many.
+/// The block size for comparing and hashing.
 const BLOCK: usize = 4096;
 
-/// The next bytes from `at` on that are no hole, up to `end`.
+/// Returns the first range of data within `at..end`, skipping holes.
 pub(super) fn data(file: &File, at: u64, end: u64) -> io::Result<Option<Range<u64>>> {
     if at >= end {
         return Ok(None);
@@ -23,20 +23,20 @@ pub(super) fn data(file: &File, at: u64, end: u64) -> io::Result<Option<Range<u6
     }
 }
 
-/// A range in pieces that fit into a frame, each with its length.
+/// Splits a range into `(offset, length)` pieces that each fit into one frame.
 pub(super) fn pieces(range: Range<u64>) -> impl Iterator<Item = (u64, usize)> {
     let end = range.end;
     range.step_by(DATA_BYTES_MAX).map(move |at| (at, (end - at).min(DATA_BYTES_MAX as u64) as usize))
 }
 
-/// So many bytes from `at` on, of a file of this size: zeros behind its end.
+/// Reads `len` bytes at offset `at`, padding with zeros beyond the file's `size`.
 pub(super) fn read(file: &File, size: u64, (at, len): (u64, usize)) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; len];
     let there = size.saturating_sub(at).min(len as u64) as usize;
     file.read_exact_at(&mut bytes[..there], at).map(|()| bytes)
 }
 
-/// Where two pieces of the same length differ.
+/// Returns the ranges of blocks in which two buffers of equal length differ.
 pub(super) fn differences(old: &[u8], new: &[u8]) -> Vec<Range<usize>> {
     let mut found: Vec<Range<usize>> = Vec::new();
     for (at, (old, new)) in (0..).step_by(BLOCK).zip(old.chunks(BLOCK).zip(new.chunks(BLOCK))) {
@@ -49,7 +49,7 @@ pub(super) fn differences(old: &[u8], new: &[u8]) -> Vec<Range<usize>> {
     found
 }
 
-/// Of all its bytes, whichever zeros are holes.
+/// Hashes a file's size and contents. A hole gives the same hash as written zeros.
 pub(super) fn sum(file: &File) -> io::Result<Hash> {
     let (size, block) = (file.metadata()?.len(), BLOCK as u64);
     let (mut hasher, mut done) = (blake3::Hasher::new(), 0);

@@ -1,8 +1,9 @@
-//! `kos snap send` and `kos snap receive`: a directory elsewhere is made to be what a snapshot shows. Both know files below a mount,
-//! and no daemon.
+//! `kos snap`: manages snapshots, and replicates them to a directory on another cluster through a resumable
+//! stream. The commands use only files under a mount.
 //!
-//! `tree` lists a snapshot, `plan` decides the steps from one to the next, `send` says them as `stream` has it; `receive` knows how far
-//! it is, and `apply` does each. `manage` creates, lists and deletes snapshots.
+//! On the sending side, `tree` lists a snapshot, `plan` computes the steps from the base snapshot, and `send`
+//! encodes them in the format that `stream` defines. On the receiving side, `receive` tracks the progress and
+//! `apply` performs each operation. `manage` creates, lists and deletes snapshots.
 
 mod apply;
 mod attributes;

@@ -1,34 +1,41 @@
-//! The steps from one tree to another. Decides, and looks at no file.
+//! Computes the steps that turn one directory tree into another, without doing I/O. A plan has three phases:
 //!
-//! First names go, from the leaves up, and inodes that get other ones are held meanwhile: so what was renamed or linked does not
-//! travel again. Then names come, from the top down. Directories get their attributes last, as names change their times.
+//! 1. Old names are removed, from the leaves up. Inodes that get new names are held in a temporary directory,
+//!    so renamed or linked files are not sent again.
+//! 2. New names are created and changed files are updated, from the root down.
+//! 3. Directories get their attributes. This comes last because changing their entries changes their
+//!    timestamps.
 
 use super::tree::Entry;
 use std::collections::{HashMap, HashSet};
 
-/// With the places of entries: in the old tree before the first turn, in the new one after it.
+/// One step of a plan. The numbers are entry indexes: into the old tree before the first `Turn`, which ends a
+/// phase, and into the new tree after it.
+///
+/// The `Debug` text is hashed to identify a plan, so renaming a variant prevents interrupted transfers from
+/// resuming.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     Hold(usize),
     Remove(usize),
     Turn,
     Place(usize),
-    /// A further name of the second, which is new.
+    /// Creates the first entry as a hard link to the second, which is a new file.
     Link(usize, usize),
     Make(usize),
-    /// It was the second in the old tree, and is no directory.
+    /// Updates a non-directory entry. The second index is the same inode's entry in the old tree.
     Change(usize, usize),
     Tidy,
-    /// Of a directory.
+    /// Sets a directory's attributes.
     Attributes(usize),
 }
 
-/// What tells a name from all others: its directory's inode, itself, and what it names.
+/// Returns the identity of a directory entry: its parent's inode, its name and its own inode.
 fn edge(tree: &[Entry], nth: usize) -> (u64, &[u8], u64) {
     (tree[tree[nth].parent].ino, &tree[nth].name, tree[nth].ino)
 }
 
-/// Those entries of a tree that the other one lacks; never the top.
+/// Returns for each entry of `tree` whether `other` lacks it. The root always counts as present.
 fn only_in(tree: &[Entry], other: &[Entry]) -> Vec<bool> {
     let known: HashSet<_> = (1..other.len()).map(|nth| edge(other, nth)).collect();
     (0..tree.len()).map(|nth| nth > 0 && !known.contains(&edge(tree, nth))).collect()
@@ -41,7 +48,7 @@ pub(super) fn plan(old: &[Entry], new: &[Entry]) -> Vec<Step> {
         new.iter().zip(&comes).filter(|(_, comes)| **comes).map(|(new, _)| new.ino).collect();
     let mut steps = Vec::new();
     for (nth, entry) in old.iter().enumerate().rev() {
-        // By the last of its names, which is met first.
+        // Hold an inode only once, through its last link, which this reverse loop visits first.
         let is_held = named.contains(&entry.ino) && before.get(&entry.ino) == Some(&nth);
         steps.extend(is_held.then_some(Step::Hold(nth)));
         steps.extend((goes[nth] && !(is_held && entry.is_dir)).then_some(Step::Remove(nth)));
@@ -72,7 +79,7 @@ mod tests {
     use super::Step::*;
     use super::*;
 
-    /// Of each its directory's place, its name, which ends in a slash for a directory, its inode, and when that changed.
+    /// Builds a tree from `(parent index, name, inode, ctime)` tuples. A directory's name ends in a slash.
     fn tree(entries: &[(usize, &str, u64, i64)]) -> Vec<Entry> {
         let entry = |&(parent, name, ino, changed): &(usize, &str, u64, i64)| Entry {
             parent,

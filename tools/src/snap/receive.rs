@@ -1,5 +1,5 @@
-//! `kos snap receive`: whether a stream is for a directory, and how far it has come. The directory has that in an attribute, which
-//! says nothing that is not on stable storage.
+//! `kos snap receive`: checks that a stream fits the destination directory, applies it, and records
+//! checkpoints in an attribute of that directory. A checkpoint covers only changes that are already durable.
 
 use super::apply::Target;
 use super::attributes::{self, MARK, by_descriptor, let_owner_in};
@@ -14,28 +14,28 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// What a kill takes at most.
+/// The interval between checkpoints, which bounds the work that is lost if the process is killed.
 const NOTE: Duration = Duration::from_secs(2);
 
-/// How a directory is that has received something.
+/// The transfer state that a destination directory stores, as JSON, in an extended attribute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Mark {
     Has(Snapshot),
-    /// A stream has begun, and one with this head would go on.
+    /// A transfer is incomplete, and a stream with this header resumes it.
     Gets(Head),
 }
 
-/// What is done with a stream.
+/// The decision on how to handle an incoming stream.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// From there on.
+    /// Apply the stream, starting at this position.
     Take(Position),
     IsThere,
-    /// Why not.
+    /// Reject the stream for this reason.
     Refuse(String),
 }
 
-/// The line that goes on.
+/// Returns a message with the command that resumes the transfer.
 fn resume(head: &Head) -> String {
     let since = head.since.as_ref().map(|since| format!(" --since {since}")).unwrap_or_default();
     format!("to resume, run: kos snap send {}{since} --resume {}", head.snapshot, head.from)
@@ -78,7 +78,7 @@ pub(super) fn run(dir: &Path) -> Outcome {
         false => Reader::begin(io::stdin().lock()),
     };
     let (mut stream, head) = begun.map_err(|error| {
-        // So whoever has lost the last words of a stream is told them again.
+        // Include the directory's state, so that a user who has lost the resume command can get it again.
         let more = match mark(dir) {
             Ok(Some(Mark::Gets(begun))) => {
                 format!("; {shown} has an incomplete transfer of {}; {}", begun.snapshot, resume(&begun))
@@ -93,7 +93,7 @@ pub(super) fn run(dir: &Path) -> Outcome {
     let from = match judge(mark(&by_descriptor(&top)).map_err(failed)?.as_ref(), is_empty, &head) {
         Verdict::Take(from) => from,
         Verdict::IsThere => {
-            // The sender has not failed either.
+            // Consume the rest of the stream, so that the sender does not fail with a broken pipe.
             drop(stream);
             io::copy(&mut io::stdin(), &mut io::sink()).map_err(failed)?;
             say(format_args!("{shown} already contains the snapshot {}", head.snapshot));
@@ -121,7 +121,8 @@ pub(super) fn run(dir: &Path) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Open the directory, which is made where it is missing, and keep other receivers of this machine out.
+/// Opens the destination directory, creating it if necessary, and locks it against other receivers on this
+/// machine.
 fn take(dir: &Path) -> io::Result<File> {
     match fs::create_dir(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -149,11 +150,11 @@ fn mark(dir: &Path) -> io::Result<Option<Mark>> {
 struct Receiver {
     top: File,
     target: Target,
-    /// It says how far all is done.
+    /// The stream's header, whose `from` field advances as operations are applied.
     head: Head,
-    /// And this how far the directory says so.
+    /// The position of the last durable checkpoint.
     noted: Position,
-    /// What an error is about, below the directory.
+    /// The path that is being processed, relative to the destination, for error messages.
     subject: Vec<u8>,
 }
 
@@ -202,14 +203,15 @@ impl Receiver {
         let byte = &mut self.head.from.byte;
         match op {
             Op::Write(at) if done.is_ok() => *byte = at.saturating_add(data.len() as u64).max(*byte),
-            // The file is put back, and gets all its changes again.
+            // After a checksum mismatch the user must restore the file, so a resumed transfer has to apply
+            // all of its changes again.
             Op::Sum(_) if done.is_err() => *byte = 0,
             _ => {}
         }
         done
     }
 
-    /// Have the directory say how far it is.
+    /// Syncs all changes, then records the current position in the directory's attribute.
     fn note(&mut self) -> io::Result<()> {
         self.target.sync()?;
         self.mark(&Mark::Gets(self.head.clone()))?;

@@ -1,4 +1,4 @@
-//! `kos snap send`: says each step of a plan, with what the snapshots have for it.
+//! `kos snap send`: writes each step of a plan to the stream, with the data and attributes from the snapshot.
 
 use super::plan::{Step, plan};
 use super::stream::{Hash, Head, Op, Position, Snapshot, Writer};
@@ -14,7 +14,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
-/// Small frames are written together.
+/// The size of the output buffer, which combines small frames into one write.
 const BUFFER_BYTES: usize = 64 << 10;
 
 pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
@@ -37,7 +37,7 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
     }
     let head = Head { plan: hash(&snapshot, since.as_ref(), &steps), snapshot, since, from };
     let unwritten = |error: io::Error| Failure::new(format!("cannot write the stream: {error}"));
-    // The standard output itself would look for the ends of lines.
+    // Write to the descriptor directly, to avoid the line buffering of `Stdout`.
     let out = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(unwritten)?);
     let out = Writer::begin(BufWriter::with_capacity(BUFFER_BYTES, out), &head).map_err(unwritten)?;
     let mut sender = Sender { old, new, out, at: from, is_unheard: false };
@@ -50,7 +50,8 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
         })?;
         sender.at = Position { step: sender.at.step + 1, byte: 0 };
     }
-    // One that was dropped may have been taken anew under its name, and some of the bytes be of that.
+    // If a snapshot was deleted and recreated under the same name during the transfer, the stream may mix
+    // data from both.
     for sent in head.since.iter().chain([&head.snapshot]) {
         if find(mount, OsStr::from_bytes(&sent.name))?.0 != *sent {
             return Err(Failure::new(format!(
@@ -62,7 +63,7 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// The snapshot of this name, and its top.
+/// Returns the identity and root directory of the snapshot `name`.
 fn find(mount: &Path, name: &OsStr) -> Outcome<(Snapshot, PathBuf)> {
     let (all, mut parts) = (mount.join(SNAPSHOTS), Path::new(name).components());
     let none = || no_such_snapshot(name);
@@ -95,7 +96,7 @@ struct Sender {
     new: Tree,
     out: Writer<BufWriter<File>>,
     at: Position,
-    /// It was the stream that failed, and no file.
+    /// True if writing the stream failed, as opposed to reading a file.
     is_unheard: bool,
 }
 
@@ -124,7 +125,8 @@ impl Sender {
         self.say(&op)
     }
 
-    /// Its contents, unless they are there, and its attributes. A file `was` that entry of the old tree.
+    /// Sends the new or changed contents of entry `nth`, then its attributes. `was` is `None` for a new
+    /// inode. For an existing file, it is the file's index in the old tree.
     fn inode(&mut self, nth: usize, was: Option<usize>) -> io::Result<()> {
         let (path, below) = (self.new.path(nth), self.new.below(nth));
         let found = fs::symlink_metadata(&path)?;
@@ -140,7 +142,7 @@ impl Sender {
         self.say(&Op::Attributes(below, attributes::read(&path, &found)?))
     }
 
-    /// What a file has that the old one had not, in the order of its bytes.
+    /// Sends the ranges of `new` that differ from `old`, in order of offset.
     fn bytes(&mut self, new: &File, old: Option<&File>) -> io::Result<()> {
         let (size, old_size) =
             (new.metadata()?.len(), old.map_or(Ok(0), |old| old.metadata().map(|old| old.len()))?);
@@ -167,7 +169,8 @@ impl Sender {
                 }
             }
         }
-        // The rest is right only where nobody has changed the file on the other side.
+        // Send a checksum, because the unsent ranges are correct only if the file was not modified at the
+        // destination.
         if old.is_some() && differs { self.say(&Op::Sum(bytes::sum(new)?)) } else { Ok(()) }
     }
 }

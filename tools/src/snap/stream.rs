@@ -1,5 +1,5 @@
-//! What travels: a line that says what it is, then frames. Each has a message, bytes of a file, and a hash of all that came so far,
-//! which is checked before anything is done by it.
+//! The format of a snapshot stream: a magic line followed by frames. Each frame holds a message, file data,
+//! and a hash chained over all frames so far. The hash is verified before the frame is used.
 
 use crate::cli::shell_word;
 use serde::de::DeserializeOwned;
@@ -10,20 +10,24 @@ use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt as _;
 use std::str::FromStr;
 
-/// Counts up whenever a message changes: streams are kept in files.
+/// The first line of a stream. Increase the format number whenever a message changes, because users store
+/// streams in files.
 const BEGIN: &[u8] = b"kosfs snapshot, format 1\n";
-/// Bytes of a file in one frame.
+/// The maximum amount of file data in one frame.
 pub(super) const DATA_BYTES_MAX: usize = 1 << 20;
-/// Of a message: an inode has at most 1024 attributes of 64 KiB.
+/// The maximum size of a message, which must fit an inode's 1024 extended attributes of 64 KiB each.
 const MESSAGE_BYTES_MAX: usize = 65 << 20;
 
 pub(super) type Hash = [u8; blake3::OUT_LEN];
-/// Below the top, with slashes; empty for the top itself.
+/// A slash-separated path relative to the snapshot's root. Empty for the root itself.
 pub(super) type Below = Vec<u8>;
-/// Seconds and nanoseconds.
+/// Seconds and nanoseconds since the Unix epoch.
 pub(super) type Time = (i64, i64);
 
-/// A snapshot: another one may get its name later.
+/// Identifies a snapshot by name and creation time, because names can be reused.
+///
+/// The `Debug` text is part of the plan hash, so renaming the type or a field prevents interrupted transfers
+/// from resuming.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Snapshot {
     pub(super) name: Vec<u8>,
@@ -36,7 +40,8 @@ impl fmt::Display for Snapshot {
     }
 }
 
-/// All steps before one are done, and of that one's file the bytes before this one.
+/// A resume point. All steps before `step` are complete, and that step's file is complete up to offset
+/// `byte`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub(super) struct Position {
     pub(super) step: u64,
@@ -60,59 +65,62 @@ impl FromStr for Position {
     }
 }
 
-/// The first message.
+/// The first message of a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) snapshot: Snapshot,
     pub(super) since: Option<Snapshot>,
-    /// Of all its steps: their numbers mean the same in streams that have the same.
+    /// A hash of the snapshots and all steps. Step numbers are comparable only between streams with the same
+    /// hash.
     pub(super) plan: Hash,
-    /// What came before is left out.
+    /// The position at which this stream starts. A resumed stream omits everything before it.
     pub(super) from: Position,
 }
 
-/// All that an inode has beside its contents.
+/// The metadata of an inode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Attributes {
     pub(super) mode: u32,
     pub(super) owner: (u32, u32),
     pub(super) read: Time,
     pub(super) written: Time,
-    /// By their names; access lists are among them.
+    /// The names and values of the extended attributes, including ACLs.
     pub(super) extended: Vec<(Vec<u8>, Vec<u8>)>,
     pub(super) is_sealed: bool,
 }
 
-/// Every further message, with the number of its step. What was done once may be done again, as long as no `Turn` lies between.
+/// An operation. Each message after the header is a step number and an operation. Operations can safely be
+/// replayed, but not across a `Turn`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Op {
-    /// Keep an inode under this number, for the names that it gets. A directory loses its name by that.
+    /// Keeps an inode in a temporary directory under this number, so that it can get new names later. A
+    /// directory is moved there, and anything else is hard-linked.
     Hold(Below, u64),
     Remove(Below),
-    /// What came before is never done again.
+    /// Ends a phase. The receiver records a checkpoint, so earlier operations are never replayed.
     Turn,
-    /// Give one that is held a name.
+    /// Gives this path to the inode that `Hold` stored under this number.
     Place(Below, u64),
-    /// One more name, of the file that has the second.
+    /// Creates the first path as a hard link to the second.
     Link(Below, Below),
     Directory(Below),
     Symlink(Below, Vec<u8>),
-    /// A pipe, socket or device, by the type in its mode.
+    /// Creates a FIFO, socket or device from a mode and a device number.
     Special(Below, u32, u64),
-    /// The next three are about this file.
+    /// Selects the file that the following `Write`, `Hole` and `Sum` operations apply to.
     File {
         path: Below,
         size: u64,
         is_new: bool,
     },
-    /// The frame's bytes belong here.
+    /// Writes the frame's data at this offset.
     Write(u64),
-    /// From here on, so many bytes.
+    /// Punches a hole, given by offset and length.
     Hole(u64, u64),
-    /// Of all its bytes by now.
+    /// Verifies the checksum of the whole file.
     Sum(Hash),
     Attributes(Below, Attributes),
-    /// Nothing is held any more.
+    /// Removes the temporary directory that `Hold` uses.
     Tidy,
     End,
 }
@@ -150,7 +158,7 @@ impl<W: Write> Writer<W> {
 pub(super) struct Reader<R> {
     from: R,
     hash: Hash,
-    /// Of the last frame.
+    /// The file data of the most recently read frame.
     pub(super) data: Vec<u8>,
 }
 
@@ -212,7 +220,7 @@ mod tests {
             Some((head, [next()?, next()?]))
         };
         assert_eq!(read(&bytes), Some((head, said)));
-        // Files that were written once are read by all later versions.
+        // The encoding must not change, because later versions have to read stored streams.
         assert_eq!(&blake3::hash(&bytes).to_hex()[..16], "010a2d07856e94c1");
         for at in 0..bytes.len() {
             let mut flipped = bytes.clone();

@@ -1,4 +1,4 @@
-//! All names of a snapshot, in memory.
+//! An in-memory listing of all directory entries in a snapshot.
 
 use super::stream::{Below, Time};
 use crate::cli::{Failure, Outcome};
@@ -10,23 +10,24 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// Some 300 bytes of memory each, with what a plan needs.
+/// The maximum number of entries. Each needs about 300 bytes of memory, including its share of the plan.
 const NAMES_MAX: usize = 50_000_000;
 
-/// A name.
+/// One directory entry of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
-    /// The place of its directory among all; the top is its own.
+    /// The index of the parent directory's entry. The root is its own parent.
     pub(super) parent: usize,
     pub(super) name: Vec<u8>,
-    /// The same in all snapshots, and never another inode's.
+    /// The inode number, which is the same in all snapshots and is never reused.
     pub(super) ino: u64,
     pub(super) is_dir: bool,
-    /// One of them is another one after each change: the times of the last change and write, and the size.
+    /// The ctime, mtime and size. Every modification changes at least one of them.
     pub(super) stamp: (Time, Time, u64),
 }
 
-/// The top first, and each directory before what is in it; in the same order each time. Empty for no snapshot.
+/// A snapshot's entries in a deterministic order, with the root first and each directory before its contents.
+/// An empty tree is the base of a full transfer.
 #[derive(Debug, Default)]
 pub(super) struct Tree {
     pub(super) top: PathBuf,

@@ -1,4 +1,7 @@
-//! What the files below a mount say, for programs that show it to people.
+//! Parses the status files under a kosfs mount, for display by `kos` and the console.
+//!
+//! The crate depends only on the text of those files, not on the code that generates them. `status` parses
+//! job status files and tables, and `names` maps user and group IDs to names.
 
 mod names;
 pub mod status;

@@ -1,15 +1,16 @@
-//! What users and groups are called on this machine.
+//! Looks up the names of this machine's users and groups.
 
 use std::collections::HashMap;
 use std::fs;
 
-/// Names by number. Of users whom only a directory service knows the number is shown.
+/// Returns the user names in `/etc/passwd`, keyed by UID. Users that exist only in a directory service such
+/// as LDAP are not included.
 #[must_use]
 pub fn users() -> HashMap<String, String> {
     names("/etc/passwd")
 }
 
-/// The same of a file with the name first in each line, and the number third.
+/// Returns the names in a file such as `/etc/passwd` or `/etc/group`, keyed by numeric ID.
 #[must_use]
 pub fn names(file: &str) -> HashMap<String, String> {
     let text = fs::read_to_string(file).unwrap_or_default();
@@ -20,7 +21,7 @@ pub fn names(file: &str) -> HashMap<String, String> {
     text.lines().filter_map(user).map(|(name, uid)| (uid, name)).collect()
 }
 
-/// The number of a user who is named, or given by number; none where nobody is called so.
+/// Resolves a user name or numeric user ID to a UID. Returns `None` for an unknown name.
 #[must_use]
 pub fn uid_of(user: &str, users: &HashMap<String, String>) -> Option<u64> {
     users.iter().find(|(_, name)| *name == user).map_or(user, |(uid, _)| uid).parse().ok()

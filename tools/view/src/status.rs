@@ -1,22 +1,24 @@
-//! What a job's `status` says, and spans of time as people read them.
+//! Parses a job's `status` file, and formats durations for display.
 
 use kos_types::{JobState, utc_secs};
 use serde_json::{Map, Value};
 use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// By key; null for what is not known yet.
+/// The fields of a job's status, by key. A value that is not known yet is null.
 #[derive(Debug, Clone, Default)]
 pub struct Status(pub Map<String, Value>);
 
 impl Status {
-    /// The file is TOML with a key a line. Its values are JSON as well, but for the times.
+    /// Parses a `status` file, which is TOML with one key per line. All values except timestamps are also
+    /// valid JSON, and are parsed as such.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         Self::of(text.lines().filter_map(|line| line.split_once(" = ")))
     }
 
-    /// The same of the jobs with these numbers, from a table with the keys in its first line and a number in front of each.
+    /// Parses the jobs selected by `is_wanted` from a tab-separated table. The first line holds the keys, and
+    /// each row starts with the job ID.
     pub fn parse_table(text: &str, is_wanted: impl Fn(u64) -> bool) -> HashMap<u64, Self> {
         let mut lines = text.lines();
         let keys: Vec<_> = lines.next().unwrap_or_default().split('\t').collect();
@@ -27,7 +29,7 @@ impl Status {
         lines.filter_map(status).collect()
     }
 
-    /// The lines of a table with the keys in its first one.
+    /// Parses each row of a tab-separated table whose first line holds the keys.
     pub fn rows(text: &str) -> impl Iterator<Item = Self> {
         let mut lines = text.lines();
         let keys: Vec<_> = lines.next().unwrap_or_default().split('\t').collect();
@@ -42,42 +44,43 @@ impl Status {
         Self(fields.map(|(key, text)| (key.to_owned(), value(text))).collect())
     }
 
-    /// A value as a person reads it, in one line.
+    /// Formats a field for display on one line, with `-` for a missing value.
     #[must_use]
     pub fn word(&self, key: &str) -> String {
         match self.0.get(key) {
             None | Some(Value::Null) => "-".to_owned(),
-            // Others chose it: it must not command the terminal.
+            // Other users control this text, so replace control characters to prevent terminal escape
+            // sequences.
             Some(Value::String(text)) => text.replace(char::is_control, "?"),
             Some(other) => other.to_string(),
         }
     }
 
-    /// A number; 0 where there is none.
+    /// Returns a numeric field, or 0 if it is missing.
     #[must_use]
     pub fn count(&self, key: &str) -> u64 {
         self.0.get(key).and_then(Value::as_u64).unwrap_or_default()
     }
 
-    /// Whether the job will not run any more.
+    /// Returns whether the job has reached a final state.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         let state = self.word("state");
         JobState::ALL.iter().any(|known| known.is_ended() && known.to_string() == state)
     }
 
-    /// Seconds that it runs, or ran; or waits, when it has not begun.
+    /// Returns the job's run time in seconds, or its waiting time if it has not started.
     #[must_use]
     pub fn seconds(&self, now: SystemTime) -> u64 {
         let time = |key: &str| unix_seconds(self.0.get(key)?.as_str()?);
         let now = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let from = time("started").or_else(|| time("submitted"));
-        // A clock that went back made it no shorter than nothing.
+        // Saturate at 0 in case the clock was set back.
         from.map_or(0, |from| time("ended").unwrap_or(now).saturating_sub(from))
     }
 }
 
-/// Of a time such as `2026-12-17T18:07:40.123Z`.
+/// Converts a timestamp such as `2026-12-17T18:07:40.123Z` to seconds since the Unix epoch.
 #[must_use]
 pub fn unix_seconds(time: &str) -> Option<u64> {
     let parts: Vec<i64> =
@@ -85,7 +88,7 @@ pub fn unix_seconds(time: &str) -> Option<u64> {
     u64::try_from(utc_secs(*parts.first_chunk()?)).ok()
 }
 
-/// The two largest units of it.
+/// Formats a duration with its two largest units, such as `1h05m`.
 #[must_use]
 pub fn span(seconds: u64) -> String {
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
