@@ -1,5 +1,6 @@
-//! The event log, `sys/events`. It lives in memory, and a thread copies it to a file, so that it survives a restart and no caller
-//! depends on the disk. A leader also sends its newest events to the metadata replicas, so that they survive a failover.
+//! The event log, `sys/events`. It is held in memory, so that no caller depends on the disk, and a thread
+//! copies it to a file, so that it survives a restart. A leader also sends its newest events to the metadata
+//! replicas, so that they survive a failover. The submodule `history` limits the log's size and rate.
 
 mod history;
 
@@ -16,7 +17,8 @@ use self::history::{History, Now, PERIOD, Update};
 
 /// Size limit of the events that survive a failover. Replicas receive all of them again whenever one is added.
 const REPLICATED_BYTES_MAX: usize = 64 << 10;
-/// How long [`Events::add`] waits for an idle disk, so that the event normally survives a crash right after it.
+/// How long [`Events::add`] waits for its event to be written if the writer has no backlog, so that the event
+/// normally survives an immediate crash.
 const ADD_WAIT: Duration = Duration::from_millis(50);
 /// How long the last events may take to reach the file when the log is closed.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
@@ -39,13 +41,13 @@ const ROUTINE: [&str; 13] = [
     "stop",
 ];
 
-/// The log of events.
+/// The node's log of notable events, which administrators read in `sys/events`.
 #[derive(Debug)]
 pub struct Events(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    /// Never held during I/O.
+    /// This lock is never held during I/O, so a stalled disk cannot block callers.
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -84,10 +86,10 @@ fn write(path: &Path, update: Update) -> io::Result<()> {
 }
 
 impl Events {
-    /// Go on with the log at `path`.
+    /// Opens or creates the event log at `path`, and loads its existing events.
     ///
     /// # Errors
-    /// `Io` when it can be neither read nor made.
+    /// `Io` if the file cannot be created or read.
     pub fn open(path: &Path) -> Result<Self> {
         let step = |e: io::Error| Error::io(&format!("events: {}", path.display()), &e);
         if let Some(dir) = path.parent() {
@@ -120,7 +122,7 @@ impl Events {
         self.0.await_written(state, if was_written { ADD_WAIT } else { Duration::ZERO });
     }
 
-    /// All lines, the oldest first: time, kind, text.
+    /// Returns all events, oldest first. Each line has the time, the kind and the text.
     #[must_use]
     pub fn text(&self) -> Vec<u8> {
         lock(&self.0.state).history.text().into()
@@ -243,7 +245,7 @@ mod tests {
         let (resume, stalled) = mpsc::channel::<()>();
         let (written, updates) = mpsc::channel();
         let write = move |update| {
-            // Returns when the test drops the sender.
+            // Simulate a stalled disk by blocking until the test drops the sender.
             assert!(stalled.recv().is_err());
             let (Update::Append(text) | Update::Replace(text)) = update;
             written.send(text).map_err(io::Error::other)

@@ -1,5 +1,6 @@
-//! The daemon with failpoints, for tests: built only with the feature `faults`, never installed. `KOS_HASTE` shortens its waits;
-//! with `KOS_OLDER` a node knows no messages of the cluster's record.
+//! A test build of the daemon with failpoints. It requires the feature `faults`, and is never installed.
+//! `KOS_HASTE` shortens its timeouts, and `KOS_OLDER` emulates a version that does not understand Raft
+//! messages.
 
 use std::process::ExitCode;
 

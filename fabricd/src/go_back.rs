@@ -1,5 +1,9 @@
-//! Going on from a backup of the metadata, where nothing newer is left: its tables are put where the next start looks for some.
-//! Nothing is deleted here.
+//! Restores the metadata from a backup, offline, when no newer intact metadata exists.
+//!
+//! `Bereft::of` checks that a restore is needed. `Bereft::go_back` unpacks the backup, skips the IDs that may
+//! have been issued since, rebuilds the shard index from the disks, and renames the result into place. No
+//! data is deleted: the old metadata is moved aside, and `newer_shards` sets aside the shards that the backup
+//! does not reference.
 
 mod newer_shards;
 
@@ -26,26 +30,28 @@ use crate::storage::abandoned;
 use crate::storage::location::{ShardLocation, TierId};
 use crate::storage::shards;
 
-/// Where the tables of a backup are until they are whole.
+/// The directory in which the restored metadata is built before it is renamed into place.
 const DRAFT: &str = "meta.of-backup";
-/// Records that tell of one machine's tables alone: the terms of their changes, and whose shards they name.
+/// Keys that a restore deletes because they apply only to the original database: its replication history, and
+/// the record of whose shards it indexes.
 const OF_ONE_COPY: [&[u8]; 2] = [b"h", b"l"];
-/// Numbers are skipped for each second since the backup and for so many more, up to twelve days' worth: what was given out
-/// meanwhile is still in shards and in programs. A second has at most one batch of stripes, and 131,072 commits.
+/// IDs issued after the backup may still be in use by shards and programs, so a restore skips as many as
+/// could have been issued. It assumes the backup's age plus `SECS_MIN`, capped at `SECS_MAX` (twelve days).
+/// Each second accounts for at most one batch of stripe IDs and 131,072 commits.
 const SECS_MIN: u64 = 1024;
 const SECS_MAX: u64 = 1 << 20;
 const SECS_OF_A_START: u64 = 8;
-/// Records of the index that are changed at once.
+/// The number of shard index records processed per batch.
 const AT_ONCE: usize = 8192;
 
-/// The state of a machine whose metadata is gone.
+/// A machine that has lost its metadata, and the backups from which it can be restored.
 #[derive(Debug)]
 pub struct Bereft {
-    /// Its disks; none where it joined a cluster, and keeps shards apart from the metadata.
+    /// The machine's disks. `None` on a cluster member, whose shard index is separate from the metadata.
     disks: Option<Disks>,
-    /// Directories with tables, first the one that gets those of the backup.
+    /// The directories that may contain metadata. The backup is restored into the first.
     dirs: Vec<PathBuf>,
-    /// The newest first; there is one at least.
+    /// The available backups, newest first. Never empty.
     backups: Vec<(Backup, PathBuf)>,
 }
 
@@ -54,10 +60,10 @@ fn at(path: &Path) -> impl Fn(io::Error) -> Error {
 }
 
 impl Bereft {
-    /// Look at the machine with this first state directory, and change nothing.
+    /// Inspects the machine whose primary data directory is `state`, without changing anything.
     ///
     /// # Errors
-    /// `NotFound` where it has no backup; `Exists` where something newer is left; `Io`.
+    /// `NotFound` if there is no backup, `Exists` if newer intact metadata or a replica exists, or `Io`.
     pub fn of(state: &Path) -> Result<Self> {
         let mut homes = vec![state.to_owned()];
         let (disks, dirs, members) = if state.join(site::JOINED).exists() {
@@ -92,16 +98,17 @@ impl Bereft {
         Ok(Self { disks, dirs, backups: all })
     }
 
-    /// The newest backup that it has, and where.
+    /// Returns the newest backup and its path.
     #[must_use]
     pub fn newest(&self) -> &(Backup, PathBuf) {
         &self.backups[0]
     }
 
-    /// Have the next start go on from the newest one that is whole. No node may run there.
+    /// Restores the newest intact backup, which the node uses at its next start. The node must not be
+    /// running.
     ///
     /// # Errors
-    /// `Io`: another call begins again.
+    /// `Io`. The restore can then be run again from the start.
     pub fn go_back(&self, say: &dyn Fn(&str)) -> Result<()> {
         let (dir, draft) = (&self.dirs[0], self.dirs[0].join(DRAFT));
         kos_types::make_dir(dir).map_err(at(dir))?;
@@ -133,7 +140,7 @@ impl Bereft {
         ))
     }
 
-    /// Put all other tables aside, and these in their place.
+    /// Moves any existing metadata directories aside, and renames `draft` into place.
     fn exchange(&self, draft: &Path, say: &dyn Fn(&str)) -> io::Result<()> {
         for dir in self.dirs.iter().filter(|dir| dir.join(TABLES).exists()) {
             let aside = dir.join(format!("{TABLES}.before-{}", now().secs));
@@ -151,7 +158,7 @@ impl Bereft {
     }
 }
 
-/// What keeps the numbers from being given out again that were in so many seconds.
+/// Returns the changes that skip all IDs which may have been issued in the `age` seconds since the backup.
 fn skip_numbers(tables: &Frozen, age: u64) -> Result<Changes> {
     let secs = age.saturating_add(SECS_MIN).min(SECS_MAX);
     let state = read::state(tables)?;
@@ -159,8 +166,8 @@ fn skip_numbers(tables: &Frozen, age: u64) -> Result<Changes> {
     numbers::begin(tables, Lost::Any, secs / SECS_OF_A_START)
 }
 
-/// Have the index say where the shards on these disks are now: a start deletes what it does not name, and they may have moved.
-/// The shards that it does not name are set aside in `state`.
+/// Rebuilds the shard index from the segments on `disks`. Shards may have moved since the backup, and startup
+/// deletes whatever the index does not list. Shards that remain unreferenced are set aside in `state`.
 fn find_shards(tables: &Frozen, disks: Option<&Disks>, state: &Path, say: &dyn Fn(&str)) -> Result<()> {
     let (mut segments, mut unread) = (BTreeMap::new(), Vec::new());
     for (place, dir) in disks.iter().flat_map(|disks| disks.all()).flat_map(kos_rpc::disks::Disk::places) {
@@ -205,14 +212,15 @@ fn find_shards(tables: &Frozen, disks: Option<&Disks>, state: &Path, say: &dyn F
     newer_shards::set_aside(tables, &found, state, say)
 }
 
-/// Give the directory of a copy what belongs to the tables, where it has nothing newer: who was forgotten since is to stay out.
+/// Restores the cluster files and the Raft state into the replica directory `dir`, unless it has newer ones.
+/// Older files could readmit a machine that was removed after the backup.
 fn take_files(dir: &Path, files: &[Pair], backup: Backup) -> io::Result<()> {
     let is_newer = |name: &&str| {
         let changed = fs::metadata(dir.join(name)).and_then(|about| about.modified()).ok();
         let secs = changed.and_then(|changed| changed.duration_since(UNIX_EPOCH).ok());
         secs.is_some_and(|secs| secs.as_secs().cast_signed() > backup.taken)
     };
-    // One that led has them each by itself.
+    // A former leader stores the cluster files individually instead of as one bundle.
     let has_led = dir.join(RECORD).exists() && !dir.join(site::SITE).exists();
     let has_site = is_newer(&site::SITE) || has_led && site::CHANGES.iter().any(is_newer);
     let has_record = kos_copies::kept_record(dir).is_ok_and(|kept| kept.is_some());

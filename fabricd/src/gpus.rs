@@ -1,4 +1,6 @@
-//! The GPUs of this machine: by NVIDIA's library for that where it is, else by what /dev and /proc tell.
+//! Discovers this machine's GPUs. The device files in `/dev` determine which GPUs are available. Their
+//! details come from NVIDIA's NVML library or, without it, from `/proc`. The submodule `now` reports their
+//! current usage.
 
 mod now;
 
@@ -15,8 +17,8 @@ pub use now::{drain, metrics, now};
 
 const ALL: &str = "/proc/driver/nvidia/gpus";
 
-/// One for each /dev/nvidia<N> that is here, and whole: a container has fewer of them than the driver tells of. None of those
-/// that are divided into parts, in MIG mode: nobody can have all of one.
+/// Returns the GPUs that can be assigned to jobs: one for each `/dev/nvidia<N>`, because a container may have
+/// fewer devices than the driver lists. GPUs in MIG mode are excluded, because they cannot be assigned whole.
 #[must_use]
 pub fn find() -> Vec<Gpu> {
     let minors = names("/dev").into_iter().filter_map(|name| name.strip_prefix("nvidia")?.parse().ok());
@@ -32,7 +34,7 @@ pub fn find() -> Vec<Gpu> {
     minors.into_iter().filter_map(|minor| pick(&known, minor)).collect()
 }
 
-/// Each with whether it is divided.
+/// Queries NVML for all GPUs, each with whether it is in MIG mode.
 fn by_library() -> Result<Vec<(Gpu, bool)>, NvmlError> {
     let library = Nvml::init()?;
     let gpu = |index| {
@@ -43,17 +45,17 @@ fn by_library() -> Result<Vec<(Gpu, bool)>, NvmlError> {
             model: device.name()?,
             mem_bytes: device.memory_info()?.total,
         };
-        // Most models do not know the mode.
+        // Most models do not support MIG, so an error counts as MIG being off.
         Ok((gpu, device.mig_mode().is_ok_and(|mode| mode.current != 0)))
     };
     (0..library.device_count()?).map(gpu).collect()
 }
 
-/// What the driver's file says of one.
+/// Parses a GPU's `information` file under `/proc/driver/nvidia/gpus`.
 fn by_text(text: &str) -> Option<Gpu> {
     let minor: u32 = machine::field(text, "Device Minor").parse().ok()?;
     let uuid = machine::field(text, "GPU UUID");
-    // Question marks stand there until somebody has used it.
+    // The driver shows question marks as the UUID until the GPU is first used.
     let uuid = if uuid.starts_with("GPU-") && !uuid.contains('?') { uuid.into() } else { minor.to_string() };
     Some(Gpu { minor, uuid, model: machine::field(text, "Model").to_owned(), mem_bytes: 0 })
 }

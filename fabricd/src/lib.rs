@@ -1,5 +1,13 @@
-//! The daemon as a library: the committer over RocksDB, the stripes over the store, and the
-//! background work. [`Node`] is the embedded implementation of the Fabric seam.
+//! The server side of kosfs, as a library. [`Node`] is the metadata server, which implements `trait Fabric`
+//! for mounts, and [`ShardStore`] stores shards on each machine of a cluster.
+//!
+//! Every metadata change passes through `committer`, which lets `kos_core` compute its effect and writes that
+//! atomically to RocksDB (`metadata`). File data is stored as erasure-coded stripes (`storage`). A stripe is
+//! as durable as its class requires before the metadata refers to it, and is freed only after the commit that
+//! released it is durable.
+//!
+//! `sessions` tracks each mount's open files, locks and leases, `maintenance` runs the background threads,
+//! `jobs` runs jobs, and `figures` collects metrics. `rescue` and `go_back` recover data offline.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod committer;

@@ -1,4 +1,4 @@
-//! The machine as it is now, for /kos/nodes/<node>/{cpu,memory,disks,gpus}.
+//! Renders this machine's hardware and current load for `/kos/nodes/<node>/{cpu,memory,disks,gpus}`.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -14,26 +14,26 @@ use crate::jobs::workers::Workers;
 use crate::storage::memory_shares::ShareUsage;
 use crate::storage::tiers::PlaceUsage;
 
-/// What /proc says, or in its place why not.
+/// Reads a file in `/proc`. The error is a line to display instead of the contents.
 fn proc(path: &str) -> Result<String, String> {
     fs::read_to_string(path).map_err(|e| format!("error {path}: {e}\n"))
 }
 
-/// The value of `name` in lines of `name: value`.
+/// Returns the value of `name` from a text of `name: value` lines, or `unknown`.
 #[must_use]
 pub fn field<'a>(text: &'a str, name: &str) -> &'a str {
     let value = text.lines().filter_map(|line| line.split_once(':')).find(|(key, _)| key.trim() == name);
     value.map_or("unknown", |(_, value)| value.trim())
 }
 
-/// A value in `kB`, in bytes.
+/// Returns the field `name`, converted from `kB` to bytes, or `unknown`.
 #[must_use]
 pub fn bytes(text: &str, name: &str) -> String {
     let number = field(text, name).strip_suffix("kB").and_then(|kib| kib.trim().parse::<u64>().ok());
     number.map_or_else(|| "unknown".to_owned(), |kib| (kib * 1024).to_string())
 }
 
-/// Its processors and their load.
+/// Renders the `cpu` file: cores, model, load, caches and NUMA nodes.
 #[must_use]
 pub fn cpu() -> String {
     let (info, load) = match (proc("/proc/cpuinfo"), proc("/proc/loadavg")) {
@@ -48,7 +48,7 @@ pub fn cpu() -> String {
     format!("cores {cores}\ncores_usable {usable}\nmodel {model}\nload {load}\n{}{}", caches(), numa())
 }
 
-/// Names in a directory, in order; none when it is not there.
+/// Returns the sorted names in `dir`, or nothing if it cannot be read.
 #[must_use]
 pub fn names(dir: &str) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
@@ -57,7 +57,7 @@ pub fn names(dir: &str) -> Vec<String> {
     names
 }
 
-/// Those that are a word and a number, each with its path.
+/// Returns the name and path of each entry of `dir` that consists of `word` and a number, such as `node0`.
 fn parts(dir: &str, word: &str) -> impl Iterator<Item = (String, PathBuf)> {
     let is_one = move |name: &String| name.strip_prefix(word).is_some_and(|rest| rest.parse::<u32>().is_ok());
     names(dir).into_iter().filter(is_one).map(|name| (name.clone(), Path::new(dir).join(name)))
@@ -67,7 +67,7 @@ fn said(path: &Path, file: &str) -> String {
     fs::read_to_string(path.join(file)).map_or_else(|_| "unknown".to_owned(), |text| text.trim().to_owned())
 }
 
-/// Those of the first core, each with the cores that share it.
+/// Describes the CPU caches of core 0, each with the cores that share it.
 fn caches() -> String {
     let line = |(_, path): (_, PathBuf)| {
         let [level, kind, size, cores] =
@@ -82,7 +82,8 @@ fn numa() -> String {
     parts("/sys/devices/system/node", "node").map(line).collect()
 }
 
-/// Its memory, with what of a tier is used and there is, and the tier's shares.
+/// Renders the `memory` file: system and daemon memory, the memory tier's used and total bytes (`tier`), and
+/// its shares.
 #[must_use]
 pub fn memory(tier: Result<(u64, u64), Error>, shares: Vec<ShareUsage>) -> String {
     let (info, own) = match (proc("/proc/meminfo"), proc("/proc/self/status")) {
@@ -120,7 +121,7 @@ fn device(dir: &Path) -> io::Result<String> {
     Ok(source.unwrap_or(number))
 }
 
-/// A paragraph for each state directory.
+/// Renders the `disks` file, with one paragraph for each shard directory.
 #[must_use]
 pub fn disks(places: Vec<PlaceUsage>) -> String {
     let mut text = String::new();
@@ -149,8 +150,9 @@ pub fn disks(places: Vec<PlaceUsage>) -> String {
     text
 }
 
-/// A paragraph for each GPU that jobs may be given, and by which of the workers that `are_meant`. In `now` each has one about how
-/// it is used; those of others come last.
+/// Renders the `gpus` file, with one paragraph for each GPU of the workers that `are_meant` selects. `now`
+/// holds the current usage of each GPU, which is merged in. GPUs that belong to none of those workers come
+/// last.
 #[must_use]
 pub fn gpus(workers: &Workers, are_meant: impl Fn(&str) -> bool, now: &str) -> String {
     let mut text = String::new();

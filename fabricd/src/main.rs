@@ -1,4 +1,10 @@
-//! The daemon: an embedded node and its mount in one process. `kos up` starts it.
+//! The `fabricd` executable, which `kos up` starts. This file parses the arguments and selects one of the
+//! modes in `daemon`.
+//!
+//! By default the process is a standalone node, with the metadata server and the mount in one process. Other
+//! modes are its supervisor (`--supervise`), a cluster node (`--store`), a job agent (`--agent`) and its
+//! launcher (`launch`), the GPU memory process (`gpu-memory`), and the offline tools `--rescue` and
+//! `--from-backup`.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod daemon;
@@ -21,7 +27,7 @@ use kos_types::{Error, Result};
 
 use self::daemon::{agent, control_files, go_back, gpu_memory, rescue, run, store};
 
-/// Told to the supervisor: the program that replaces the daemon.
+/// The file in the data directory that tells the supervisor which binary to start as the next daemon.
 const UPGRADE: &str = "upgrade";
 
 /// The kosfs daemon; `kos up` starts it with the right arguments.
@@ -112,22 +118,25 @@ pub(crate) fn main() -> ExitCode {
     ended(run(&args))
 }
 
-/// The first state directory may remember others than were given: disks come and go.
+/// Replaces the data directories from the command line with the list stored in the first of them, because
+/// disks can be added and removed at run time.
 fn all_states(given: &mut Vec<PathBuf>) -> Result<()> {
-    // By the paths that such a list has.
+    // Canonicalize the paths, so that they match the stored list.
     for dir in given.iter_mut().skip(1) {
         let whole = dir.canonicalize().or_else(|_| std::path::absolute(&*dir));
         *dir = whole.map_err(|e| Error::io("data directory", &e))?;
     }
     let disks = Disks::of(given).map_err(|e| Error::io("the list of data directories", &e))?;
     *given = disks.dirs();
-    // One that is to go may have been taken away, or been cleared when the last daemon was killed.
+    // Skip a draining disk that is already detached, or that was cleared just before the last daemon was
+    // killed.
     given.retain(|dir| disks.find(dir).is_some_and(Disk::is_used) || dir.join(FIRST).exists());
     Ok(())
 }
 
 fn leave_session() {
-    // Fails only for a group leader, which has its own session already or is run by hand.
+    // `setsid` fails only for a process group leader, which already has its own session or was started from a
+    // shell.
     if let Err(e) = rustix::process::setsid() {
         kos_types::log!("fabricd: cannot detach from the parent's session: {e}");
     }
@@ -141,13 +150,13 @@ fn ended(how: Result<()>) -> ExitCode {
     signal_hook::low_level::exit(how.is_err().into())
 }
 
-/// Where this is one of several machines now, become the process by which the mount that the supervisor keeps goes on with whoever
-/// leads them.
+/// If this node has become part of a cluster, executes `kos go-on`, which takes over the supervisor's mount
+/// and connects it to the cluster's leader. Otherwise returns `Ok`.
 fn go_on_elsewhere(args: &Args) -> Result<()> {
     let Some(state) = args.state.first() else { return Ok(()) };
     let has = |name| state.join(name).exists();
     let is_elsewhere = has(site::ALIKE) || has(site::JOINED) || has(site::REPLACED) && args.state.len() == 1;
-    // The mount of one beside another node nobody uses.
+    // A `--no-jobs` daemon runs alongside another node, and its mount is unused.
     if args.no_jobs || !is_elsewhere || !keeps_mount() {
         return Ok(());
     }
@@ -157,7 +166,7 @@ fn go_on_elsewhere(args: &Args) -> Result<()> {
     Err(Error::io("kos go-on", &command.exec()))
 }
 
-/// Start this program as the daemon.
+/// Runs as the supervisor, which starts this executable as the daemon with the remaining arguments.
 fn supervise(args: &Args, words: Vec<OsString>) -> ExitCode {
     let program = match std::env::current_exe() {
         Ok(program) => program,
@@ -171,7 +180,8 @@ fn supervise(args: &Args, words: Vec<OsString>) -> ExitCode {
     kos_fuse::supervisor::supervise(&program, &words, &upgrade)
 }
 
-/// Names of the agents beside the daemon. One that has all of the machine is called as that is.
+/// Returns the names of the daemon's colocated agents. An agent that has the whole machine is named after the
+/// host.
 fn agents(args: &Args) -> Vec<String> {
     let host = control_files::host();
     match args.agents {
@@ -181,9 +191,9 @@ fn agents(args: &Args) -> Vec<String> {
     }
 }
 
-/// What workers start: this program as the process that forks.
+/// Runs as an agent's launcher, the process that forks and sandboxes tasks.
 fn launch(mount: PathBuf, hidden: &[OsString]) -> ExitCode {
-    // As the kernel names them: somebody may have put a link in their place.
+    // Resolve symbolic links, because the sandbox needs the paths as the kernel sees them.
     let mount = std::fs::canonicalize(&mount).unwrap_or(mount);
     let hidden = hidden.iter().map(std::fs::canonicalize).collect::<io::Result<_>>();
     match hidden.and_then(|hidden| kos_kernels::launch::run(Site::new(mount, hidden))) {

@@ -1,4 +1,4 @@
-//! The daemon under a supervisor, which keeps its mount for the next one.
+//! The daemon's link to its supervisor, which keeps the mount alive while the daemon restarts.
 
 use std::sync::Arc;
 
@@ -9,20 +9,22 @@ use kos_types::{Error, Result};
 use super::control_files::View;
 use super::progress::Progress;
 
-/// The supervisor, if this daemon has one.
+/// The daemon's connection to its supervisor, and the state inherited through it. Empty if there is no
+/// supervisor.
 #[derive(Debug, Default)]
 pub(crate) struct Supervised {
-    /// The mount leaves its connections there.
+    /// The connection through which the mount deposits its FUSE descriptors with the supervisor.
     pub(crate) link: Option<Arc<Link>>,
-    /// What the daemon before this one left.
+    /// The mount state inherited from the previous daemon.
     pub(crate) kept: Kept,
 }
 
 impl Supervised {
-    /// With a supervisor, `is` says, or without.
+    /// If `is` is set, connects to the supervisor and receives the inherited mount state.
     ///
     /// # Errors
-    /// `Io` when it does not say what it keeps: then the mount may be there, and must not be mounted over.
+    /// `Io` if the supervisor does not send its state. Startup must then fail, because a mount may exist and
+    /// must not be mounted over.
     pub(crate) fn take(is: bool) -> Result<Self> {
         if !is {
             return Ok(Self::default());
@@ -31,35 +33,38 @@ impl Supervised {
         Ok(Self { link: Some(Arc::new(link)), kept })
     }
 
-    /// Its process.
+    /// Returns the supervisor's PID.
     pub(crate) fn supervisor(&self) -> Option<u32> {
         self.link.as_ref().map(|link| link.supervisor())
     }
 
-    /// Tell it that a crash is to be answered by a restart.
+    /// Notifies the supervisor that startup has succeeded, so that it restarts the daemon after a crash.
     pub(crate) fn serving(&self) {
         if let Some(Err(e)) = self.link.as_ref().map(|link| link.serving()) {
             kos_types::log!("fabricd: supervisor: {e}");
         }
     }
 
-    /// Whether the next daemon would find the mount.
+    /// Whether the supervisor holds the FUSE descriptors, so that the mount would survive a restart of the
+    /// daemon.
     pub(crate) fn may_hand_over(&self) -> bool {
         self.link.as_ref().is_some_and(|link| link.keeps_devices())
     }
 
-    /// Whether it is gone; that is said once.
+    /// Returns true on the first call after the supervisor has exited, and drops the connection.
     pub(crate) fn has_lost(&mut self) -> bool {
         self.link.take_if(|link| link.is_lost()).is_some()
     }
 }
 
-/// Write everything out, and end at once: the mount stays, and its programs wait for the next daemon. What of it fails is left to
-/// that one, as after a crash. Other mounts write out what they have too, and buffer nothing more: the next daemon may be of a
-/// build that does not let them in.
+/// Flushes all buffered writes and exits without unmounting. Applications block until the next daemon takes
+/// over, which recovers any unflushed writes as it would after a crash.
+///
+/// Other mounts also flush and stop buffering, because the next daemon may be a version that rejects them.
 pub(crate) fn hand_over(mounted: &Mounted, View { node, sessions, .. }: &View) -> ! {
     let ending = Progress::begin("hand-over");
-    // They would discard what the metadata does not take now, and does after the restart.
+    // Skip this if the metadata store needs a restart. It would reject the writes, and the mounts would
+    // discard data that the next daemon can accept.
     if !node.metadata().wants_restart() {
         ending.waits_for("other mounts to flush their buffered writes");
         if let Err(e) = sessions.hold() {
@@ -74,7 +79,8 @@ pub(crate) fn hand_over(mounted: &Mounted, View { node, sessions, .. }: &View) -
         .add("hand-over", &format!("pid {} hands the mount over to the next daemon", std::process::id()));
     kos_types::log_written();
     #[expect(unsafe_code, reason = "no safe wrapper of _exit")]
-    // SAFETY: it takes a number. Nothing is unwound and no handler runs: threads still use what those would free.
+    // SAFETY: `_exit` takes only an integer. It runs no destructors or exit handlers, which could free memory
+    // that other threads still use.
     unsafe {
         libc::_exit(HANDED_OVER.into())
     }

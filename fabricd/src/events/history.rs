@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 pub(super) const BYTES_MAX: usize = 512 << 10;
 /// Longer lines are truncated. The daemon's log has the full text.
 pub(super) const LINE_BYTES_MAX: usize = 1024;
-/// Events of one kind that are listed in one [`PERIOD`]; a failing disk must not push out all other events.
+/// The maximum number of events of one kind that are listed per [`PERIOD`], so that a failing disk cannot
+/// push all other events out of the log.
 pub(super) const BURST: u32 = 20;
 pub(super) const PERIOD: Duration = Duration::from_mins(1);
 /// Length of the time at the start of each line, as in `2026-12-24T08:00:00Z`.
 const TIME_BYTES: usize = 20;
 
-/// The current time on both clocks.
+/// The current time on the monotonic clock and on the wall clock.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Now {
     pub(super) instant: Instant,
@@ -34,7 +35,7 @@ struct Burst {
     events: u32,
 }
 
-/// What brings the file up to date.
+/// The write that brings the log file up to date with the text in memory.
 #[derive(Debug)]
 pub(super) enum Update {
     Append(String),
@@ -42,7 +43,7 @@ pub(super) enum Update {
 }
 
 impl History {
-    /// Continues from the contents of the file.
+    /// Creates the history from the contents of an existing log file.
     pub(super) fn of_file(mut text: String) -> Self {
         let saved = Some(text.len());
         if !text.is_empty() && !text.ends_with('\n') {
@@ -108,7 +109,8 @@ impl History {
 
     /// Inserts, by time, the lines of another leader that are missing here.
     pub(super) fn merge(&mut self, other: &str) {
-        // Identical lines are separate events, so each own line cancels only one of the other leader's.
+        // Identical lines are separate events, so each local line matches only one of the other leader's
+        // lines.
         let mut known = HashMap::<&str, usize>::new();
         self.text.lines().for_each(|line| *known.entry(line).or_default() += 1);
         let is_new = |line: &&str| {
@@ -133,7 +135,7 @@ impl History {
         self.saved == Some(self.text.len())
     }
 
-    /// Returns what the file lacks, which counts as saved from now on.
+    /// Returns the pending write to the log file, and marks the text as saved.
     pub(super) fn take_update(&mut self) -> Update {
         match self.saved.replace(self.text.len()) {
             Some(saved) => Update::Append(self.text[saved..].to_owned()),
@@ -141,13 +143,13 @@ impl History {
         }
     }
 
-    /// The last update could not be written, so the file's contents are unknown.
+    /// Records that a write failed. The file's contents are then unknown, so the next update rewrites it.
     pub(super) const fn update_failed(&mut self) {
         self.saved = None;
     }
 }
 
-/// A torn line has no time, and sorts before all others.
+/// Returns a line's timestamp, or `None` for a torn line, which therefore sorts first.
 fn time(line: &str) -> Option<&str> {
     line.get(..TIME_BYTES).filter(|time| time.ends_with('Z'))
 }

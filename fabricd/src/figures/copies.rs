@@ -1,4 +1,4 @@
-//! Which machine has which sealed files in its memory.
+//! Reports which nodes cache which sealed files in memory.
 
 use std::collections::BTreeSet;
 
@@ -8,13 +8,13 @@ use kos_types::{Attr, Kind, NodeId, Result};
 use super::table::{Table, Text};
 use crate::committer::NodeState;
 
-/// Each copy: its file, its node, and the bytes that are there.
+/// Lists every entry of the sealed caches: the file's attributes, the node, and the number of cached bytes.
 pub(super) fn all(node: &NodeState) -> Result<Vec<(Attr, NodeId, u64)>> {
     let files: BTreeSet<_> = node.copies.files().into_iter().chain(node.near.files()).collect();
     let mut all = Vec::new();
     for ino in files {
         let attr = match read::inode(&*node.db, ino) {
-            // It is gone.
+            // The file was deleted in the meantime.
             Err(e) if e.kind() == Kind::Stale => continue,
             inode => inode?.attr,
         };
@@ -23,7 +23,8 @@ pub(super) fn all(node: &NodeState) -> Result<Vec<(Attr, NodeId, u64)>> {
     Ok(all)
 }
 
-/// A row for each. What files are called is for who may look there.
+/// Renders `sys/copies`, with one row per cache entry. File names are omitted, because the reader may not be
+/// permitted to see them.
 pub(crate) fn copies(node: &NodeState) -> Result<String> {
     let mut table = Table::new(["inode", "uid", "size", "node", "bytes"]);
     for (attr, holder, bytes) in all(node)? {

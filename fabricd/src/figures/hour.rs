@@ -1,4 +1,5 @@
-//! The calls of all mounts: their sums, and the last hour in steps. It has no clock.
+//! Statistics of the filesystem calls on all mounts: running totals, and the last hour in ten-second
+//! intervals. Callers supply the time.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -11,22 +12,22 @@ use super::metric_header;
 use super::table::{Known, Table, Text, seconds};
 use crate::jobs::schedule::Cores;
 
-/// Time between two rows of the history, and how many there are.
+/// The length of one interval of the history. `STEPS` intervals are retained.
 pub(super) const STEP: Duration = Duration::from_secs(10);
 const STEPS: usize = 360;
 /// The age at which a row is dropped from the history.
 const AGE_SECS_MAX: i64 = 3600;
-/// Characters of a machine's name.
+/// The maximum number of characters stored of a host name.
 const HOST_MAX: usize = 64;
 
-/// A slow call, when it was told, and by which machine.
+/// A slow call, the Unix time at which it was reported, and the reporting host.
 type Slow = (SlowCall, i64, String);
 
 struct Step {
     ended: i64,
-    /// Bytes read, bytes written and calls in a second.
+    /// Bytes read, bytes written and calls, each per second.
     rates: [u64; 3],
-    /// Of reads and of writes.
+    /// The p99 latency of reads and of writes.
     p99: [Option<Duration>; 2],
     cores_busy: u64,
     cores: u64,
@@ -58,10 +59,10 @@ impl Step {
 #[derive(Default)]
 pub(super) struct Hour {
     total: Calls,
-    /// Since the last step.
+    /// The calls reported during the current interval.
     open: Calls,
     slow: Vec<Slow>,
-    /// At the last step.
+    /// The core usage counters at the end of the previous interval.
     cores: Cores,
     steps: VecDeque<Step>,
 }
@@ -75,7 +76,7 @@ impl Hour {
         keep_slowest(&mut self.slow, |(call, ..)| call.took);
     }
 
-    /// End a step that was so long.
+    /// Ends the current interval, which lasted `span`, and appends it to the history.
     pub(super) fn close(&mut self, now: i64, span: Duration, cores: Cores) {
         let (calls, before) = (std::mem::take(&mut self.open), std::mem::replace(&mut self.cores, cores));
         let span_ms = (span.as_millis() as u64).max(1);
@@ -139,7 +140,7 @@ impl Hour {
         table.text()
     }
 
-    /// For Prometheus.
+    /// Renders the latency histograms and byte totals in the Prometheus text format.
     pub(super) fn metrics(&self) -> String {
         let mut text = metric_header("kos_call_seconds", "histogram");
         for (call, times) in Call::NAMES.iter().zip(&self.total.times).filter(|(_, times)| times.count() > 0)

@@ -1,5 +1,5 @@
-//! All jobs by what people choose them by, in memory: some 100 bytes for each. It is read from the tables once, and kept by what
-//! changes.
+//! An in-memory index for filtering and counting jobs, which needs about 100 bytes per job. It is loaded from
+//! the metadata store once, and then updated incrementally.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,21 +11,21 @@ use kos_types::{Ino, Job, JobId, JobState, Kind, Result};
 
 use crate::jobs::changes::Changed;
 
-/// Records taken from the tables at once; and jobs that others may not look at, of which that is checked again at once.
+/// The batch size for loading job records, and for rechecking the permissions of private jobs.
 const SCAN: usize = 256;
 const DAY_SECS: i64 = 86_400;
 
-/// Why jobs that are ready wait, with the kind of each reason, in the order of their numbers.
+/// The reason why each ready job is waiting, as a category and a message, sorted by job ID.
 pub(super) type Reasons = Vec<(JobId, &'static str, String)>;
 
 struct Entry {
     state: JobState,
     uid: u32,
-    /// In small letters.
+    /// The job's name in lower case, for case-insensitive search.
     name: Box<str>,
     ended: i64,
     dir: Ino,
-    /// Everybody might look at it when that was checked last.
+    /// Whether the job was visible to all users when its permissions were last checked.
     is_open: bool,
 }
 
@@ -57,14 +57,15 @@ fn reason(id: JobId, reasons: &Reasons) -> Option<(&'static str, &str)> {
 #[derive(Default)]
 pub(super) struct Index {
     jobs: BTreeMap<JobId, Entry>,
-    /// The tables were read to their end.
+    /// True once all jobs have been loaded from the metadata store.
     is_whole: bool,
-    /// The last job of which it was checked again whether others may look at it.
+    /// The job ID after which the next recheck of private jobs continues.
     checked: u64,
 }
 
 impl Index {
-    /// Be as the tables are, unless it is not to `go_on`.
+    /// Brings the index up to date with the metadata store. A full reload stops early if `go_on` returns
+    /// false.
     pub(super) fn catch_up<T: Tables>(
         &mut self,
         tables: &T,
@@ -107,7 +108,8 @@ impl Index {
         self.jobs.insert(id, Entry { state, uid, name, ended, dir, is_open: job::is_open(tables, dir) });
     }
 
-    /// The mode of a job's directory changes without its record: those that were closed are looked at in turn.
+    /// Rechecks the permissions of the next batch of private jobs. Polling is needed because a `chmod` of a
+    /// job's directory does not change the job's record.
     fn check_closed<T: Tables>(&mut self, tables: &T) {
         let from = JobId(std::mem::take(&mut self.checked));
         let closed = self.jobs.range_mut((Excluded(from), Unbounded)).filter(|(_, entry)| !entry.is_open);
@@ -117,7 +119,8 @@ impl Index {
         }
     }
 
-    /// Those that are meant and that everybody may look at, each with why it waits, if it does.
+    /// Returns the jobs that match `filter` and are visible to all users, each with its reason for waiting,
+    /// if any.
     pub(super) fn find<T: Tables>(
         &mut self,
         tables: &T,
@@ -134,7 +137,7 @@ impl Index {
         let mut found = Vec::new();
         for (&id, entry) in all.filter(|(id, entry)| entry.is_open && entry.is_meant(**id, filter, reasons)) {
             entry.is_open = job::is_open(tables, entry.dir);
-            // It may have changed a moment ago.
+            // Check the state again, because the job may have changed since the index was updated.
             let is_still = |job: &Job| filter.states.is_empty() || filter.states.contains(&job.state);
             let Some(job) = find(tables, id)?.filter(|job| entry.is_open && is_still(job)) else { continue };
             let why = match job.state {
@@ -149,7 +152,7 @@ impl Index {
         Ok(found)
     }
 
-    /// TOML: how many jobs there are in each state, and wait for each kind of reason.
+    /// Renders the number of jobs in each state, and for each category of waiting reason, as TOML.
     pub(super) fn counts(&self, reasons: &Reasons, now: i64) -> String {
         let (mut states, mut kinds) = ([0; JobState::ALL.len()], BTreeMap::<_, u64>::new());
         let (mut done, mut failed) = (0, 0);
@@ -173,7 +176,7 @@ impl Index {
     }
 }
 
-/// None when it is removed.
+/// Reads a job's record. Returns `None` if the job has been removed.
 pub(super) fn find<T: Tables>(tables: &T, id: JobId) -> Result<Option<Job>> {
     match job::job(tables, id) {
         Err(e) if e.kind() == Kind::NotFound => Ok(None),

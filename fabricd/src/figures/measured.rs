@@ -1,4 +1,5 @@
-//! What may take long to find out. Where it does, whoever asks gets the last answer, and a newer one is made for the next.
+//! Caches statistics that can be expensive to compute. If a computation is slow, readers get the previous
+//! result, and a background thread refreshes it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -6,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use kos_types::{Result, lock};
 
-/// What took less is found out anew for each who asks.
+/// A value that took less than this to compute is recomputed for every reader.
 const QUICK: Duration = Duration::from_millis(10);
-/// Else at most this part of the time goes into it.
+/// Background refreshes of a slow value use at most 1/`PART` of the time.
 const PART: u32 = 20;
-/// Whoever is the first to ask for so long waits for a new answer.
+/// If a cached value's refresh is overdue by this long because nobody has read it, the next reader waits for
+/// a fresh value.
 const UNASKED_MAX: Duration = Duration::from_mins(1);
 
 struct Last<T> {
@@ -19,7 +21,7 @@ struct Last<T> {
     took: Duration,
 }
 
-/// A `T` that is measured of an `S`.
+/// A statistic `T` that is computed from a source `S`, and cached if the computation is slow.
 pub(super) struct Measured<S, T> {
     measure: fn(&S) -> Result<T>,
     last: Mutex<Option<Last<T>>>,
@@ -32,7 +34,7 @@ impl<S, T> Measured<S, T> {
     }
 
     pub(super) fn get(&self, of: &S) -> Result<Arc<T>> {
-        // Held meanwhile: many who ask at once wait for one slow answer.
+        // Hold the lock while computing, so that concurrent readers share one slow computation.
         let mut last = lock(&self.last);
         if let Some(Last { value, at, took }) = &*last
             && *took >= QUICK
@@ -45,7 +47,8 @@ impl<S, T> Measured<S, T> {
         Ok(Arc::clone(&last.insert(self.take(of)?).value))
     }
 
-    /// Make a newer answer, if somebody got an old one and it is time. After an error the next who asks tries himself.
+    /// Recomputes the value if the cached value has been read and a refresh is due. An error clears the
+    /// cache, so that the next reader retries and sees the error.
     pub(super) fn renew(&self, of: &S) {
         let is_due = lock(&self.last).as_ref().is_some_and(|last| last.at.elapsed() >= last.took * PART);
         if is_due && self.is_wanted.swap(false, Ordering::Relaxed) {

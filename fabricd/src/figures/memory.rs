@@ -1,4 +1,5 @@
-//! The bytes of each type of memory, by their state.
+//! Computes `sys/memory`: the memory tier's usage for each share, split into used, pinned, dirty, cached and
+//! spilled bytes.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +14,13 @@ use crate::storage::location::TierId;
 use crate::storage::reservations::coded;
 use crate::storage::shards;
 
-/// Bytes of shards that are meant for memory, and of copies.
+/// Byte counts for one share of the memory tier: its shards, and its cached sealed files (`shared`).
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Bytes {
     stored: u64,
     pinned: u64,
-    /// Of those on this node, what is in memory and what is on disk.
+    /// The bytes of shards that are in memory (`used`) and on disk (`spilled`). Known only on a standalone
+    /// node.
     used: u64,
     spilled: u64,
     shared: u64,
@@ -26,7 +28,7 @@ pub(super) struct Bytes {
 
 pub(super) type Stored = BTreeMap<Share, Bytes>;
 
-/// Look at all stripes, and at all copies.
+/// Sums the bytes of each share by scanning all stripes and all cached sealed files.
 pub(super) fn stored(node: &NodeState) -> Result<Stored> {
     let (mut all, is_alone) = (Stored::new(), node.stripes.tiers().nodes.is_alone());
     node.db.each(keys::STRIPES, |key, value| {
@@ -57,14 +59,16 @@ pub(super) fn stored(node: &NodeState) -> Result<Stored> {
     Ok(all)
 }
 
-/// A row for each share, one for all else, and one for all.
+/// Renders one row for each share, a row `other` for data outside the shares, and a row `all` with the
+/// totals.
 pub(super) fn table(node: &NodeState, stored: &Stored) -> Result<String> {
     let tiers = node.stripes.tiers();
     let (shares, dirty, is_alone) =
         (tiers.shares.all(), node.reservations.for_memory(), tiers.nodes.is_alone());
     let mut table =
         Table::new(["type", "total", "free", "used", "pinned", "dirty", "shared", "spilled", "stored"]);
-    // Where a shard lies only its node knows, and that knows no types.
+    // These values are unknown in a cluster: only a shard's node knows whether the shard is in memory, and
+    // that node does not know its share.
     let here = |bytes| Some(bytes).filter(|_| is_alone);
     let mut row = |name: &str, total: Option<u64>, used: Option<u64>, is_meant: &dyn Fn(Share) -> bool| {
         let sum = |of: fn(&Bytes) -> u64| -> u64 {

@@ -1,4 +1,9 @@
-//! Figures for people who look: what is kept for them, and the thread that keeps it. Nothing here decides anything.
+//! Metrics and listings for monitoring. They are only displayed, and never affect the behaviour of storage or
+//! scheduling.
+//!
+//! `Figures` holds the data in memory and renders the control files. A background thread samples the call
+//! history (`hour`), updates the job index (`jobs`), and refreshes statistics that are too slow to compute on
+//! each read (`measured`). `table` defines the output format.
 
 mod copies;
 mod help;
@@ -30,13 +35,13 @@ use crate::sync::thread::{Stop, Worker};
 pub(crate) use self::copies::copies;
 pub use self::help::metric_header;
 
-/// Time between two looks at what is to be measured anew.
+/// The interval at which the metrics thread checks for values that need a refresh.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Those of one node, since its start.
+/// The metrics that a metadata server has collected since it started.
 pub(crate) struct Figures {
     hour: Mutex<Hour>,
-    /// Takes the calls of this process's own mount.
+    /// A function that returns and resets the call statistics of the embedded mount.
     pub(crate) own_calls: OnceLock<fn() -> Calls>,
     index: Mutex<Index>,
     reasons: Measured<NodeState, Reasons>,
@@ -72,14 +77,15 @@ impl Figures {
             self.running.renew(node);
             self.stored.renew(node);
             self.held.renew(node);
-            // Not at once: a node that begins has more urgent work. Whoever asks next is told of an error.
+            // Delay loading the job index, because a starting node has more urgent work. An error is ignored
+            // here, because the next reader retries and reports it.
             if began.elapsed() >= hour::STEP {
                 drop(lock(&self.index).catch_up(&*node.db, &node.changed_for_lists, || !stop.is_set()));
             }
         }
     }
 
-    /// With the calls of the own mount up to now.
+    /// Locks the call history, after adding the embedded mount's latest calls.
     fn hour(&self) -> std::sync::MutexGuard<'_, Hour> {
         let mut hour = lock(&self.hour);
         if let Some(take) = self.own_calls.get() {
@@ -88,7 +94,7 @@ impl Figures {
         hour
     }
 
-    /// Count what a mount has told.
+    /// Adds the call statistics that a mount has reported.
     pub(crate) fn add(&self, calls: &Calls) {
         lock(&self.hour).add(now().secs, calls);
     }
@@ -105,7 +111,7 @@ impl Figures {
         self.hour().slow()
     }
 
-    /// For Prometheus.
+    /// Renders the call, redundancy and rebuild metrics in the Prometheus text format.
     pub(crate) fn metrics(&self, node: &NodeState) -> String {
         let mut text = self.hour().metrics() + &metric_header("kos_stripes_by_spare", "gauge");
         let (by_spare, left) = node.stripes.defects.standing();
@@ -159,7 +165,7 @@ impl Figures {
     }
 }
 
-/// Of work that goes on as it has so far; unknown before any is done.
+/// Estimates the remaining time of a rebuild from its rate so far. Returns `None` until some work is done.
 fn seconds_left(took: Duration, done: u64, left: u64) -> Option<u64> {
     (took.as_millis() as u64).saturating_mul(left).checked_div(done).map(|ms| ms.div_ceil(1000))
 }

@@ -1,4 +1,4 @@
-//! What jobs that run have asked for, beside what they use.
+//! Renders `sched/running`, which compares the resources that running jobs requested with their actual usage.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::jobs::find;
 use super::table::{Known, Table, Text, thousandths};
 use crate::jobs::schedule::Running;
 
-/// A row for each job that everybody may look at, and each worker that runs tasks of it.
+/// Renders one row for each pair of job and worker. Jobs that are not visible to all users are omitted.
 pub(super) fn table<T: Tables>(
     tables: &T,
     running: &[Running],

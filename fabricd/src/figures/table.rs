@@ -1,14 +1,15 @@
-//! Tables as control files have them: a line of keys, and lines of TOML values, with tabs between them.
+//! The table format of the control files: a header line, then rows of tab-separated TOML values.
 
 use std::fmt::{self, Display, Write as _};
 use std::time::Duration;
 
 use kos_types::quoted;
 
-/// Rows beyond are left out: a mount on another machine gets a file in one answer.
+/// The size after which further rows are dropped, because a remote mount receives a control file in a single
+/// response.
 const BYTES_MAX: usize = 3 << 20;
 
-/// One with `N` columns.
+/// A builder for a tab-separated table with `N` columns.
 pub(super) struct Table<const N: usize>(String);
 
 impl<const N: usize> Table<N> {
@@ -29,7 +30,7 @@ impl<const N: usize> Table<N> {
     }
 }
 
-/// A string.
+/// A table cell that is displayed as a quoted TOML string.
 pub(super) struct Text<'a>(pub(super) &'a str);
 
 impl Display for Text<'_> {
@@ -38,7 +39,7 @@ impl Display for Text<'_> {
     }
 }
 
-/// The empty string where it is not known.
+/// A table cell whose value may be unknown, in which case it is displayed as `""`.
 pub(super) struct Known<T>(pub(super) Option<T>);
 
 impl<T: Display> Display for Known<T> {
@@ -50,12 +51,12 @@ impl<T: Display> Display for Known<T> {
     }
 }
 
-/// To the microsecond.
+/// Formats a duration as seconds with six decimal places.
 pub(super) fn seconds(time: Duration) -> String {
     format!("{:.6}", time.as_secs_f64())
 }
 
-/// Thousandths as a whole number and three digits.
+/// Formats a number of thousandths as a decimal: 1500 becomes `1.500`.
 pub(super) fn thousandths(count: u64) -> String {
     format!("{}.{:03}", count / 1000, count % 1000)
 }

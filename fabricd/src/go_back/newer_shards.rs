@@ -12,7 +12,8 @@ use crate::rescue::shards::Shards;
 use crate::rescue::tables::Frozen;
 use crate::storage::shards;
 
-/// Keeps every shard in `found` that the index in `tables` does not name in a set-aside directory in `state`.
+/// Preserves every shard of `found` that the restored index does not list, by linking or copying it into a
+/// set-aside directory under `state`.
 pub(super) fn set_aside(tables: &Frozen, found: &Shards, state: &Path, say: &dyn Fn(&str)) -> Result<()> {
     let (mut unreferenced, mut in_use) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
     for ((id, index), (segment, offset, len)) in found.locations() {
@@ -30,7 +31,8 @@ pub(super) fn set_aside(tables: &Frozen, found: &Shards, state: &Path, say: &dyn
         let mut names =
             (0_u64..).map(|number| dir.join(format!("seg-{number:016x}.kos"))).filter(|to| !to.exists());
         for ((segment, ranges), to) in unreferenced.iter().zip(&mut names) {
-            // The store unlinks a segment that has no referenced shard without changing it, so a link needs no space.
+            // For a segment without referenced shards, a hard link suffices and needs no space, because the
+            // store will only unlink that segment, not modify it.
             if in_use.contains(segment) || fs::hard_link(segment, &to).is_err() {
                 copy(segment, ranges, &to).or_else(|e| kos_types::gone(fs::remove_file(&to)).and(Err(e)))?;
             }

@@ -1,5 +1,5 @@
-//! How this machine's GPUs are used now: what the driver's library tells, and what the holder of their memory does. Nothing stays
-//! open, or a GPU could not be reset.
+//! Reports the current usage of this machine's GPUs, from NVML and from the GPU memory process. No handle
+//! stays open between queries, because that would prevent a GPU reset.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -19,27 +19,30 @@ use nvml_wrapper::enums::device::UsedGpuMemory;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, Nvml};
 
-/// What is known of one GPU. What nobody tells is not there.
+/// The current usage of one GPU. Values that are unavailable are omitted.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Now {
     numbers: Vec<(&'static str, u64)>,
-    /// Programs that use it, and users whose files lie there.
+    /// Status lines about the processes that use the GPU, and the users who have files in its memory.
     lines: Vec<String>,
 }
 
-/// By N of `/dev/nvidia<N>`.
+/// The usage of each GPU, keyed by the N in `/dev/nvidia<N>`.
 type All = BTreeMap<u32, Now>;
 
-/// For the driver, and for the holder, to answer. A driver that hangs is not asked again before it has.
+/// The timeout for queries to NVML and to the GPU memory process. While an NVML query hangs, no second query
+/// is started.
 const LIMIT: Duration = Duration::from_secs(2);
 static ASKED: Mutex<Option<Receiver<All>>> = Mutex::new(None);
 
-/// What the library tells, if it does so soon: whoever asks serves others, too.
+/// Queries NVML with a timeout, because the calling thread also serves other requests. Returns an empty map
+/// on failure.
 fn soon() -> All {
     let mut asked = lock(&ASKED);
     let answer = asked.take().unwrap_or_else(|| {
         let (tell, answer) = mpsc::channel();
-        // Without a thread it is as if nobody told anything. Nor is anybody there to be told late.
+        // If the thread cannot start, the channel closes and the result is empty. The thread is detached,
+        // because a late result needs no handling.
         drop(
             thread::Builder::new()
                 .name("nvml".into())
@@ -54,7 +57,7 @@ fn soon() -> All {
     told.unwrap_or_default()
 }
 
-/// Of a machine whose node has this state.
+/// Collects GPU usage from NVML and from the GPU memory process of the data directory `state`.
 fn look(state: &Path) -> All {
     let mut all = soon();
     let held = socket(state).ok().filter(|socket| socket.exists());
@@ -69,7 +72,7 @@ fn add(all: &mut All, gpu: gpu_memory::Status) {
     let now = all.entry(gpu.minor).or_default();
     now.numbers.extend([("tier_bytes_total", gpu.bytes_total), ("tier_bytes_used", gpu.bytes_used)]);
     now.lines.extend(gpu.is_drained.then(|| "tier drained".to_owned()));
-    // What files are called is for who may look there.
+    // Report only totals per user, because the reader may not be permitted to see the file names.
     let mut users: BTreeMap<u32, (u64, usize)> = BTreeMap::new();
     for file in gpu.files {
         let (bytes, files) = users.entry(file.owner).or_default();
@@ -113,10 +116,11 @@ fn of(device: &Device<'_>) -> Now {
     Now { numbers, lines: divided.into_iter().chain(programs).collect() }
 }
 
-/// Have all memory of a GPU let go, and none taken there; or have it taken again.
+/// Evicts all files from GPU `minor` and stops loading new ones or, if `drains` is false, allows loading
+/// again.
 ///
 /// # Errors
-/// `NotFound` where nobody holds any; what the holder says.
+/// `NotFound` if this machine has no GPU memory process, or the error that the process returns.
 pub fn drain(state: &Path, minor: u32, drains: bool) -> Result<()> {
     let failed = |e: io::Error| Error::io("GPU memory", &e);
     let socket = socket(state).map_err(failed)?;
@@ -130,7 +134,7 @@ pub fn drain(state: &Path, minor: u32, drains: bool) -> Result<()> {
     gpu_memory::ask(&socket, &format!("{order} {minor}")).map_err(failed)
 }
 
-/// A paragraph for each GPU, which begins with `gpu N`.
+/// Renders the current usage as one paragraph per GPU, each starting with `gpu N`.
 #[must_use]
 pub fn now(state: &Path) -> String {
     let mut text = String::new();
@@ -148,7 +152,7 @@ pub fn now(state: &Path) -> String {
     text
 }
 
-/// The numbers, as Prometheus reads them.
+/// Renders the GPU metrics in the Prometheus text format.
 #[must_use]
 pub fn metrics(state: &Path) -> String {
     let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();

@@ -1,5 +1,5 @@
-//! Jobs that have not ended, in memory, as the scheduler wants to see them. It is read from the tables once, and kept
-//! by what changes; losing it costs another look.
+//! An in-memory cache of the unfinished jobs, in the form that the scheduler needs. It is loaded from the
+//! metadata store and then updated incrementally, and can be rebuilt at any time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,28 +14,30 @@ use kos_types::{Error, Job, JobId, JobState, JobTask, Kind, Result, Time, limits
 use super::changes::Record;
 use super::workers::{IMAGES, RANKS, SERVICES};
 
-/// Records taken from the tables at once.
+/// The number of job records read from the metadata store per batch.
 const SCAN: usize = 256;
 
-/// A job, and what it asks for.
+/// An unfinished job, with its parsed specification and its scheduling request.
 pub(super) struct Entry {
     pub(super) job: Job,
     pub(super) spec: Spec,
-    /// Why it cannot be read, where another version accepted it: its tasks say so when they are to begin.
+    /// Why the job cannot run, for example because another version accepted a specification that this version
+    /// cannot parse. Its tasks fail with this error when they start.
     pub(super) refused: Option<Error>,
     pub(super) request: Arc<Request>,
-    /// That of its address, if it is a service.
+    /// The port of the service's address, if the job is a service.
     pub(super) port: Option<u16>,
-    /// Tasks to be started again, and when.
+    /// The tasks that await a retry, each with its earliest start time in milliseconds since 1970.
     again: BTreeMap<u32, u64>,
-    /// Tasks that run, and somebody asked for their end alone.
+    /// Running tasks that were cancelled individually, rather than with the whole job.
     pub(super) cancelled: BTreeSet<u32>,
 }
 
-/// What a job is taken for that names no priority, and whose type says none.
+/// The priority of a job if neither its specification nor its job type sets one.
 const PRIORITY: u8 = 5;
 
-/// Jobs by number, and the quotas that they were looked at by: all are looked at again when those change.
+/// The unfinished jobs, and the quotas from which their scheduling requests were computed. All jobs are
+/// reloaded when the quotas change.
 #[derive(Default)]
 pub(super) struct ActiveJobs {
     pub(super) jobs: BTreeMap<JobId, Entry>,
@@ -43,7 +45,7 @@ pub(super) struct ActiveJobs {
 }
 
 impl ActiveJobs {
-    /// Look at all jobs. `memory` says how long others like them ran.
+    /// Loads all unfinished jobs. `memory` provides the run times of similar earlier jobs.
     pub(super) fn read<T: Tables>(tables: &T, memory: &Memory) -> Result<Self> {
         let quotas = Arc::new(or_default(quotas(tables))?);
         let (mut all, mut after) = (Self { quotas, ..Self::default() }, JobId(0));
@@ -55,7 +57,8 @@ impl ActiveJobs {
         }
     }
 
-    /// Look at one record again. A job's comes before those of its tasks.
+    /// Reloads one changed job or task record. A job's record must be refreshed before the records of its
+    /// tasks.
     pub(super) fn refresh<T: Tables>(
         &mut self,
         tables: &T,
@@ -81,7 +84,8 @@ impl ActiveJobs {
         }
     }
 
-    /// Jobs that are to have as many tasks as there are workers with room, have not begun, and have another number.
+    /// Returns the compute-kernel jobs that should be split into `parts` tasks: they leave the count to the
+    /// scheduler, have not started, and currently have a different count.
     pub(super) fn to_divide(&self, parts: u32) -> Vec<JobId> {
         let is_one = |entry: &&Entry| {
             let Job { state, tasks, .. } = entry.job;
@@ -91,7 +95,8 @@ impl ActiveJobs {
         self.jobs.values().filter(is_one).map(|entry| entry.job.id).collect()
     }
 
-    /// Jobs that have more tasks than any of these nodes has room for, and on how many they have it.
+    /// Returns the unstarted jobs that are too large for any single node, each with the smallest number of
+    /// nodes across which it fits.
     pub(super) fn to_spread(&self, nodes: impl FnOnce() -> Vec<NodeView>) -> Vec<(JobId, u32)> {
         let is_one = |entry: &&Entry| {
             let Job { state, tasks, .. } = entry.job;
@@ -116,14 +121,14 @@ impl ActiveJobs {
         open.iter().filter_map(parts).collect()
     }
 
-    /// Jobs that end now as a whole, though nobody has asked for it.
+    /// Returns the jobs that their own specification says must end now, and that are not cancelled yet.
     pub(super) fn over(&self, now: Time) -> Vec<JobId> {
         let is_one = |entry: &&Entry| !entry.job.cancel && over(&entry.spec, &entry.job, now).is_some();
         self.jobs.values().filter(is_one).map(|entry| entry.job.id).collect()
     }
 
     fn put<T: Tables>(&mut self, tables: &T, memory: &Memory, job: Job) -> Result<()> {
-        // Its file may be written again.
+        // Do not cache a new job, because its job file may still be rewritten.
         if job.state == JobState::New {
             return Ok(());
         }
@@ -146,7 +151,8 @@ impl ActiveJobs {
         }
         let workload = spec.kernel.as_mut().map(|kernel| {
             let device = kernel.choose(spec.gpus, |workload| memory.learned_ms(workload));
-            // That it has no GPU after all it finds out itself.
+            // Only the choice of the CPU is fixed here. Otherwise the kernel program checks at run time
+            // whether it has a GPU.
             if device == Device::Cpu {
                 kernel.device = device;
             }
@@ -164,7 +170,8 @@ impl Entry {
         self.spec.checkpoint.map(|checkpoint| checkpoint.every_secs.saturating_mul(1000))
     }
 
-    /// Tasks that could begin now, `max` at the most but for a gang, which begins as a whole; and when others may.
+    /// Returns up to `max` tasks that are ready to start, and the time of the next pending retry. `max` does
+    /// not apply to a gang, whose tasks must start together.
     pub(super) fn queued(&self, now_ms: u64, max: usize) -> (Vec<u32>, Option<u64>) {
         let tasks = self.job.tasks;
         if !matches!(self.job.state, JobState::Ready | JobState::Running) || self.job.cancel {
@@ -181,7 +188,7 @@ impl Entry {
     }
 }
 
-/// A task that is to be started again, and when.
+/// Returns the index and the earliest start time of a task that awaits a retry.
 fn again(task: &JobTask) -> Option<(u32, u64)> {
     (task.state == JobState::Ready).then(|| (task.index, millis(task.not_before)))
 }
@@ -190,8 +197,8 @@ fn cancelled(task: &JobTask) -> Option<u32> {
     (task.state == JobState::Running && task.cancel).then_some(task.index)
 }
 
-/// What another version wrote and this one cannot read counts as if nobody had said anything: jobs go on. Who reads the file is
-/// told.
+/// Substitutes the default for a stored setting that this version cannot parse, so that jobs keep running.
+/// Reading the settings file still shows the error.
 pub(super) fn or_default<T: Default>(said: Result<T>) -> Result<T> {
     match said {
         Err(e) if e.kind() == Kind::Invalid => Ok(T::default()),
@@ -205,7 +212,7 @@ pub(super) fn millis(time: Time) -> u64 {
     secs.saturating_mul(1000).saturating_add(u64::from(time.nanos / 1_000_000))
 }
 
-/// What the scheduler is to know of a job.
+/// Builds a job's scheduling request: its resource needs, priority and placement constraints.
 pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: &Quotas) -> Request {
     let of_type = spec.of_type.as_deref().unwrap_or(USER);
     let (avoid, mut labels): (Vec<_>, Vec<_>) =
@@ -224,10 +231,11 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
         labels.push(SERVICES.to_owned());
     }
     let name = String::from_utf8_lossy(&job.name).into_owned();
-    // In a machine's network one program has a port.
+    // Instances of a service that uses the host network need separate machines, because they all bind the
+    // same port.
     let apart =
         spec.apart.iter().chain(Some(&name).filter(|_| is_service && spec.network)).cloned().collect();
-    // Parts of one program are beside each other where there is room.
+    // The ranks of a distributed job prefer to share a machine if it has capacity.
     let is_beside = spec.ranks.as_ref().is_some_and(|ranks| !ranks.has_steps);
     let together = spec.with.iter().chain(Some(&name).filter(|_| is_beside)).cloned().collect();
     let asked = spec.kubernetes.as_ref();
@@ -239,7 +247,8 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
         gid: job.submitter.gid,
         of_type: of_type.to_owned(),
         need: Resources {
-            // What stays waits for others most of the time.
+            // Services and other long-lived jobs reserve no core by default, because they mostly wait for
+            // requests.
             cpus: spec.cores().unwrap_or_else(|| u32::from(!spec.stays())),
             mem_bytes: asked.and_then(|asked| asked.mem_bytes).or(spec.mem_bytes).unwrap_or(0),
             gpus: spec.gpus,

@@ -1,6 +1,8 @@
-//! Agents as the daemon has them: workers behind a connection. That it ends says nothing yet of what an agent runs: it may come
-//! back to it. One beside the daemon has lost that when its lock is free, one of another machine when its lease is over: the
-//! agent's launcher has stopped it by then.
+//! The leader's side of an agent's connection.
+//!
+//! A closed connection does not mean that the agent's tasks are lost, because the agent may reconnect. A
+//! colocated agent's tasks count as lost when its lock file is released. A remote agent's tasks count as lost
+//! when its lease expires, by which time its launcher has stopped them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,18 +14,18 @@ use kos_types::{Error, Kind, Result};
 use super::agent_protocol::{About, Answer, Json, Routes, Said, Told, lease, silence};
 use super::workers::{Remote, Workers};
 
-/// Serve an agent's connection until it ends; the first that it says is its [`About`]. `leads_for` says for how long no other
-/// machine can lead.
+/// Registers an agent from its first message ([`About`]), and serves its connection until it closes.
+/// `leads_for` returns the time left on the leader's lease.
 ///
 /// # Errors
-/// Why it was not let in, or how it was lost.
+/// If the agent is rejected, or the connection fails.
 pub fn serve(workers: &Workers, line: &Line, leads_for: &dyn Fn() -> Duration) -> Result<()> {
     let is_far = line.is_remote();
     let (id, outbox) = match join(workers, line, lease(is_far, leads_for())) {
         Ok(joined) => joined,
         Err(e) => {
             line.send(&Json(Answer::Err((e.kind(), e.to_string()))))?;
-            // It tries again until there is room for it.
+            // `Busy` is temporary and the agent retries, so it is not reported as an error.
             return if e.kind() == Kind::Busy { Ok(()) } else { Err(e) };
         }
     };
@@ -34,7 +36,8 @@ pub fn serve(workers: &Workers, line: &Line, leads_for: &dyn Fn() -> Duration) -
             Said::Renew(at) => {
                 let lease = lease(is_far, leads_for());
                 if is_far && lease.is_zero() {
-                    // It looks for whoever leads now.
+                    // The leader's lease has expired. Disconnect, so that the agent searches for the current
+                    // leader.
                     outbox.close();
                 }
                 outbox.send(Json(Ok(Told::Renewed(at, lease))));
@@ -45,9 +48,11 @@ pub fn serve(workers: &Workers, line: &Line, leads_for: &dyn Fn() -> Duration) -
             Said::InUse(in_use) => workers.uses(id, in_use),
         }
     });
-    // Before others are given its attempts: it is told nothing more.
+    // Close the outbox before the agent's attempts can be reassigned, so that the agent receives no further
+    // commands.
     outbox.close();
-    // One that hung up may have done so as this process stood still: it has all its time to come back.
+    // An agent that closed the connection may have done so while this process was paused, so its full grace
+    // period starts now.
     let is_silent = served.as_ref().is_err_and(|e| e.kind() == Kind::TimedOut);
     workers.part(id, if is_silent { heard } else { Instant::now() });
     served
@@ -78,9 +83,10 @@ fn join(workers: &Workers, line: &Line, lease: Duration) -> Result<(u64, Words)>
     Ok((id, outbox))
 }
 
-/// The executor of what an agent runs. When it is dropped, the agent ends, but for one on another machine: that waits for
-/// the next daemon. No more waits to be sent than a few words for each of its slots: an outbox that is full would end the
-/// connection.
+/// Executes tasks by sending commands to a connected agent. Dropping it tells a colocated agent to exit; a
+/// remote agent waits for the next leader instead.
+///
+/// Only a few messages per task slot may be queued at a time, because a full outbox closes the connection.
 struct Agent {
     outbox: Words,
     is_far: bool,

@@ -1,5 +1,6 @@
-//! Whether anything lives of an agent beside the daemon, and of what it runs: its launcher has a lock to the very end, and the
-//! daemon's state has the file. So the next daemon need not guess, however long one was away.
+//! A lock file in the data directory that shows whether a colocated agent or any of its tasks is still alive.
+//! The agent's launcher holds the lock until it exits, so a restarted daemon knows for certain, however long
+//! it was down.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +12,7 @@ use kos_types::{Error, Result};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{Errno, FdFlags, fcntl_setfd};
 
-/// Whoever looks at the lock has it for a moment.
+/// How long an agent retries the lock, because a process that merely checks the lock also holds it briefly.
 const LOOKED_AT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(5);
 
@@ -32,8 +33,8 @@ fn try_lock(file: &File, how: FlockOperation) -> Result<bool> {
     }
 }
 
-/// Take it for the process that is started next, which has it until it ends, with all that this starts. None where another
-/// agent of this name has it.
+/// Acquires the lock with an inheritable descriptor, so that the next child process and its descendants hold
+/// it until they exit. Returns `None` if another agent with this name holds it.
 ///
 /// # Errors
 /// `Io`.
@@ -50,7 +51,7 @@ pub fn take(state: &Path, name: &str) -> Result<Option<File>> {
     Ok(Some(file))
 }
 
-/// Wait until nobody has it.
+/// Blocks until the lock of the agent `name` is free.
 ///
 /// # Errors
 /// `Io`.
@@ -64,7 +65,8 @@ pub fn await_end(state: &Path, name: &str) -> Result<()> {
     }
 }
 
-/// Whether somebody has it. None where no agent of this name was ever beside this daemon, or only one of an earlier version.
+/// Returns whether the lock of the agent `name` is held. Returns `None` if there is no lock file, because the
+/// agent never ran here or is of an older version.
 ///
 /// # Errors
 /// `Io`.

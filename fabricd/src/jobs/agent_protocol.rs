@@ -1,7 +1,8 @@
-//! What agents and the daemon say to each other, and the times that both keep.
+//! The protocol between agents and the leader, and the lease timing that both follow.
 //!
-//! The two may be of different versions, as an upgrade leaves agents alone. So messages are JSON, in which each reads what it
-//! knows: fields are only added, with a default, and the other end is told nothing that it may not understand.
+//! The two sides may run different versions, because an upgrade does not restart busy agents. Messages are
+//! therefore JSON, and unknown fields are ignored. Fields may only be added, with a default, and a new
+//! message is sent only to a peer that is known to understand it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,32 +15,35 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Exit status of an attempt that was lost with its worker or its output: as if SIGKILL had ended it.
+/// The exit status recorded for an attempt whose worker or output was lost. It is the status of a process
+/// killed by SIGKILL.
 pub const EXIT_LOST: i32 = 128 + 9;
 /// The start of the reason with which an agent reports that an attempt's output may be incomplete.
 pub const OUTPUT_LOST: &str = "its output may be incomplete";
 
-/// Between two renewals.
+/// The interval at which an agent renews its lease.
 pub const RENEWAL: Duration = Duration::from_secs(1);
-/// So long before its lease is over an agent begins to stop what it runs.
+/// An agent starts stopping its tasks this long before its lease expires.
 pub const MARGIN: Duration = Duration::from_millis(500);
-/// An agent beside the daemon that says nothing for so long has lost its connection.
+/// The leader drops the connection of a colocated agent that sends nothing for this long.
 const SILENCE: Duration = Duration::from_secs(3);
-/// One of another machine may go on for so long after a renewal: a machine that dies has its jobs begun elsewhere within ten
-/// seconds, also where that was the leader's: the next one begins two seconds later, and leaves them alone for as long.
+/// The lease of a remote agent. It lets a dead machine's jobs restart elsewhere within ten seconds, even if
+/// that machine was the leader: a failover takes two seconds, and the new leader then waits for one lease
+/// period.
 const LEASE_FAR: Duration = Duration::from_secs(7);
-/// One beside the daemon may go on for so long after another machine could lead.
+/// How long a colocated agent's lease lasts beyond the end of the leader's own lease.
 const LEASE_REPLACED: Duration = Duration::from_secs(4);
-/// What counts at most of the time for which no other machine can lead.
+/// The maximum part of the leader's remaining lease that is added to a colocated agent's lease.
 const LEADS_MAX: Duration = Duration::from_secs(3);
 
-/// How long an agent may say nothing before its connection counts as lost.
+/// Returns how long an agent may send nothing before its connection counts as lost.
 #[must_use]
 pub fn silence(is_far: bool) -> Duration {
     detection_time(if is_far { LEASE_FAR } else { SILENCE })
 }
 
-/// For how long after its renewal an agent may go on whatever becomes of this daemon, which leads for `leads_for` at least.
+/// Returns the lease to grant to an agent: the time for which it may run its tasks even if this leader fails.
+/// `leads_for` is the time left on the leader's own lease.
 #[must_use]
 pub fn lease(is_far: bool, leads_for: Duration) -> Duration {
     match leads_for {
@@ -49,14 +53,15 @@ pub fn lease(is_far: bool, leads_for: Duration) -> Duration {
     }
 }
 
-/// How long, from its beginning, a daemon leaves the attempts of an agent alone that is not beside it. One that another daemon had
-/// beside itself has gone on without since another machine could lead.
+/// Returns how long a new leader waits, from its start, before it reassigns the attempts of an agent that has
+/// not reconnected. `is_of_node` is true for a remote agent. The previous leader's colocated agent needs a
+/// shorter wait, because its lease was tied to that leader's.
 #[must_use]
 pub fn wait_for(is_of_node: bool) -> Duration {
     detection_time(if is_of_node { LEASE_FAR } else { LEASE_REPLACED })
 }
 
-/// A message as it travels.
+/// A wrapper that sends a message as a JSON string inside the connection's binary encoding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Json<M>(pub M);
 
@@ -72,138 +77,144 @@ impl<'de, M: DeserializeOwned> Deserialize<'de> for Json<M> {
     }
 }
 
-/// Who joins, and with what.
+/// An agent's registration message: its identity, resources, capabilities and current attempts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct About {
-    /// Its name; no two have the same.
+    /// The agent's name, which is unique among the connected agents.
     pub name: String,
-    /// Its process.
+    /// The agent's process ID.
     pub pid: u32,
-    /// Where jobs find their files there.
+    /// The kosfs mount point on the agent's machine.
     pub mount: PathBuf,
-    /// What it may use.
+    /// The resources that the agent offers.
     pub machine: Machine,
-    /// What else is to be known of it.
+    /// Labels that jobs can use as placement constraints, such as `host` and `arch`.
     pub labels: BTreeMap<String, String>,
-    /// Whether the program that runs kernels is there.
+    /// Whether `kos-kernel`, which runs compute kernels, is installed on the agent's machine.
     pub has_kernels: bool,
-    /// Whether it gives tasks the image that they name: earlier programs ran them with the machine's files.
+    /// Whether the agent can run a task in a container image. Older versions ignore the image and use the
+    /// host's files.
     #[serde(default)]
     pub has_images: bool,
-    /// Whether it tells the parts of a program of each other.
+    /// Whether the agent supports distributed jobs, whose ranks need each other's addresses.
     #[serde(default)]
     pub has_ranks: bool,
-    /// Whether it runs services and leads to them: only then is it told of any.
+    /// Whether the agent can run and proxy services. Only such agents are sent service routes.
     #[serde(default)]
     pub has_services: bool,
-    /// Whether it measures what attempts use: only then is it asked for that.
+    /// Whether the agent can measure the resource usage of jobs. Only such agents are asked for usage
+    /// reports.
     #[serde(default)]
     pub measures: bool,
-    /// Whether it flushes its own mount before it reports an exit, and reports lost output itself.
+    /// Whether the agent flushes its mount before it reports an exit, and detects lost output itself.
     #[serde(default)]
     pub verifies_output: bool,
-    /// Attempts that it runs, or whose ends may not be on record, and how long each stood still.
+    /// The attempts that are running or whose results are not confirmed yet, each with the time that it has
+    /// spent frozen.
     pub running: Vec<(Attempt, Duration)>,
 }
 
-/// What a worker may use of its machine.
+/// The resources that a worker offers to the scheduler.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
-    /// Numbers of the cores.
+    /// The IDs of the CPU cores.
     pub cores: Vec<usize>,
     /// Bytes of memory.
     pub mem_bytes: u64,
-    /// Disks, each with its bytes.
+    /// The name and the size in bytes of each disk.
     pub disks: Vec<(String, u64)>,
-    /// Its GPUs.
+    /// The GPUs that can be assigned to tasks.
     pub gpus: Vec<Gpu>,
 }
 
-/// What an agent says.
+/// A message from an agent to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Said {
-    /// It lives; the time is its own.
+    /// Requests a lease renewal. Carries the current time on the agent's clock.
     Renew(Duration),
     /// An attempt ended.
     Ended(Ended),
-    /// It runs no more, and all that it ran has ended.
+    /// The agent is exiting, and all its tasks have stopped.
     Gone,
-    /// How its copies of services are now. Only a daemon that has told of services hears this.
+    /// The current state of the agent's service instances. Sent only after the leader has sent service
+    /// routes.
     Serving(Serving),
-    /// What the tasks of each job use there now. Only a daemon that has asked for it hears this.
+    /// The current resource usage of each job on this agent. Sent only after `Told::Measure`.
     InUse(Vec<(u64, InUse)>),
 }
 
-/// What an agent has of services.
+/// An agent's report on its service instances and proxy ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Serving {
-    /// The port at which other agents reach its copies, while it has any.
+    /// The gateway port through which other agents reach this agent's instances. `None` if it runs no
+    /// instance.
     pub gate: Option<u16>,
-    /// Those copies, each with the word that its gate asks for.
+    /// The local instances, each with its health and the secret token that the gateway requires for it.
     pub copies: Vec<(Attempt, Health, String)>,
-    /// Ports of addresses at which it cannot listen, and why.
+    /// The service ports on which the agent failed to listen, each with the error.
     pub deaf: Vec<(u16, String)>,
 }
 
-/// How a copy of a service is.
+/// The health of a service instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Health {
-    /// It has never answered.
+    /// The instance has not passed a health check yet.
     Starting,
-    /// It answers.
+    /// The instance passes its health checks.
     Healthy,
-    /// It has stopped to.
+    /// The instance was healthy, but now fails its health checks.
     Failing,
-    /// It leaves, and its last connection has ended.
+    /// The instance is draining, and its last connection has closed.
     Idle,
 }
 
-/// A copy of a service, as agents lead to it.
+/// A routing table entry for one service instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
-    /// Which one.
+    /// The attempt that runs the instance.
     pub attempt: Attempt,
-    /// Whether it gets connections.
+    /// Whether and how the instance receives connections.
     pub way: Way,
 }
 
-/// Whether a copy gets connections.
+/// Whether a service instance receives new connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Way {
-    /// By the gate of its agent, with this word.
+    /// The instance is reachable through this gateway address, with this secret token.
     Open(SocketAddr, String),
-    /// No new ones for now.
+    /// The instance receives no new connections for now.
     Closed,
-    /// No new ones ever: its agent says when the last one has ended.
+    /// The instance is draining, and never receives connections again. Its agent reports when the last
+    /// connection has closed.
     Leaving,
-    /// As before: its agent is yet to be heard.
+    /// The instance's agent has not reported to this leader yet, so proxies keep their previous route.
     Unknown,
 }
 
-/// The port of each address, and the copies behind it.
+/// The port of each service, with the routes to its instances.
 pub type Routes = Vec<(u16, Vec<Route>)>;
 
-/// What it is told; an error is why it is not let in.
+/// A message from the leader to an agent, or the error with which the agent's registration is rejected.
 pub type Answer = kos_rpc::Told<Told>;
 
-/// What it is told once it is in.
+/// A message from the leader to a registered agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Told {
-    /// It is let in, and may go on for so long from when it asked.
+    /// Accepts the registration, with a lease of this length that counts from the agent's connection attempt.
     Welcome(Duration),
-    /// The same of a renewal, with the time that this had.
+    /// Renews the lease. Carries the timestamp of the agent's request, and the lease's length from that time.
     Renewed(Duration, Duration),
-    /// Begin an attempt.
+    /// Starts an attempt of a task.
     Start(Box<Task>),
-    /// End an attempt.
+    /// Terminates, freezes, thaws or signals an attempt.
     Stop(Attempt, Stop),
-    /// The end of an attempt is on record.
+    /// The attempt's result is stored in the metadata, so the agent can forget it.
     Recorded(Attempt),
-    /// End all, and yourself.
+    /// Tells the agent to stop all tasks and exit.
     Leave,
-    /// All services that there are now.
+    /// Replaces the agent's routes for all services.
     Services(Routes),
-    /// Say from now on what attempts use.
+    /// Asks the agent to report the resource usage of its jobs from now on.
     Measure,
 }
 
@@ -213,14 +224,16 @@ mod tests {
 
     use super::*;
 
-    /// As agents of the first version say it, which may run when this program begins to.
+    /// Messages as the oldest agents send them. Such agents may still be running after an upgrade of the
+    /// leader.
     const SAID: [&str; 3] = [
         r#"{"Renew":{"secs":7,"nanos":5}}"#,
         r#"{"Ended":{"attempt":{"job":1,"task":2,"number":3},"exit":4,"reason":"why",
             "usage":{"cpu_ms":5,"mem_bytes":6,"read_bytes":7,"written_bytes":8}}}"#,
         r#""Gone""#,
     ];
-    /// As they are told it: they understand nothing that lacks any of this.
+    /// Messages as the oldest agents expect them. Those agents cannot parse a message that lacks any of these
+    /// fields.
     const TOLD: [&str; 6] = [
         r#"{"Welcome":{"secs":9,"nanos":0}}"#,
         r#"{"Renewed":[{"secs":7,"nanos":5},{"secs":9,"nanos":0}]}"#,
@@ -233,7 +246,7 @@ mod tests {
         r#""Leave""#,
     ];
 
-    /// Whether all that `old` says is in `new`, too.
+    /// Whether `new` contains every field and value of `old`.
     fn has(new: &Value, old: &Value) -> bool {
         match (new, old) {
             (Value::Object(new), Value::Object(old)) => {
@@ -259,13 +272,14 @@ mod tests {
         TOLD.into_iter().for_each(is_kept::<Told>);
     }
 
-    /// Whoever leads next, and wherever: nobody begins an attempt while an agent may go on with it.
+    /// A new leader must never restart an attempt while the previous agent's lease may still be valid.
     #[test]
     fn no_lease_outlives_the_wait_of_the_next_leader() {
         for leads_for in [1, 500, 3000, 9000].map(Duration::from_millis) {
-            // Here or elsewhere, it may begin right after the renewal.
+            // Remote agent: the next leader may start immediately after the renewal, on any machine.
             assert!(lease(true, leads_for) <= wait_for(true));
-            // Elsewhere, as here the agent's lock tells.
+            // Colocated agent: a leader on another machine starts only after `leads_for`. A leader on the
+            // same machine checks the agent's lock instead.
             assert!(lease(false, leads_for) <= leads_for + wait_for(false));
         }
         assert_eq!([true, false].map(|is_far| lease(is_far, Duration::ZERO)), [Duration::ZERO; 2]);

@@ -1,4 +1,4 @@
-//! Which jobs and tasks have changed since the runner looked, so that it looks at no others.
+//! Tracks which jobs and tasks have changed, so that the job runner and the job index reload only those.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
@@ -6,10 +6,10 @@ use std::sync::{Mutex, MutexGuard};
 use kos_core::{Changes, keys};
 use kos_types::{JobId, lock};
 
-/// A job's record, or that of one of its tasks.
+/// Identifies a job's record or, with a task index, the record of one of its tasks.
 pub(crate) type Record = (JobId, Option<u32>);
 
-/// None when any may have.
+/// The set of changed job and task records. `None` means that any record may have changed.
 #[derive(Debug)]
 pub(crate) struct Changed(Mutex<Option<BTreeSet<Record>>>);
 
@@ -24,7 +24,7 @@ impl Changed {
         lock(&self.0)
     }
 
-    /// Those that are among changes.
+    /// Returns the job and task records that a batch of metadata changes modifies.
     pub(crate) fn of(changes: &Changes) -> Vec<Record> {
         let (first, last) = (keys::job(JobId(0)), keys::job(JobId(u64::MAX)));
         let record = |key: &Vec<u8>| {
@@ -41,12 +41,12 @@ impl Changed {
         }
     }
 
-    /// Any may have changed.
+    /// Marks every record as changed, which forces a full reload.
     pub(crate) fn all(&self) {
         *self.records() = None;
     }
 
-    /// Those that changed since the last call; none when any may have.
+    /// Returns and clears the records changed since the last call. `None` means that all must be reloaded.
     pub(crate) fn take(&self) -> Option<BTreeSet<Record>> {
         self.records().replace(BTreeSet::new())
     }

@@ -1,5 +1,6 @@
-//! Which machines have copies of what a job reads, and which would keep one. What was found at a path is remembered for a moment: a
-//! thousand tasks that begin at once ask for the same ones.
+//! Data locality for the scheduler: which machines cache a job's input files, and which have space to cache
+//! them. Path lookups are cached briefly, because thousands of tasks that start together have the same
+//! inputs.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -15,33 +16,34 @@ use kos_types::{Ino, Job, JobId, NodeId, Submitter};
 use crate::committer::NodeState;
 use crate::storage::eviction::LOW;
 
-/// Then it may have changed.
+/// How long a cached path lookup stays valid.
 const KEPT: Duration = Duration::from_secs(1);
-/// Paths that are remembered.
+/// The maximum number of cached path lookups.
 const PATHS_MAX: usize = 1024;
 
-/// A path, and as whom it was looked at.
+/// A path, with the UID, GID and groups under which it was looked up.
 type Key = (String, u32, u32, Vec<u32>);
 
-/// Bytes of files that a machine has.
+/// How many bytes of a set of files one machine has cached.
 #[derive(Clone, Copy, Default)]
 struct Part {
     has: u64,
-    /// With half of what it is about to copy: who begins there reads that as it comes.
+    /// The cached bytes plus half of the bytes still being prefetched, because a task can read those as they
+    /// arrive.
     counts: u64,
 }
 
-/// What lies at a path.
+/// The sealed files under one input path, and how much of them each machine caches.
 struct Place {
     names: usize,
     files: Arc<[(Ino, u64)]>,
-    /// When it was looked for, and when for copies of it.
+    /// When the files were listed (`found`), and when their cached bytes were last counted (`seen`).
     found: Instant,
     seen: Instant,
     parts: BTreeMap<NodeId, Part>,
 }
 
-/// A job's data: sealed files.
+/// The sealed files that a job declares as its inputs.
 pub(super) struct Data(Vec<Arc<Place>>);
 
 impl Data {
@@ -57,7 +59,7 @@ impl Data {
         })
     }
 
-    /// How many bytes of it a machine has.
+    /// Returns how many bytes of these inputs `machine` has cached.
     pub(super) fn on(&self, machine: NodeId) -> u64 {
         self.part(machine).has
     }
@@ -67,7 +69,7 @@ impl Data {
     }
 }
 
-/// A machine that copies what a job lacked there, by which it is learned how long that takes.
+/// A prefetch of job inputs that is being observed to estimate the transfer rate.
 struct Copying {
     files: Vec<(Ino, u64)>,
     machine: NodeId,
@@ -75,15 +77,16 @@ struct Copying {
     since: Instant,
 }
 
-/// See the module.
+/// Resolves the input files of jobs, finds the machines that cache them, and requests prefetches.
 pub(super) struct Inputs {
     node: Arc<NodeState>,
     /// Where the filesystem is mounted.
     mount: String,
     places: RefCell<HashMap<Key, Arc<Place>>>,
-    /// When a node was last asked for copies: what was seen of them before is not true any more.
+    /// The time of the last prefetch request. Cached byte counts from before that time are stale.
     changed: Cell<Instant>,
-    /// For whom nodes were asked to copy what they lack, and since when: each task of a job would ask again.
+    /// The prefetches requested since the given time, so that the tasks of one job do not repeat the same
+    /// request.
     asked: RefCell<(Instant, HashSet<(JobId, NodeId)>)>,
     copying: RefCell<Option<Copying>>,
 }
@@ -95,11 +98,11 @@ impl Inputs {
         Self { node, mount, places: RefCell::default(), changed, asked, copying: RefCell::default() }
     }
 
-    /// What a job says that it reads.
+    /// Resolves the input paths in a job's specification to sealed files.
     pub(super) fn of(&self, job: &Job, spec: &Spec) -> Data {
         let finder = Finder { tables: &*self.node.db, mount: &self.mount, user: &job.submitter };
         let (mut places, mut names) = (Vec::new(), 0);
-        // Without any the job begins anywhere.
+        // On an error, assume no inputs, so that the job can start on any machine.
         let paths = finder.inputs(spec, &job.dropped).unwrap_or_else(|e| {
             kos_types::log!("fabricd: jobs: cannot find the inputs of job {}: {e}", job.id.0);
             Vec::new()
@@ -125,7 +128,7 @@ impl Inputs {
         }
         let (found, names, files) = old.map_or_else(
             || {
-                // As if nothing were there.
+                // On an error, treat the path as having no sealed files.
                 let found = finder.sealed(&key.0).unwrap_or_else(|e| {
                     kos_types::log!("fabricd: jobs: cannot list the sealed files at {}: {e}", key.0);
                     Default::default()
@@ -146,14 +149,14 @@ impl Inputs {
         place
     }
 
-    /// What each machine has of files.
+    /// Counts how many bytes of `files` each machine caches.
     fn parts(&self, files: &[(Ino, u64)]) -> BTreeMap<NodeId, Part> {
         let mut parts = BTreeMap::<NodeId, Part>::new();
         for &(ino, size) in files {
             let own = (self.has_copies() && self.node.copies.has(ino)).then_some((NodeId::FIRST, size));
             let copies =
                 self.node.near.copies(ino).into_iter().map(|(node, bytes)| (self.machine(node), bytes));
-            // Two nodes of one machine may both have it.
+            // Count each machine once, even if two of its nodes cache the file.
             let copies: BTreeMap<_, _> = copies.chain(own).collect();
             for (machine, bytes) in copies {
                 let (part, has) = (parts.entry(machine).or_default(), bytes.min(size));
@@ -164,7 +167,8 @@ impl Inputs {
         parts
     }
 
-    /// What a machine has of a job's data, as the scheduler wants to know it.
+    /// Returns the scheduler's locality data for `machine`: the input bytes that it caches, and the remaining
+    /// bytes if they would fit.
     pub(super) fn held(&self, data: &Data, machine: NodeId) -> Held {
         let there = data.part(machine).counts;
         let rest = data.size() - there;
@@ -172,12 +176,12 @@ impl Inputs {
         Held { there, room: if rest <= room { rest } else { 0 } }
     }
 
-    /// Whether the first node keeps copies itself.
+    /// Whether the metadata server's own process has a cache of sealed files.
     fn has_copies(&self) -> bool {
         !self.node.stripes.tiers().nodes.is_beside()
     }
 
-    /// Bytes for which it has room beside those that it has.
+    /// Returns how many more bytes fit into this process's cache of sealed files.
     fn own_room(&self) -> u64 {
         let tiers = self.node.stripes.tiers();
         let (used, total) = tiers.ram_usage().unwrap_or_default();
@@ -185,14 +189,15 @@ impl Inputs {
         copies.min((total / 100 * LOW).saturating_sub(used + tiers.kept()))
     }
 
-    /// By which node the machine of another one is known here: that of the first node may have several.
+    /// Returns the node ID that represents the machine of `node`. All nodes on this machine map to
+    /// `NodeId::FIRST`.
     pub(super) fn machine(&self, node: NodeId) -> NodeId {
         let mut others = self.node.stripes.tiers().nodes.all().iter();
         let is_here = others.any(|other| other.is_here && other.client.node() == node);
         if is_here { NodeId::FIRST } else { node }
     }
 
-    /// Have a node copy what it lacks of a job's data.
+    /// Asks `node` to prefetch the job's inputs that it does not cache yet.
     pub(super) fn want(&self, job: JobId, data: &Data, node: NodeId) {
         let (since, asked) = &mut *self.asked.borrow_mut();
         if since.elapsed() >= KEPT {
@@ -214,7 +219,8 @@ impl Inputs {
         self.copying.borrow_mut().get_or_insert(copying);
     }
 
-    /// How many bytes a machine has copied since the last look, and in how many milliseconds, while it has more to copy.
+    /// Samples the observed prefetch: returns the bytes transferred and the milliseconds elapsed since the
+    /// last sample, while it is still running.
     pub(super) fn copied(&self) -> Option<(u64, u64)> {
         let mut copying = self.copying.borrow_mut();
         let Copying { files, machine, held, since } = copying.as_mut()?;
@@ -225,7 +231,7 @@ impl Inputs {
         let now = self.parts(files).get(machine).map_or(0, |part| part.has);
         let new = now.saturating_sub(*held);
         (*held, *since) = (now, Instant::now());
-        // It has all, or others go first.
+        // The prefetch is complete or is queued behind others, so this sample would understate the rate.
         if new == 0 || now >= files.iter().map(|(_, size)| size).sum() {
             *copying = None;
             return None;

@@ -1,5 +1,13 @@
-//! The runner: a thread that gives jobs to workers and logs how they end. Whose turn it is, and where, is decided by
-//! [`kos_core::job::sched`].
+//! The leader's job runner: a thread that assigns tasks to workers and records their results.
+//! [`kos_core::job::sched`] decides which task runs when and where.
+//!
+//! The runner works in rounds (`runner`), triggered by changes to jobs or workers. An attempt's start is
+//! synced to the metadata before the attempt runs, and a task is restarted elsewhere only once its previous
+//! attempt can no longer be running. A new leader rebuilds the runner's state from the metadata and the
+//! agents' reports.
+//!
+//! `workers` lists the connected agents, `agent_protocol` defines their messages, `task` builds a task's
+//! command and environment, and `services` manages service instances.
 
 mod active_jobs;
 pub mod agent_connection;
@@ -30,27 +38,27 @@ use self::runner::Work;
 use self::workers::Workers;
 use crate::committer::NodeState;
 
-/// Time between two rounds at the most.
+/// The maximum time between two scheduling rounds.
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// Writes out what programs wrote: called before an end is logged, for the user whose job it is, and with whether that ran
-/// on another machine.
+/// A callback that flushes buffered writes before a task's result is recorded. Its arguments are the job's
+/// UID, and whether the task ran on another machine.
 type Flush = Box<dyn Fn(u32, bool) -> Result<()> + Send>;
 
-/// Whether the mount of another node was given up within the last so long.
+/// A callback that returns whether a mount on the given node was fenced within the given time.
 type HasLost = Box<dyn Fn(NodeId, Duration) -> bool + Send>;
 
-/// How to run jobs.
+/// The settings and callbacks with which the job runner starts.
 pub struct RunnerOptions {
-    /// When this process began: no earlier daemon has renewed an agent's lease since.
+    /// When this leader started. No earlier leader can have renewed an agent's lease after that time.
     pub began: Instant,
-    /// Who runs them.
+    /// The registry of the workers that run tasks.
     pub workers: Arc<Workers>,
-    /// Where jobs find their files on this machine.
+    /// The kosfs mount point on this machine.
     pub mount: PathBuf,
-    /// Writes out what programs wrote.
+    /// Flushes a finished task's buffered writes.
     pub flush: Flush,
-    /// Says where that may have come too late.
+    /// Detects a recently fenced mount, which may have lost a task's writes before they could be flushed.
     pub has_lost: HasLost,
 }
 
@@ -60,7 +68,7 @@ impl fmt::Debug for RunnerOptions {
     }
 }
 
-/// Runs jobs until it is dropped; its workers end with it.
+/// The handle of the job runner thread. Dropping it stops the thread and the colocated agents.
 pub struct Runner {
     node: Arc<NodeState>,
     stop: Arc<AtomicBool>,
@@ -73,14 +81,14 @@ impl fmt::Debug for Runner {
     }
 }
 
-/// A round after which the next one does not follow at once.
+/// A scheduling round that takes longer than this is followed by a pause.
 const LONG: Duration = Duration::from_millis(1);
 
 impl Runner {
-    /// Run the node's jobs.
+    /// Starts the job runner thread.
     ///
     /// # Errors
-    /// `Io` when its thread cannot be started.
+    /// `Io` if the thread cannot be started.
     pub(crate) fn start(node: Arc<NodeState>, options: RunnerOptions) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let mut work = Work::new(Arc::clone(&node), options)?;
@@ -95,7 +103,8 @@ impl Runner {
                     thread::sleep(PERIOD);
                     PERIOD
                 });
-                // A round looks at all jobs: with many it leaves the processor to others for as long as it took.
+                // A round examines every active job. Pause for as long as it took, so that a long queue does
+                // not monopolize a core.
                 if took > LONG {
                     thread::sleep(took.min(PERIOD));
                 }

@@ -1,4 +1,4 @@
-//! What the parts of one program are told of each other: where each runs, and the variables by which programs find each other.
+//! The host entries and environment variables through which the ranks of a distributed job find each other.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -8,22 +8,23 @@ use kos_types::Job;
 
 use super::workers::Worker;
 
-/// Ports below those that the kernel gives to who names none; a job takes one of them, another one for each attempt.
+/// The range for `MASTER_PORT`, below the kernel's ephemeral ports. Each attempt of a job uses a different
+/// port.
 const PORTS: std::ops::Range<u64> = 20_000..32_000;
 const PORTS_OF_JOB: u64 = 8;
 
-/// The parts of one job, in their order.
+/// The addresses and host names of a distributed job's ranks, in rank order, and their rendezvous port.
 pub(super) struct Ranks {
     parts: Vec<(IpAddr, String)>,
-    /// How often they have begun: each time has a port and steps of its own.
+    /// The attempt number. Each attempt has its own port and its own directory for `srun` steps.
     turn: u32,
     port: u64,
 }
 
 impl Ranks {
-    /// Of parts that these workers have.
+    /// Describes a job whose ranks run on `workers`, in that order.
     pub(super) fn new(job: &Job, turn: u32, workers: &[Worker]) -> Self {
-        // By which the other machines reach this one.
+        // The address at which the other machines reach this machine.
         let own = workers.iter().find_map(|worker| worker.ends).map(|(own, _)| own);
         let own = own.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
         let part = |worker: &Worker| (worker.ends.map_or(own, |(_, its)| its), worker.host().to_owned());
@@ -31,7 +32,7 @@ impl Ranks {
         Self { parts: workers.iter().map(part).collect(), turn, port: PORTS.start + port }
     }
 
-    /// A line for each, as `/etc/hosts` has them.
+    /// Returns an `/etc/hosts` line for each rank.
     pub(super) fn hosts(&self, job: &Job, spec: &Spec) -> Vec<String> {
         let subdomain = spec.ranks.as_ref().and_then(|ranks| ranks.subdomain.as_deref());
         let name = String::from_utf8_lossy(&job.name);
@@ -42,7 +43,7 @@ impl Ranks {
         self.parts.iter().enumerate().map(line).collect()
     }
 
-    /// What the script of several machines finds, which starts its tasks itself.
+    /// Sets the variables for a multi-node Slurm script, which starts its own tasks with `srun`.
     pub(super) fn of_script(&self, slurm: &Slurm, dir: &Path, mut set: impl FnMut(&str, String)) {
         let count = self.parts.len();
         set("KOS_STEPS", dir.join(format!("steps-{}", self.turn)).to_string_lossy().into_owned());
@@ -57,7 +58,8 @@ impl Ranks {
         self.common(set);
     }
 
-    /// Each part is a machine of its own to its program: it sees no GPUs but its own.
+    /// Sets the PyTorch and Slurm variables of one rank. Each rank is presented as a separate node, because
+    /// it sees only its own GPUs.
     pub(super) fn variables(&self, job: &Job, rank: u32, mut set: impl FnMut(&str, String)) {
         let count = self.parts.len();
         let mut all = |names: &[&str], value: &dyn ToString| {

@@ -1,4 +1,4 @@
-//! Tells agents where the copies of services are, whenever that is news to them.
+//! Sends the routes to service instances to the agents, when the routes change or an agent connects.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -6,25 +6,28 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use super::agent_protocol::{Routes, Way};
 use super::workers::Worker;
 
-/// What agents were last told, as one of this machine has it, and which of them.
+/// The routes that were last published, with addresses as seen from this machine, and the workers that
+/// received them.
 #[derive(Default)]
 pub(super) struct Told {
     routes: Routes,
     workers: BTreeSet<u64>,
 }
 
-/// The addresses of this machine and of a worker's, if that is another one.
+/// Returns the local and the peer address of a worker's connection, or `None` if the worker is on this
+/// machine.
 fn ends(worker: &Worker) -> Option<(IpAddr, IpAddr)> {
     worker.ends.filter(|(own, its)| own != its && !its.is_loopback())
 }
 
-/// Where this machine finds a port of a worker's.
+/// Returns the address at which this machine reaches a worker's gateway `port`.
 pub(super) fn gate(worker: &Worker, port: u16) -> SocketAddr {
     SocketAddr::new(ends(worker).map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |(_, its)| its), port)
 }
 
 impl Told {
-    /// One that has just come is told also that there are none: it may know some of an earlier daemon.
+    /// Sends `routes` to each worker that does not have them. A new worker receives even an empty list,
+    /// because it may still have routes from an earlier leader.
     pub(super) fn tell(&mut self, routes: Routes, workers: &[Worker]) {
         let is_new = routes != self.routes;
         for worker in workers.iter().filter(|worker| is_new || !self.workers.contains(&worker.id)) {

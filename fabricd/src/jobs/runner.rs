@@ -1,4 +1,5 @@
-//! The runner's rounds: what workers said goes on record, and what the scheduler gives them begins.
+//! The job runner's scheduling round: records the results that workers have reported, calls the scheduler,
+//! and starts the tasks that it has placed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,49 +22,54 @@ use crate::committer::NodeState;
 use crate::jobs::agent_protocol::{EXIT_LOST, OUTPUT_LOST, silence, wait_for};
 use crate::jobs::workers::{Worker, WorkerEvent, Workers};
 
-/// Only for agents of 0.1.0, which do not verify their output: their mount has committed older writes, or was fenced by then.
+/// A mount has committed any write older than this, unless it was fenced. Used to detect lost output for
+/// agents of release 0.1.0, which do not verify their output.
 const BUFFERED: Duration = Duration::from_secs(15);
 
-/// Exit status of what could not be started, as shells have it.
+/// The exit status of a task that could not be started, following the shell convention.
 const EXIT_CANNOT_RUN: i32 = 126;
-/// For workers to end what they run when the node does: each takes a second, and its kernel's time.
+/// How long shutdown waits for the colocated agents to stop their tasks. That takes a second, plus the time
+/// that the Linux kernel needs to end the processes.
 const END_DEADLINE: Duration = Duration::from_secs(10);
 const END_POLL: Duration = Duration::from_millis(5);
-/// So far the clock of the day may be ahead of the one by which attempts are measured.
+/// If the wall clock gets this far ahead of the runner's monotonic clock, the runner treats the difference as
+/// a clock jump.
 const DRIFT_MS: u64 = 1000;
-/// Tasks of one job that the scheduler sees beyond those that could begin now.
+/// The scheduler is shown at most one queued task of a job per core, plus this many.
 const AHEAD: usize = 8;
 
-/// A task of a job.
+/// Identifies a task by its job and its index.
 type Id = (JobId, u32);
 
-/// An attempt that a worker has.
+/// An attempt that is assigned to a connected worker.
 struct RunningAttempt {
     run: Run,
     worker: u64,
 }
 
-/// An attempt whose worker has not come yet since this runner's start, or since its connection ended.
+/// An attempt whose worker is disconnected, or has not connected since this runner started. The attempt may
+/// still be running.
 struct Awaited {
     run: Run,
     worker: String,
     since: Instant,
-    /// Its lease is over then, where nothing else tells that it has ended.
+    /// When the worker's lease has expired and the attempt counts as lost. Used only if the worker has no
+    /// lock file on this machine.
     until: Instant,
-    /// An earlier runner began it, so only its worker knows how long it stood still.
+    /// True if an earlier leader started the attempt. Only its worker then knows how long it was frozen.
     is_inherited: bool,
 }
 
-/// What became of an attempt.
+/// The result of an attempt, waiting to be recorded in the metadata.
 #[derive(Clone)]
 enum Outcome {
-    /// A worker says how it ended.
+    /// The worker with this ID has reported the attempt's exit.
     Ended(u64, Ended),
-    /// Its worker is gone, and why.
+    /// The attempt was lost for the given reason, such as the failure of its worker.
     Lost(Attempt, &'static str),
 }
 
-/// The runner's thread.
+/// The state of the job runner thread.
 pub(super) struct Work {
     node: Arc<NodeState>,
     options: RunnerOptions,
@@ -72,10 +78,11 @@ pub(super) struct Work {
     services: Services,
     runs: BTreeMap<Id, RunningAttempt>,
     awaited: BTreeMap<Id, Awaited>,
-    /// What is to go on record, in order.
+    /// The results that still have to be recorded in the metadata, oldest first.
     over: VecDeque<Outcome>,
     began: Instant,
-    /// Milliseconds since 1970 then: from there on no clock goes back.
+    /// The wall-clock time of `began`, in milliseconds since 1970. The runner adds monotonic time to it, so
+    /// its clock never goes backwards.
     began_ms: u64,
 }
 
@@ -91,7 +98,7 @@ impl Work {
         for (&job, entry) in active.jobs.iter().filter(|(_, entry)| entry.job.tasks.running > 0) {
             let tasks = job::tasks(&*node.db, job, 0, limits::JOB_TASKS_MAX as usize)?;
             for task in tasks.into_iter().filter(|task| task.state == JobState::Running) {
-                // Its time began when it did.
+                // The attempt's run time counts from its original start, not from this leader's start.
                 let run = run((job, task.index), millis(task.started), entry);
                 let run = Run { attempt: task.attempt, ..run };
                 let since = options.began;
@@ -117,8 +124,8 @@ impl Work {
         self.began_ms.saturating_add(u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// The machine slept, or somebody set its clock forward: what is to begin at a time begins then, and nothing has run longer
-    /// for it.
+    /// Advances the runner's clock after a suspend or a forward jump of the wall clock. Scheduled starts then
+    /// happen on time, and the jump does not count as run time.
     fn keep_time(&mut self) {
         let ahead_ms = millis(crate::committer::now()).saturating_sub(self.now_ms());
         if ahead_ms >= DRIFT_MS {
@@ -133,7 +140,7 @@ impl Work {
         self.node.jobs_changed.wait(seen, max)
     }
 
-    /// Do what there is to do; answers how long nothing else is, if nothing happens.
+    /// Runs one scheduling round. Returns how long the runner may sleep if nothing changes.
     pub(super) fn round(&mut self) -> Result<Duration> {
         self.keep_time();
         for news in self.workers().news() {
@@ -141,7 +148,7 @@ impl Work {
                 WorkerEvent::Joined(id, running) => self.joined(id, &running),
                 WorkerEvent::Event(id, Event::Ended(ended)) => self.over.push_back(Outcome::Ended(id, ended)),
                 WorkerEvent::Event(id, Event::Gone) => self.gone(id),
-                // Its agent comes anew.
+                // Nothing to do: an agent whose lease has expired registers again by itself.
                 WorkerEvent::Event(_, Event::Lapsed) => {}
                 WorkerEvent::Parted(id, heard) => self.parted(id, heard),
             }
@@ -161,7 +168,7 @@ impl Work {
         Ok(left.map_or(PERIOD, |left| left.min(PERIOD)))
     }
 
-    /// See which jobs have changed.
+    /// Reloads the changed jobs into the cache of active jobs.
     fn look(&mut self) -> Result<()> {
         let (db, schedule) = (&*self.node.db, self.node.schedule());
         match self.node.changed.take() {
@@ -170,11 +177,12 @@ impl Work {
             }
             None => ActiveJobs::read(db, &schedule.memory).map(|active| self.active = active),
         }
-        // What was not looked at is looked at again.
+        // After an error some changes may be unprocessed, so reload everything in the next round.
         .inspect_err(|_| self.node.changed.all())
     }
 
-    /// A worker goes on with what is its own, and with nothing else.
+    /// Reconciles a newly connected worker's attempts: adopts the attempts that are still assigned to it, and
+    /// kills the rest.
     fn joined(&mut self, worker_id: u64, running: &[(Attempt, Duration)]) {
         let Some(worker) = self.workers().get(worker_id) else { return };
         let name = &worker.about.name;
@@ -186,7 +194,8 @@ impl Work {
                 if is_inherited {
                     run.skip(u64::try_from(stood.as_millis()).unwrap_or(0));
                 }
-                // It may stand still for want of a lease, or for another one that has ended since.
+                // Resend the intended state. The attempt may be frozen because the lease expired, or in
+                // favour of a task that has since ended.
                 let how = if run.since_ms.is_some() { Stop::Thaw } else { Stop::Freeze };
                 self.runs.insert(id(attempt), RunningAttempt { run, worker: worker_id });
                 self.workers().count(worker_id, 1);
@@ -195,13 +204,15 @@ impl Work {
                 stop(&worker, attempt, Stop::Force);
             }
         }
-        // By its lock all has ended that one before it ran. On another machine that may still be ending.
+        // A colocated agent holds the lock file, which proves that its predecessor's tasks have ended. A
+        // remote predecessor's tasks may still be stopping.
         if !worker.is_far {
             self.lose_awaited(|run| run.worker == *name);
         }
     }
 
-    /// Lose what has ended with its worker. Answers when to look again, for what may end any moment.
+    /// Marks the attempts of disconnected workers as lost once the worker's lock is free or its lease has
+    /// expired. Returns when to poll again, if any lock is still held.
     fn look_for_awaited(&mut self) -> Option<u64> {
         let now = Instant::now();
         let workers: BTreeSet<String> = self.awaited.values().map(|run| run.worker.clone()).collect();
@@ -228,7 +239,8 @@ impl Work {
         self.node.events.add("worker", &format!("{name} is gone; running attempts lost: {count}"));
     }
 
-    /// What it runs goes on until it is back, or has ended.
+    /// Handles a worker's disconnection. Its attempts stay assigned to it until it reconnects or is known to
+    /// be dead.
     fn parted(&mut self, id: u64, heard: Instant) {
         let Some(worker) = self.workers().remove(id) else { return };
         let (since, until) = (Instant::now(), heard + silence(worker.is_far));
@@ -248,7 +260,8 @@ impl Work {
         self.over.extend(its.into_iter().map(|attempt| Outcome::Lost(attempt, "its worker was lost")));
     }
 
-    /// Have services answer by their healthy copies, and end those that newer ones have replaced.
+    /// Routes each service to its healthy instances, and cancels service jobs that a newer version has
+    /// replaced.
     fn serve(&mut self) -> Result<()> {
         let copies = |job| {
             let all = (job, 0)..=(job, u32::MAX);
@@ -263,7 +276,7 @@ impl Work {
         self.cancel(replaced)
     }
 
-    /// End jobs that are over as a whole.
+    /// Cancels the jobs that their own specification says must end now.
     fn end_late(&mut self) -> Result<()> {
         self.cancel(self.active.over(crate::committer::now()))
     }
@@ -278,7 +291,8 @@ impl Work {
         Ok(())
     }
 
-    /// Do to attempts what their jobs ask for.
+    /// Pauses, resumes, checkpoints or terminates running attempts, as their jobs' states and time limits
+    /// require.
     fn steer(&mut self) {
         let now_ms = self.now_ms();
         for (id, given) in &mut self.runs {
@@ -296,7 +310,7 @@ impl Work {
                     Stop::Freeze
                 }
                 Step::Resume => {
-                    // The scheduler lets it go on when there is room.
+                    // The attempt stays frozen until the scheduler has capacity to thaw it.
                     run.paused = false;
                     continue;
                 }
@@ -307,7 +321,7 @@ impl Work {
                     Stop::Tell(checkpoint.signal)
                 }
                 Step::Ask => {
-                    // What stands still could not end.
+                    // A termination request also thaws the attempt, because a frozen process cannot exit.
                     run.stands(false, now_ms);
                     run.asked_ms = Some(now_ms);
                     Stop::Ask
@@ -323,12 +337,14 @@ impl Work {
         }
     }
 
-    /// Kernels that are to run wherever there is room get a task for each place that has some.
+    /// Splits jobs into tasks: spreads jobs that fit on no single node, and gives automatically sized compute
+    /// kernels one task per worker with a free slot.
     fn divide(&mut self) -> Result<()> {
         let nodes = || self.workers().views().into_iter().map(|(_, node)| node).collect();
         for (id, parts) in self.active.to_spread(nodes) {
             if self.propose(JobOp::Divide(id, parts))?.is_some() {
-                // It asks for something else now, and is looked at again.
+                // The job's resource request has changed, so drop it from the cache and let the next round
+                // reload it.
                 self.active.jobs.remove(&id);
             }
         }
@@ -342,7 +358,8 @@ impl Work {
         Ok(())
     }
 
-    /// Have the scheduler decide, and do so. Answers when it wants to be asked again.
+    /// Calls the scheduler and carries out its decisions. Returns the time at which the scheduler must run
+    /// again, if any.
     fn give(&mut self) -> Result<Option<u64>> {
         let now_ms = self.now_ms();
         let (ids, mut nodes): (Vec<_>, Vec<_>) = self.workers().views().into_iter().unzip();
@@ -360,12 +377,14 @@ impl Work {
                 let Some(node) = ids.iter().position(|&id| id == given.worker) else { continue };
                 let run = &given.run;
                 if run.gives_way && !entry.job.cancel {
-                    // It is queued again, though it may still be ending: until then nothing begins in its place.
+                    // A preempted task counts as queued even while it is still exiting. `held_back` keeps
+                    // other tasks from starting in its place until then.
                     tasks.push(task(index, State::Queued, 0));
                     continue;
                 }
                 if run.paused || run.asked_ms.is_some() {
-                    // It is nobody's turn, and holds what it has.
+                    // A paused or terminating task is not scheduled, but its resources stay reserved. A
+                    // paused task releases only its cores.
                     let (mut need, room) = (entry.request.need, &mut nodes[node].capacity);
                     need.cpus = if run.paused { 0 } else { need.cpus };
                     room.mem_bytes = room.mem_bytes.saturating_sub(need.mem_bytes);
@@ -406,9 +425,10 @@ impl Work {
         Ok(again_ms.into_iter().chain(turns_again_ms).min())
     }
 
-    /// What these workers have beside them of a job's data.
+    /// Returns, for each of `workers`, how much of the job's input data its machine caches.
     fn data_of(&self, request: &Request, workers: &[u64]) -> Vec<Held> {
-        // Copies of a service stay long enough to draw it.
+        // Locality is ignored for services, because their instances run long enough to fetch their data
+        // anywhere.
         let entry = self.active.jobs.get(&request.job).filter(|entry| entry.spec.service.is_none());
         let data = entry.map(|entry| self.inputs.of(&entry.job, &entry.spec));
         let Some(data) = data.filter(|data| data.size() > 0) else { return Vec::new() };
@@ -437,12 +457,13 @@ impl Work {
                 Act::Requeue => {}
             }
         }
-        // Those that give way are asked to end at once.
+        // Ask the preempted attempts to terminate now, rather than in the next round.
         self.steer();
         if started.is_empty() {
             return logged;
         }
-        // An attempt that a power cut forgets must not have done anything.
+        // Sync the start records before running anything, so that a power cut cannot erase the record of an
+        // attempt that had side effects.
         let synced = self.node.sync();
         for (job, index, worker) in &started {
             let attempt = Attempt { job: job.id.0, task: *index, number: job.attempt };
@@ -456,8 +477,8 @@ impl Work {
         logged.and(synced)
     }
 
-    /// Where one gives way, nothing begins before it has ended, nor does it itself elsewhere; and the rest of a gang waits with
-    /// those that wait for that.
+    /// Returns the starts that must wait for a preempted attempt to exit: any start on that attempt's worker,
+    /// the preempted task's own restart, and the rest of any gang affected by those.
     fn held_back(&self, wanted: &[(Id, Act)], workers: &[u64]) -> BTreeSet<Id> {
         let making_room: BTreeSet<u64> =
             self.runs.values().filter(|given| given.run.gives_way).map(|given| given.worker).collect();
@@ -479,7 +500,7 @@ impl Work {
         held_back
     }
 
-    /// Have an attempt stand still for others, or go on.
+    /// Freezes an attempt in favour of other tasks if `still` is set, and otherwise thaws it.
     fn freeze_or_thaw(&mut self, id: Id, still: bool, now_ms: u64) {
         let Some(given) = self.runs.get_mut(&id) else { return };
         given.run.stands(still, now_ms);
@@ -489,7 +510,8 @@ impl Work {
         }
     }
 
-    /// None when nobody has room any more, or it was cancelled or removed since it was looked at; other errors too.
+    /// Commits a job operation and returns the updated job. Returns `None` if the operation no longer
+    /// applies, for example because the job was cancelled or removed in the meantime.
     fn propose(&self, op: JobOp) -> Result<Option<Job>> {
         match self.node.propose(Op::Job(op)).and_then(Reply::into_job) {
             Ok(job) => Ok(Some(job)),
@@ -502,7 +524,7 @@ impl Work {
         let (Some(worker), Some(entry)) = (self.workers().get(worker), self.active.jobs.get(&id)) else {
             return Ok(None);
         };
-        // Those that never began do so in order, whichever of them the scheduler had in mind.
+        // New tasks start in index order, whichever of them the scheduler chose.
         let index = index.min(entry.job.tasks.begun);
         let run = run((id, index), self.now_ms(), entry);
         let (inputs, node) = (self.inputs.of(&entry.job, &entry.spec), worker.node());
@@ -510,7 +532,7 @@ impl Work {
         let data = job::part_of_data(held, whole);
         let start = JobOp::Start { id, task: index, node: worker.about.name.clone(), data };
         let Some(job) = self.propose(start)? else { return Ok(None) };
-        // The rest comes while it begins.
+        // Prefetch the missing input data while the task starts.
         if let Some(node) = node.filter(|_| held < whole) {
             self.inputs.want(id, &inputs, node);
         }
@@ -525,7 +547,7 @@ impl Work {
     }
 
     fn begin(&self, job: &Job, attempt: Attempt, worker: &Worker) {
-        // Every job is there whose start was just logged.
+        // The lookup cannot fail, because the job's start was recorded earlier in this round.
         let entry = &self.active.jobs[&job.id];
         let theirs = job::environment(&*self.node.db, job.id, &entry.spec);
         if let Some(e) = entry.refused.as_ref().or_else(|| theirs.as_ref().err()) {
@@ -533,7 +555,7 @@ impl Work {
             let ended = Ended { attempt, exit: EXIT_CANNOT_RUN, reason, usage };
             return self.workers().report(worker.id, Event::Ended(ended));
         }
-        // One that is gone says so itself.
+        // A failure to send the task below is ignored, because a lost worker is reported as a separate event.
         let theirs = theirs.ok().flatten().unwrap_or_default();
         let place = (&*worker.about, crate::committer::now());
         let ranks = entry.spec.ranks.as_ref().map(|_| {
@@ -545,9 +567,11 @@ impl Work {
         drop(worker.executor.start(&task));
     }
 
-    /// Log what became of attempts. What fails is done again.
+    /// Records the pending results of attempts in the metadata. After an error, the remaining results are
+    /// retried in the next round.
     fn record(&mut self) -> Result<()> {
-        // One for all of a user: an end that is told stands for results that are kept.
+        // A recorded result promises that the task's output is stored, so flush first. One flush covers all
+        // attempts of a user.
         let mut flushed = BTreeMap::new();
         while let Some(over) = self.over.front().cloned() {
             match over {
@@ -581,18 +605,21 @@ impl Work {
             let is_lost = far.is_some_and(|node| (self.options.has_lost)(node, time));
             let (exit, cause, reason) = match flushed {
                 _ if reason.starts_with(OUTPUT_LOST) && run.asked_ms.is_none() => (exit, Cause::Lost, reason),
-                // It may not have noticed.
+                // Override the exit status, because the program may not have noticed that its writes were
+                // lost.
                 _ if is_lost && run.asked_ms.is_none() => (
                     EXIT_LOST,
                     Cause::Lost,
                     "the mount on its machine was fenced, so its last writes may be lost".to_owned(),
                 ),
                 Err(e) => (exit.max(1), Cause::Itself, format!("its files could not be flushed: {e}")),
-                // A cancelled one says so itself.
+                // The time limit was reached. A cancellation needs no case here, because the job's record
+                // already shows it.
                 Ok(()) if run.asked_ms.is_some() && run.is_over(self.now_ms()) => {
                     (exit, Cause::Time, "its time was over".to_owned())
                 }
-                // However it ended: one that saves what it has and exits with 0 is not done.
+                // The exit status does not matter: a preempted task that saves its state and exits with 0 is
+                // not finished.
                 Ok(()) if run.gives_way => {
                     (exit, Cause::Preempted, "it was preempted by other jobs".to_owned())
                 }
@@ -637,17 +664,18 @@ impl Work {
         Ok(())
     }
 
-    /// End the workers of this machine, and with them what they run: jobs stand in the mount.
+    /// Stops the colocated agents and their tasks, which would otherwise keep the mount busy.
     pub(super) fn finish(self) {
         let until = Instant::now() + END_DEADLINE;
-        // One that is just beginning comes to be sent away.
+        // Repeat, because an agent that is still starting must connect before it can be told to exit.
         while self.workers().end() && Instant::now() < until {
             thread::sleep(END_POLL);
         }
     }
 }
 
-/// An attempt that runs since then; its number is still to be said.
+/// Creates the state of an attempt that has been running from `since_ms` on. The caller sets the attempt
+/// number.
 fn run((id, task): Id, since_ms: u64, entry: &Entry) -> Run {
     Run {
         id,
@@ -669,7 +697,8 @@ const fn attempt(run: &Run) -> Attempt {
     Attempt { job: run.id.0, task: run.task, number: run.attempt }
 }
 
-/// One that is gone says so itself.
+/// Sends a stop command to `worker`. Errors are ignored, because a lost worker is reported as a separate
+/// event.
 fn stop(worker: &Worker, attempt: Attempt, how: Stop) {
     drop(worker.executor.stop(attempt, how));
 }

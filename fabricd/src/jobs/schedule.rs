@@ -1,4 +1,5 @@
-//! Whose task it is: the scheduler's view of the last round, which also says why a job still waits.
+//! The scheduler's state from the last round. It is retained to explain why a job is waiting, and to report
+//! scheduler metrics.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +15,7 @@ use kos_types::{Job, JobId, JobState};
 use super::active_jobs::{millis, request};
 use crate::committer::now;
 
-/// Jobs in the list of those that wait.
+/// The maximum number of waiting jobs listed in `sched/queue`.
 const LISTED_MAX: usize = 1000;
 
 /// One task as the scheduler sees it.
@@ -25,7 +26,7 @@ pub(super) struct ScheduledTask {
     pub(super) ran_ms: u64,
 }
 
-/// Sums over everything since the daemon started.
+/// Cumulative scheduler counters since the daemon started.
 #[derive(Debug, Default)]
 pub(super) struct Sums {
     pub(super) started: u64,
@@ -33,16 +34,17 @@ pub(super) struct Sums {
     pub(super) ended: u64,
     pub(super) wait_ms: u64,
     pub(super) turnaround_ms: u64,
-    /// Thousandths of a second that cores were given, and had.
+    /// Core-milliseconds that were assigned to tasks (`busy_ms`), and that were available in total
+    /// (`had_ms`).
     pub(super) busy_ms: u64,
     pub(super) had_ms: u64,
 }
 
-/// Cores of all workers.
+/// The number of cores of all workers, and their cumulative usage.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Cores {
     pub(crate) count: u64,
-    /// Thousandths of a second for which tasks had one, since the daemon started.
+    /// Core-milliseconds assigned to tasks since the daemon started.
     pub(crate) busy_ms: u64,
 }
 
@@ -51,13 +53,13 @@ pub(crate) struct Running {
     pub(crate) id: JobId,
     pub(crate) node: String,
     pub(crate) tasks: u64,
-    /// Of each.
+    /// The resources that each of the tasks has requested.
     pub(crate) need: Resources,
-    /// Until the last of them will have ended.
+    /// The expected milliseconds until the last of the tasks ends, if known.
     pub(crate) left_ms: Option<u64>,
 }
 
-/// See the module.
+/// The scheduler's policy, history and counters, with the tasks and workers of the last round.
 #[derive(Default)]
 pub(crate) struct Schedule {
     pub(super) policy: Policy,
@@ -65,12 +67,12 @@ pub(crate) struct Schedule {
     pub(super) sums: Sums,
     now_ms: u64,
     pub(super) tasks: Vec<ScheduledTask>,
-    /// Jobs that nobody may begin before this time: an attempt failed.
+    /// Jobs that are backing off after a failed attempt, each with the earliest time for its retry.
     later: BTreeMap<JobId, (Arc<Request>, u64)>,
     pub(super) nodes: Vec<NodeView>,
-    /// How each service is, in further lines of its `why`.
+    /// The status text of each service, which is appended to the job's `why` file.
     pub(super) services: BTreeMap<JobId, String>,
-    /// Why each of the tasks waits, once somebody has asked since the last round.
+    /// The reason why each entry of `tasks` is waiting. Computed on first use after each round.
     reasons: OnceCell<Vec<Option<String>>>,
 }
 
@@ -94,7 +96,8 @@ impl Schedule {
         self.tasks.iter().map(item).collect()
     }
 
-    /// Decide for these tasks and nodes. `later` has jobs that are to begin again, and when.
+    /// Runs the scheduler on `tasks` and `nodes`, and returns its decisions. `later` lists the jobs that
+    /// await a retry, with their retry times.
     pub(super) fn round(
         &mut self,
         now_ms: u64,
@@ -112,7 +115,8 @@ impl Schedule {
         round
     }
 
-    /// Whether a task of this job would have begun in the last round, without these tasks of others.
+    /// Whether a task of `job` would have started in the last round if the tasks in `without` had not
+    /// existed.
     pub(super) fn would_start(&self, job: JobId, without: &[(JobId, u32)]) -> bool {
         let mut items = self.items();
         items.retain(|item| !without.contains(&(item.request.job, item.index)));
@@ -121,13 +125,13 @@ impl Schedule {
         starts.any(|decision| items[decision.item].request.job == job)
     }
 
-    /// The clock went on by so much while nothing ran.
+    /// Advances the scheduler's clock by a jump of `ms`, without counting that time as usage.
     pub(super) const fn skip(&mut self, ms: u64) {
         self.now_ms += ms;
         self.memory.skip(ms);
     }
 
-    /// What cores did since the last round.
+    /// Adds the busy and the available core time since the last round to the counters.
     fn account(&mut self, now_ms: u64) {
         let millis = now_ms.saturating_sub(self.now_ms);
         if self.now_ms == 0 {
@@ -138,12 +142,13 @@ impl Schedule {
         self.sums.had_ms += self.nodes.iter().map(|node| u64::from(node.capacity.cpus) * millis).sum::<u64>();
     }
 
-    /// Why a job that is ready does not run. `spec` is its text.
+    /// Explains why a ready job is not running. `spec` is the text of its specification.
     pub(crate) fn why(&self, job: &Job, spec: &[u8]) -> String {
         self.why_known(job.id).unwrap_or_else(|| self.why_new(job, spec).unwrap_or_else(next))
     }
 
-    /// Further lines on a service: how many of its copies answer, and why the next one waits.
+    /// Returns the extra status lines for a service: how many instances are healthy, and why the next
+    /// instance is waiting.
     pub(crate) fn of_service(&self, job: &Job) -> String {
         let Some(said) = self.services.get(&job.id).filter(|_| !job.state.is_ended()) else {
             return String::new();
@@ -154,12 +159,12 @@ impl Schedule {
         said.clone() + &why.map(|why| format!("\na replica is waiting: {why}")).unwrap_or_default()
     }
 
-    /// The same of a job that the last round knew.
+    /// Explains why `job` is waiting. Returns `None` if it was not part of the last round.
     pub(crate) fn why_known(&self, job: JobId) -> Option<String> {
         if let Some((_, at_ms)) = self.later.get(&job) {
             return Some(later(*at_ms));
         }
-        // They stand in the order of their jobs.
+        // `tasks` is sorted by job ID.
         let at = self.tasks.partition_point(|task| task.request.job < job);
         let known = self.tasks.get(at).is_some_and(|task| task.request.job == job);
         known.then(|| self.why_at(at).unwrap_or_else(next))
@@ -170,7 +175,7 @@ impl Schedule {
         self.reasons.get_or_init(reasons)[at].clone()
     }
 
-    /// The same of a job that came after the last round.
+    /// Explains why a job that was submitted after the last round would have to wait.
     fn why_new(&self, job: &Job, spec: &[u8]) -> Option<String> {
         let request = request(job, &spec::parse(spec).ok()?, None, &self.policy.quotas);
         let tasks = if request.gang { job.tasks.total } else { 1 };
@@ -179,7 +184,8 @@ impl Schedule {
         sched::why(&self.policy, &self.memory, self.now_ms, &items, &self.nodes, items.len() - 1)
     }
 
-    /// Why each job waits that the last round knew, and the kind of that reason, in the order of their numbers.
+    /// Returns the category and the text of the reason for each job that was waiting in the last round,
+    /// sorted by job ID.
     pub(crate) fn reasons_of_jobs(&self) -> Vec<(JobId, &'static str, String)> {
         let waiting = self.tasks.iter().filter(|task| !matches!(task.state, State::Running { .. }));
         let jobs: BTreeSet<_> =
@@ -188,7 +194,7 @@ impl Schedule {
         jobs.into_iter().filter_map(reason).collect()
     }
 
-    /// What ran in the last round, by job and worker.
+    /// Returns the tasks that were running in the last round, grouped by job and worker.
     pub(crate) fn running(&self) -> Vec<Running> {
         let mut all = BTreeMap::new();
         for item in self.items() {
@@ -209,13 +215,13 @@ impl Schedule {
         }
     }
 
-    /// The newest job that the last round knew.
+    /// Returns the highest job ID that was part of the last round.
     pub(crate) fn newest(&self) -> JobId {
         let last = self.tasks.last().map(|task| task.request.job);
         last.max(self.later.keys().next_back().copied()).unwrap_or(JobId(0))
     }
 
-    /// Jobs that wait, each once, the first ones with the reason.
+    /// Renders `sched/queue`: the ID, name and waiting reason of up to `LISTED_MAX` jobs.
     pub(crate) fn queue(&self) -> String {
         let mut last = None::<JobId>;
         let waits = |task: &ScheduledTask| !matches!(task.state, State::Running { .. });
@@ -230,7 +236,8 @@ impl Schedule {
         text
     }
 
-    /// What the scheduler did since the daemon started: TOML, averages of jobs that ended.
+    /// Renders `sched/metrics` as TOML: counters since the daemon started, and average times of finished
+    /// jobs.
     pub(crate) fn metrics(&self) -> String {
         let Sums { started, switches, ended, wait_ms, turnaround_ms, busy_ms, had_ms } = self.sums;
         let seconds = |ms: u64, of: u64| ms as f64 / 1000.0 / of.max(1) as f64;

@@ -1,5 +1,6 @@
-//! Services in the runner's rounds: which copies get connections, which begin, and which end. How versions follow each other is
-//! decided by [`kos_core::job::rolling`]. Nothing here is on record: the next daemon hears it from the agents.
+//! Manages services in each scheduling round: decides which instances receive connections, which may start
+//! and which must stop. [`kos_core::job::rolling`] plans rolling updates. None of this state is persistent,
+//! because a new leader rebuilds it from the agents' reports.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,19 +16,20 @@ use super::routes::{Told, gate};
 use super::schedule::Schedule;
 use super::workers::Worker;
 
-/// For a copy to answer for the first time: it may have to unpack an image, and to load a model.
+/// How long a new instance has to pass its first health check. It may need to unpack an image and load a
+/// model.
 const STARTS_WITHIN: Duration = Duration::from_secs(30 * 60);
-/// For one that has stopped to answer to do so again.
+/// How long a failing instance has to become healthy again before it is stopped.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(10);
-/// For the connections of one that leaves to end.
+/// How long a draining instance may keep its open connections before it is stopped.
 const DRAINS_WITHIN: Duration = Duration::from_secs(30);
-/// For room for a new copy, before old ones leave for it.
+/// How long a new instance waits for free resources before old instances are drained to free some.
 const ROOM_WITHIN: Duration = Duration::from_secs(3);
 
 /// An attempt of a service, as the runner knows it.
 pub(super) struct Instance {
     attempt: Attempt,
-    /// None while that is awaited.
+    /// The ID of the instance's worker, or `None` while the worker is disconnected.
     worker: Option<u64>,
     stands_still: bool,
     is_ending: bool,
@@ -40,7 +42,7 @@ impl Instance {
     }
 }
 
-/// Why a copy is ended.
+/// The reason why the runner stops a service instance.
 #[derive(Clone, Copy)]
 pub(super) enum End {
     NeverHealthy,
@@ -48,26 +50,29 @@ pub(super) enum End {
     Replaced,
 }
 
-/// What is kept of a copy from round to round.
+/// The state of one service instance that persists between scheduling rounds.
 struct Watch {
-    /// How its agent says it is, and since when; none while that is not known, or it stands still.
+    /// The health that the agent has reported, unchanged from `since` on. `None` if it is unknown or the
+    /// instance is frozen.
     health: Option<Health>,
     since: Instant,
     leaves: Option<Instant>,
     end: Option<End>,
 }
 
-/// What is kept of a version that replaces others.
+/// The progress of a rolling update to a new version of a service.
 struct Update {
-    /// Old copies that stay away at least, as its own need their room.
+    /// The minimum number of old instances that must stay stopped, because the new version needs their
+    /// resources.
     gone: usize,
-    /// How many of its own were healthy when room was last made.
+    /// The number of healthy new instances at the time when old instances were last drained to free
+    /// resources.
     made_at: Option<usize>,
-    /// Since when the next one waits.
+    /// Since when the next new instance has been waiting for resources.
     since: Instant,
 }
 
-/// See the module.
+/// The runner's state for all services: instance health, rolling updates and published routes.
 #[derive(Default)]
 pub(super) struct Services {
     watched: BTreeMap<Attempt, Watch>,
@@ -76,10 +81,10 @@ pub(super) struct Services {
     told: Told,
 }
 
-/// The jobs that have one address, the oldest first.
+/// The versions of one service, oldest first: the jobs that share its port, each with its instances.
 type Line<'a> = Vec<(&'a Entry, Vec<Instance>)>;
 
-/// What its agent says of a copy, and the way there.
+/// Returns an instance's health and route according to its agent's last report, or `None` without a report.
 fn said(copy: &Instance, workers: &[Worker]) -> Option<(Health, Way)> {
     let worker = workers.iter().find(|worker| Some(worker.id) == copy.worker)?;
     let serving = worker.serving.as_ref()?;
@@ -94,7 +99,8 @@ fn said(copy: &Instance, workers: &[Worker]) -> Option<(Health, Way)> {
 }
 
 impl Services {
-    /// Look at all, and tell the workers. Answers the jobs that newer ones have replaced.
+    /// Updates the health and the rolling update of every service, and publishes the routes. Returns the jobs
+    /// that a newer version has fully replaced.
     pub(super) fn round(
         &mut self,
         active: &ActiveJobs,
@@ -150,7 +156,7 @@ impl Services {
         Version { wanted, copies: copies.iter().map(running).collect() }
     }
 
-    /// Answers the versions that are over.
+    /// Advances the rolling update of one service. Returns the jobs of the versions that are fully replaced.
     fn roll(&mut self, line: &Line<'_>, workers: &[Worker], schedule: &Schedule) -> Vec<JobId> {
         let line: Vec<_> = line.iter().filter(|(entry, _)| !entry.job.cancel).collect();
         let versions: Vec<_> =
@@ -179,7 +185,8 @@ impl Services {
         over
     }
 
-    /// The fewest old copies of one worker that leave first, as nothing else keeps the next one of this job from beginning.
+    /// If only a lack of resources keeps the next instance of `job` from starting, returns the smallest set
+    /// of old instances on one worker whose removal lets it start.
     fn make_room<'a>(
         &mut self,
         (job, healthy): (JobId, usize),
@@ -189,7 +196,8 @@ impl Services {
     ) -> Vec<&'a Instance> {
         let new = || Update { gone: 0, made_at: None, since: Instant::now() };
         let update = self.updates.entry(job).or_insert_with(new);
-        // Once for each new copy: one that fails must not take all old ones with it.
+        // Drain at most once per healthy new instance, so that a broken new version cannot take down all old
+        // instances.
         let waits = waits && update.made_at < Some(healthy);
         let is_due = waits && update.since.elapsed() > ROOM_WITHIN;
         if is_due || !waits {
@@ -238,12 +246,13 @@ impl Services {
         self.may_start.get(&job).copied()
     }
 
-    /// Why an attempt is to end, if it is a copy that is.
+    /// Returns the reason if `attempt` is a service instance that must be stopped.
     pub(super) fn ends(&self, attempt: Attempt) -> Option<End> {
         self.watched.get(&attempt)?.end
     }
 
-    /// What goes on record of an attempt that ended so by itself, as far as its worker knows.
+    /// Returns the cause and the reason to record for an attempt's exit. For a service instance, this adds
+    /// what the worker does not know, such as a replacement or a failed health check.
     pub(super) fn why_ended(
         &self,
         attempt: Attempt,
@@ -260,7 +269,7 @@ impl Services {
                 Cause::Itself,
                 format!("it did not pass its health check within {} minutes", STARTS_WITHIN.as_secs() / 60),
             ),
-            // With a reason it has failed, and begins again.
+            // A non-empty reason marks the attempt as failed, so the instance is restarted.
             None if stays && exit == 0 && reason.is_empty() => {
                 (Cause::Itself, "the program exited, but a service must keep running".to_owned())
             }

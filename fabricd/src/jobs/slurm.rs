@@ -1,4 +1,5 @@
-//! What of Slurm a job finds: its variables and `srun`, in a script with `#SBATCH` lines, and further files that it prints to.
+//! Slurm compatibility for scripts with `#SBATCH` lines: the `SLURM_*` variables, `srun`, and the output and
+//! error files.
 
 use std::path::Path;
 
@@ -9,11 +10,16 @@ use kos_types::{Job, Time};
 
 use crate::jobs::agent_protocol::About;
 
-/// Runs a program whose output and errors go to two files, too, which stand before it; a file that cannot be made is told among
-/// the errors. Where both are one, errors go with the output: two pipes would lose which was written first. Signals are passed on.
-/// What the program leaves behind keeps the files open: five seconds at the most. With `-p` what the submitter has for his shells
-/// is the program's alone.
-/// A signal that is for its steps alone goes to what `srun` has started.
+/// A bash wrapper that runs a program and also copies its stdout and stderr to files. Its arguments are the
+/// two files, an optional signal for job steps, and the command.
+///
+/// - A file that cannot be created is reported on stderr.
+/// - If both files are the same, stderr is merged into stdout, because two pipes would lose the order of
+///   writes.
+/// - Signals are forwarded to the program, except that the signal for steps goes to the processes that `srun`
+///   started.
+/// - If leftover child processes keep the output open, the wrapper waits at most five seconds.
+/// - It runs with `bash -p`, so that the submitter's shell settings affect only the program.
 const PRINT: &str = r#"out=$1 err=$2 steps=$3; shift 3
 mkdir -p -- "$(dirname -- "$out")" "$(dirname -- "$err")"
 copy() { trap '' HUP INT USR1 USR2 TERM; exec tee -a -- "$1"; }
@@ -35,9 +41,10 @@ wait "$program"; status=$?
 for turn in {1..250}; do kill -0 "${copies[@]}" || break; sleep 0.02; done
 exit "$status""#;
 
-/// `bin/` of the mount comes first in PATH. A login shell sets that anew; bash also takes functions from its environment.
+/// Exports `srun` as a bash function. The mount's `bin/` is also first in `PATH`, but a login shell resets
+/// `PATH`.
 const SRUN_FUNCTION: (&str, &str) = ("BASH_FUNC_srun%%", r#"() { "$KOS_MOUNT"/bin/srun "$@"; }"#);
-/// How the one cluster and its one queue are called.
+/// The name reported as both the Slurm cluster and its only partition.
 const CLUSTER: &str = "kos";
 
 /// An attempt of a job that was written for Slurm.
@@ -45,18 +52,18 @@ pub(super) struct Slurm<'a> {
     pub(super) asked: &'a spec::Slurm,
     pub(super) job: &'a Job,
     pub(super) attempt: Attempt,
-    /// Its user's name.
+    /// The name of the submitting user.
     pub(super) user: &'a str,
-    /// Where it runs.
+    /// The worker that runs the attempt.
     pub(super) worker: &'a About,
-    /// Where it begins, if no option says otherwise.
+    /// The attempt's working directory, unless `--chdir` overrides it.
     pub(super) begins: &'a Path,
-    /// When it begins.
+    /// The attempt's start time.
     pub(super) now: Time,
 }
 
 impl Slurm<'_> {
-    /// What Slurm tells every script.
+    /// Sets the environment variables that Slurm provides to every batch script.
     pub(super) fn variables(&self, spec: &Spec, mut set: impl FnMut(&str, String)) {
         let Self { asked, job, attempt, .. } = self;
         let mut all = |names: &[&str], value: &dyn ToString| {
@@ -69,7 +76,8 @@ impl Slurm<'_> {
         all(&["SLURM_CPUS_PER_TASK"], &asked.cpus_per_task);
         all(&["SLURM_CPUS_ON_NODE", "SLURM_JOB_CPUS_PER_NODE"], &cpus);
         all(&["SLURM_NNODES", "SLURM_JOB_NUM_NODES"], &1);
-        // The machine's name: MPI looks for its own among them.
+        // Use the host name rather than the worker's name, because MPI looks for its own host in the node
+        // list.
         let host = self.worker.labels.get("host").unwrap_or(&self.worker.name);
         all(&["SLURM_NODELIST", "SLURM_JOB_NODELIST", "SLURMD_NODENAME"], host);
         all(&["SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_GTIDS"], &0);
@@ -110,7 +118,8 @@ impl Slurm<'_> {
     }
 }
 
-/// What runs the program that follows, if it prints to further files. They are made in `work/`.
+/// Returns the command prefix that copies a program's output to the job's output and error files, or nothing
+/// if no wrapper is needed. Relative paths are resolved in `work/`.
 pub(super) fn printer(
     spec: &Spec,
     attempt: Attempt,
@@ -121,7 +130,8 @@ pub(super) fn printer(
     let steps = signal.map(|signal| signal.signal.to_string()).unwrap_or_default();
     let (output, error) = match (&spec.output, &spec.error) {
         (None, None) if steps.is_empty() => return Vec::new(),
-        // Two names, as one would have errors go with the output.
+        // Use two spellings of `/dev/null`, because equal paths would make the wrapper merge stderr into
+        // stdout.
         (None, None) => (&"/dev/null".to_owned(), &"/dev/./null".to_owned()),
         (Some(output), None) => (output, output),
         (None, Some(error)) => (&"/dev/null".to_owned(), error),
@@ -135,7 +145,7 @@ pub(super) fn printer(
         user,
         node,
     };
-    // Every pattern was known when the job was accepted.
+    // `fill` cannot fail, because the patterns were validated when the job was submitted.
     let file = |pattern| dir.join("work").join(fill(pattern, &of).unwrap_or_default());
     let files = [output, error].map(|pattern| file(pattern).to_string_lossy().into_owned());
     ["/bin/bash", "-pc", PRINT, "printer"]

@@ -1,4 +1,5 @@
-//! What a worker is told to run: a job's specification, with where its files are on that worker.
+//! Turns a job's specification into the task that a worker runs: its command line, environment, paths and
+//! resource limits.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -15,16 +16,18 @@ use super::user::User;
 use crate::jobs::agent_protocol::About;
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// How an actor's program begins, in `work/`: it has its state for itself, and reads those messages that have no answer yet. Lines of
-/// its output are the answers, so nothing else needs to be kept.
+/// The bash wrapper that starts an actor job in `work/`. It locks the actor's state file, and feeds the
+/// program the unanswered messages from `inbox`. Each line of stdout answers one message, so no other record
+/// of progress is needed.
 const ACTOR: &str = r#"exec 9>>"$KOS_STATE" || exit 1
 flock -w 60 9 || { echo "actor: another process holds $KOS_STATE" >&2; exit 75; }
 exec "$@" < <(exec tail -s 0.05 -f -n "+$(($(wc -l < ../stdout) + 1))" ../inbox 9>&-)"#;
-/// Processes and threads of a task that asks for no number: more than programs need, and less than a machine has.
+/// The default limit on a task's processes and threads: enough for normal programs, but too few to exhaust
+/// the machine.
 const PIDS: u32 = 4096;
 
-/// For the worker that says this of itself. `theirs` is what comes along of the submitter's environment, `ranks` what it is told of the
-/// other parts of its program.
+/// Builds the task for one attempt on `worker`. `theirs` holds the variables inherited from the submitter,
+/// and `ranks` describes the other ranks of a distributed job.
 pub(super) fn task(
     job: &Job,
     attempt: Attempt,
@@ -38,9 +41,10 @@ pub(super) fn task(
     let is_narrowed = !(spec.reads.is_empty() && spec.writes.is_empty());
     let work = dir.join("work");
     let user = User::of(job.submitter.uid, mount);
-    // A narrowed job opens nothing of the mount that it does not name.
+    // A job that lists its `reads` or `writes` can access no other part of the mount, so its home is its work
+    // directory.
     let (user_home, is_made) = if is_narrowed { (work.clone(), false) } else { user.home(mount) };
-    // Slurm's scripts name files as they lie where they were submitted.
+    // Slurm scripts expect to start in the directory from which they were submitted.
     let submitted = Path::new(OsStr::from_bytes(&job.submitter.cwd));
     let is_there = spec.slurm.is_some()
         && spec.actor.is_none()
@@ -60,7 +64,7 @@ pub(super) fn task(
         path: path.into(),
         home: user.home(mount).0,
         program_at: spec.command.as_ref().is_some_and(Vec::is_empty).then_some(printer.len()),
-        // A script is at home in `work/`.
+        // Only a command starts in the image's working directory. A script starts in `work/`.
         begins_there: spec.command.is_some(),
     });
     let begins_steps = attempt.task > 0 && spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
@@ -110,7 +114,8 @@ pub(super) fn task(
     }
 }
 
-/// Whether a directory of the mount is one that people work in: elsewhere nobody can write, and what is written to `jobs/` is a job.
+/// Whether `dir`, relative to the mount, is usable as a working directory. Other directories are read-only,
+/// and a file written to `jobs/` itself would be submitted as a job.
 fn has_work(dir: &Path) -> bool {
     let parts: Vec<_> = dir.iter().take(3).filter_map(OsStr::to_str).collect();
     match parts[..] {
@@ -120,7 +125,7 @@ fn has_work(dir: &Path) -> bool {
     }
 }
 
-/// What runs a module that follows, with the directories that it sees.
+/// Returns the command prefix that runs a WebAssembly module with access to the given directories.
 fn wasm(reads: &[String], writes: &[String]) -> Vec<String> {
     let reads = reads.iter().map(|path| format!("--reads={path}"));
     let writes = writes.iter().map(|path| format!("--writes={path}"));
@@ -131,18 +136,19 @@ fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// The last one counts.
+/// Looks up a variable in `env`. If it occurs several times, the last value wins.
 fn value<'a>(env: &'a [(String, String)], name: &str) -> Option<&'a str> {
     env.iter().rev().find(|(own, _)| own == name).map(|(_, value)| &**value)
 }
 
-/// Slurm's commands are ours, whatever the machine has; then the submitter's, and those of every machine.
+/// Builds `PATH` for a Slurm job: the mount's `bin/` first, so that it overrides any installed Slurm, then
+/// the submitter's `PATH`, then the system directories.
 fn path(theirs: &[(String, String)], mount: &Path) -> String {
     let theirs = value(theirs, "PATH").filter(|path| !path.is_empty());
     [Some(&*text(&mount.join("bin"))), theirs, Some(PATH)].into_iter().flatten().collect::<Vec<_>>().join(":")
 }
 
-/// What a job finds that says nothing else of it.
+/// Adds `HOME` and `USER` to the submitter's variables. The job's specification can still override them.
 fn with_home(theirs: Variables, user: &User, home: &Path) -> Variables {
     let own =
         [("HOME", text(home)), ("USER", user.name.clone())].map(|(name, value)| (name.to_owned(), value));
@@ -188,7 +194,7 @@ fn environment(
             set("KOS_TASK_LAST", spec.array.last(attempt.task).to_string());
             set("KOS_TASK_STEP", spec.array.step.to_string());
         }
-        // Scripts and images that were written for others ask for theirs.
+        // Also set the names that scripts and images written for Kubernetes or Slurm expect.
         for name in ["KOS_TASK", "JOB_COMPLETION_INDEX", "SLURM_ARRAY_TASK_ID"] {
             if ranks.is_none() || name != "SLURM_ARRAY_TASK_ID" {
                 set(name, number.clone());
@@ -199,7 +205,7 @@ fn environment(
         slurm.variables(spec, &mut set);
     }
     if let Some(ranks) = ranks {
-        // A job may know better.
+        // The job's specification may override the rank variables.
         let set = |name: &str, text| {
             if value(&spec.env, name).is_none() {
                 set(name, text);
@@ -217,7 +223,7 @@ fn environment(
         let text = if spec.kubernetes.is_some() { expand(text, known) } else { text.clone() };
         own.push((name.clone(), text));
     }
-    // What is set here counts, whatever a job says.
+    // The variables that kosfs sets come last, so that they override the job's own.
     own.extend(env);
     own
 }

@@ -1,13 +1,13 @@
-//! Who a job's user is, and which directory is his home for it.
+//! Looks up the user name and the home directory with which a job runs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A user, as the node knows him.
+/// A job's user, according to the leader's `/etc/passwd`.
 pub(super) struct User {
-    /// His name; the number of whom only a directory service knows.
+    /// The login name, or the UID as text if the user is not in `/etc/passwd`, as with LDAP users.
     pub(super) name: String,
-    /// His home, if that is below the mount: elsewhere no job can write.
+    /// The user's home directory if it is under the mount. Jobs cannot write to a home elsewhere.
     home: Option<PathBuf>,
     uid: u32,
 }
@@ -22,7 +22,8 @@ impl User {
         Self { name, home, uid }
     }
 
-    /// Where his jobs keep what outlives them, and whether that is in place of his own home.
+    /// Returns the home directory for the user's jobs, and whether it is the substitute `home/<uid>` rather
+    /// than the user's real home.
     pub(super) fn home(&self, mount: &Path) -> (PathBuf, bool) {
         let made = || mount.join("home").join(self.uid.to_string());
         self.home.clone().map_or_else(|| (made(), true), |home| (home, false))

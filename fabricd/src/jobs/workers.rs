@@ -1,4 +1,5 @@
-//! The table of workers: who is there, and what each may use. It starts nothing.
+//! The registry of connected workers and their resources. It queues their events for the job runner, and
+//! starts no tasks itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,58 +23,60 @@ use crate::jobs::agent_lock;
 use crate::jobs::agent_protocol::{About, Routes, Serving};
 use crate::sync::change_counter::ChangeCounter;
 
-/// What the scheduler knows those by that give a job its image.
+/// The scheduler label of workers that support container images.
 pub(super) const IMAGES: &str = "images";
-/// And those that tell the parts of a program of each other.
+/// The scheduler label of workers that support distributed jobs with several ranks.
 pub(super) const RANKS: &str = "ranks";
-/// And those that run services.
+/// The scheduler label of workers that support services.
 pub(super) const SERVICES: &str = "services";
-/// Agents beside the daemon.
+/// The maximum number of agents on the daemon's own machine.
 pub const AGENTS_MAX: usize = 32;
-/// Workers at once, one on each other machine too: each has a connection and a thread.
+/// The maximum number of connected workers: the colocated agents, plus one per other machine. Each costs a
+/// connection and a thread.
 const WORKERS_MAX: usize = AGENTS_MAX + NODES_MAX;
-/// A program that was not written to for so long is whole.
+/// A binary counts as completely installed once it has not been modified for this long.
 const INSTALLED: Duration = Duration::from_secs(2);
 
-/// What a worker is told.
+/// The commands that the leader can send to a worker: those of `Executor`, plus service routes.
 pub(crate) trait Remote: Executor {
-    /// Where the copies of all services are.
+    /// Sends the worker the routes to all service instances.
     fn route(&self, routes: Routes);
 }
 
-/// What happened to a worker.
+/// An event for the job runner. The first field of each variant is the worker's ID.
 pub(crate) enum WorkerEvent {
-    /// It came, and runs these attempts, each of which stood still for so long.
+    /// The worker has connected with these attempts, each with the time that it has spent frozen.
     Joined(u64, Vec<(Attempt, Duration)>),
-    /// It says so.
+    /// The worker has reported an event, such as the exit of an attempt.
     Event(u64, Event),
-    /// Its connection ended, and it may come back. It was heard last then.
+    /// The worker has disconnected, and may reconnect. Carries the time of the last contact.
     Parted(u64, Instant),
 }
 
-/// A worker that may be given an attempt, or was.
+/// A connected agent to which attempts can be assigned.
 #[derive(Clone)]
 pub(crate) struct Worker {
-    /// No other has it, also when it comes again.
+    /// The ID of this registration. A worker that reconnects gets a new ID.
     pub(crate) id: u64,
     pub(crate) about: Arc<About>,
-    /// On another machine.
+    /// True if the worker is connected over the network rather than the local socket.
     pub(crate) is_far: bool,
-    /// The addresses of this machine and of that one, as they reach each other.
+    /// The local and the peer IP address of the worker's network connection.
     pub(crate) ends: Option<(IpAddr, IpAddr)>,
-    /// Beside this daemon, and of the program that was there before an upgrade.
+    /// True for a colocated agent that still runs the binary from before an upgrade.
     is_old: bool,
     pub(crate) executor: Arc<dyn Remote>,
-    /// What it has last said of services.
+    /// The worker's latest report on its service instances.
     pub(crate) serving: Option<Arc<Serving>>,
-    /// What the tasks of each job use there, as it has said last.
+    /// The worker's latest report of the resource usage of each job.
     in_use: Arc<[(u64, InUse)]>,
-    /// Attempts that it was given and has not ended.
+    /// The number of unfinished attempts assigned to the worker.
     busy: usize,
 }
 
 impl Worker {
-    /// The node that keeps data on its machine; none where it does not say so.
+    /// Returns the storage node on the worker's machine, or `None` for a remote worker without a valid `node`
+    /// label.
     pub(crate) fn node(&self) -> Option<NodeId> {
         if !self.is_far {
             return Some(NodeId::FIRST);
@@ -81,29 +84,29 @@ impl Worker {
         self.about.labels.get("node").and_then(|name| NodeId::of_name(name))
     }
 
-    /// The name of its machine.
+    /// Returns the host name of the worker's machine.
     pub(crate) fn host(&self) -> &str {
         self.about.labels.get("host").unwrap_or(&self.about.name)
     }
 
-    /// Cores that jobs are given.
+    /// Returns the number of cores that the worker offers to jobs.
     fn slots(&self) -> usize {
         self.about.machine.cores.len().max(1)
     }
 }
 
-/// What `kos status` says of one.
+/// A worker's entry in `kos status`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct WorkerStatus {
-    /// Its name.
+    /// The worker's name.
     pub name: String,
-    /// Its process; 0 while it is down.
+    /// The agent's process ID, or 0 while it is down.
     pub pid: u32,
     /// `up`, `draining` or `down`.
     pub state: &'static str,
-    /// Attempts that it may run at once.
+    /// The number of cores that the worker offers.
     pub slots: usize,
-    /// Attempts that it runs.
+    /// The number of attempts that the worker is running.
     pub busy: usize,
 }
 
@@ -111,23 +114,24 @@ pub struct WorkerStatus {
 struct Table {
     last: u64,
     present: BTreeMap<String, Worker>,
-    /// Names of those that get no new attempts, whether they are there or not.
+    /// The names of the drained workers, which receive no new attempts. They need not be connected.
     drained: BTreeSet<String>,
     news: Vec<WorkerEvent>,
 }
 
-/// All workers of a node.
+/// The leader's registry of workers.
 pub struct Workers {
-    /// Rung when one comes, goes or says something.
+    /// Incremented to wake the job runner when a worker connects, disconnects or reports.
     jobs_changed: Arc<ChangeCounter>,
     table: Mutex<Table>,
-    /// The daemon's first directory.
+    /// The daemon's primary data directory.
     state: PathBuf,
-    /// Agents beside the daemon, which are shown when they are down too.
+    /// The names of the colocated agents, which are listed in the status even while they are down.
     expected: Vec<String>,
-    /// The mount of an earlier daemon goes on, so what its workers run may.
+    /// True if this daemon has inherited its predecessor's mount, so that tasks already running on that mount
+    /// can continue.
     resumes: bool,
-    /// The program that runs kernels was seen on this machine.
+    /// Set once the `kos-kernel` binary has been found on this machine.
     has_kernels: AtomicBool,
 }
 
@@ -138,10 +142,10 @@ impl fmt::Debug for Workers {
 }
 
 impl Workers {
-    /// None is there yet.
+    /// Creates an empty registry, and loads the list of drained workers from `state`.
     ///
     /// # Errors
-    /// `Io` when it cannot be read.
+    /// `Io` if that list cannot be read.
     pub(crate) fn new(
         jobs_changed: Arc<ChangeCounter>,
         state: PathBuf,
@@ -161,10 +165,11 @@ impl Workers {
         lock(&self.table)
     }
 
-    /// Let a worker in; `make` is called once it is. Answers its number.
+    /// Registers a worker and returns its ID. `make` creates its executor once it is accepted.
     ///
     /// # Errors
-    /// `Busy` when its name is in use or there are too many; `Stale` when what it runs has lost its mount.
+    /// `Busy` if the name is in use or there are too many workers. `Stale` if the worker has tasks on a mount
+    /// that no longer exists.
     pub(crate) fn join(
         &self,
         about: About,
@@ -205,13 +210,13 @@ impl Workers {
         Ok(id)
     }
 
-    /// A worker says something.
+    /// Queues an event from worker `id` for the job runner.
     pub(crate) fn report(&self, id: u64, event: Event) {
         self.table().news.push(WorkerEvent::Event(id, event));
         self.jobs_changed.increase();
     }
 
-    /// A worker says how its copies of services are.
+    /// Stores a worker's report on its service instances, and wakes the job runner.
     pub(crate) fn serves(&self, id: u64, serving: Serving) {
         if let Some(worker) = self.table().present.values_mut().find(|worker| worker.id == id) {
             worker.serving = Some(Arc::new(serving));
@@ -219,14 +224,14 @@ impl Workers {
         self.jobs_changed.increase();
     }
 
-    /// A worker says what jobs use there.
+    /// Stores a worker's report of its jobs' resource usage.
     pub(crate) fn uses(&self, id: u64, in_use: Vec<(u64, InUse)>) {
         if let Some(worker) = self.table().present.values_mut().find(|worker| worker.id == id) {
             worker.in_use = in_use.into();
         }
     }
 
-    /// What each job uses at each worker.
+    /// Returns the latest resource usage, keyed by job and worker name.
     pub(crate) fn in_use(&self) -> BTreeMap<(JobId, String), InUse> {
         let mut all = BTreeMap::new();
         for (name, worker) in &self.table().present {
@@ -235,18 +240,18 @@ impl Workers {
         all
     }
 
-    /// Those that run services and lead to them.
+    /// Returns the connected workers that can run and proxy services.
     pub(crate) fn with_services(&self) -> Vec<Worker> {
         self.table().present.values().filter(|worker| worker.about.has_services).cloned().collect()
     }
 
-    /// The connection of one ended, which was heard last then.
+    /// Reports that worker `id` has disconnected. `heard` is the time of the last contact.
     pub(crate) fn part(&self, id: u64, heard: Instant) {
         self.table().news.push(WorkerEvent::Parted(id, heard));
         self.jobs_changed.increase();
     }
 
-    /// What happened since the last call, in order.
+    /// Removes and returns the queued worker events, oldest first.
     pub(crate) fn news(&self) -> Vec<WorkerEvent> {
         std::mem::take(&mut self.table().news)
     }
@@ -255,7 +260,7 @@ impl Workers {
         self.table().present.values().find(|worker| worker.id == id).cloned()
     }
 
-    /// Each worker's number, and what the scheduler is to know of it.
+    /// Returns each worker's ID, with its capacity and labels for the scheduler.
     pub(crate) fn views(&self) -> Vec<(u64, NodeView)> {
         let has_kernels = self.has_kernels();
         let table = self.table();
@@ -279,7 +284,8 @@ impl Workers {
             let draining = table.drained.contains(name);
             (worker.id, NodeView { name: name.clone(), capacity, labels, draining, held: Vec::new() })
         };
-        // What one has that has just come back is not counted yet.
+        // Skip workers whose join event is still queued, because their running attempts are not accounted for
+        // yet.
         let is_new = |worker: &&Worker| {
             table.news.iter().any(|news| matches!(news, WorkerEvent::Joined(id, _) if *id == worker.id))
         };
@@ -289,12 +295,13 @@ impl Workers {
         ids.into_iter().zip(nodes).collect()
     }
 
-    /// Whether the program that runs kernels is installed: a first build has it later than the others.
+    /// Whether `kos-kernel` is installed on this machine. It can appear while the daemon runs, because a
+    /// first build finishes it after the other binaries.
     fn has_kernels(&self) -> bool {
         let is_there = || {
             let program = std::env::current_exe().ok()?.with_file_name(KERNEL);
             let written = fs::metadata(program).and_then(|program| program.modified()).ok()?;
-            // One of the future was written before the clock was set back.
+            // A modification time in the future means that the clock was set back after the installation.
             Some(written.elapsed().map_or(true, |since| since > INSTALLED))
         };
         let seen = self.has_kernels.load(Ordering::Relaxed) || is_there() == Some(true);
@@ -302,7 +309,7 @@ impl Workers {
         seen
     }
 
-    /// How many would be given an attempt now.
+    /// Returns the number of workers that have a free slot and are not drained.
     pub(crate) fn with_room(&self) -> u32 {
         let table = self.table();
         let has_room =
@@ -310,21 +317,21 @@ impl Workers {
         u32::try_from(table.present.values().filter(has_room).count()).unwrap_or(u32::MAX)
     }
 
-    /// A worker has an attempt, or has it no more.
+    /// Adds `change` to the number of attempts assigned to worker `id`.
     pub(crate) fn count(&self, id: u64, change: isize) {
         if let Some(worker) = self.table().present.values_mut().find(|worker| worker.id == id) {
             worker.busy = worker.busy.saturating_add_signed(change);
         }
     }
 
-    /// Forget one that is gone. Its executor ends with the last who has it, outside of any lock.
+    /// Unregisters a worker and returns it, so that its executor is dropped outside the registry's lock.
     pub(crate) fn remove(&self, id: u64) -> Option<Worker> {
         let mut table = self.table();
         let name = table.present.values().find(|worker| worker.id == id)?.about.name.clone();
         table.present.remove(&name)
     }
 
-    /// Wait until all agents beside the daemon are there, at most `max`.
+    /// Waits up to `max` until all colocated agents have connected.
     pub fn await_expected(&self, max: Duration) {
         let (mut seen, until) = (0, Instant::now() + max);
         let is_there = || {
@@ -338,26 +345,29 @@ impl Workers {
         }
     }
 
-    /// Have those of this machine end, and with them what they run. Answers whether something of them is left.
+    /// Tells the colocated agents to stop their tasks and exit. Returns true while any of their processes is
+    /// still alive.
     pub(crate) fn end(&self) -> bool {
         let ended: Vec<_> = self.table().present.extract_if(.., |_, worker| !worker.is_far).collect();
-        // They are told outside of the lock.
+        // Dropping a worker sends its exit command, which must happen outside the lock.
         drop(ended);
         self.expected.iter().any(|name| self.is_held(name) == Some(true))
     }
 
-    /// Have those end that run nothing, and are of the program that was there before an upgrade: the next ones are of this one.
+    /// Tells idle colocated agents that run an outdated binary to exit. They are then restarted with the
+    /// current binary.
     pub(crate) fn renew(&self) {
         let is_over = |_: &String, worker: &mut Worker| worker.is_old && worker.busy == 0;
         let ended: Vec<_> = self.table().present.extract_if(.., is_over).collect();
         drop(ended);
     }
 
-    /// Whether anything lives of an agent beside the daemon, or of what it runs; none where there is nothing that tells.
+    /// Whether a colocated agent or any of its tasks is still alive, according to its lock file. Returns
+    /// `None` if it has no lock file.
     pub(crate) fn is_held(&self, name: &str) -> Option<bool> {
         agent_lock::is_held(&self.state, name).unwrap_or_else(|e| {
             kos_types::log!("fabricd: jobs: {e}");
-            // Nobody else is given what may run.
+            // Assume that the agent is alive, so that tasks which may be running are not started twice.
             Some(true)
         })
     }
@@ -368,10 +378,11 @@ impl Workers {
         self.table().drained.contains(name)
     }
 
-    /// Give a worker no new attempts, or give it some again; also over restarts.
+    /// Stops assigning new attempts to a worker or, if `drains` is false, resumes. The setting survives
+    /// restarts.
     ///
     /// # Errors
-    /// `Io` when it cannot be written down.
+    /// `Io` if the setting cannot be saved.
     pub fn drain(&self, name: &str, drains: bool) -> Result<()> {
         let mut table = self.table();
         let mut drained = table.drained.clone();
@@ -388,7 +399,7 @@ impl Workers {
         Ok(())
     }
 
-    /// Those beside the daemon, whether they are there or not, and all others that are.
+    /// Returns the status of all connected workers, and of colocated agents that are down.
     #[must_use]
     pub fn status(&self) -> Vec<WorkerStatus> {
         let table = self.table();
@@ -411,20 +422,20 @@ impl Workers {
         names.into_iter().map(status).collect()
     }
 
-    /// What one that is there said of itself.
+    /// Returns the registration data of the worker `name`, if it is connected.
     #[must_use]
     pub fn about(&self, name: &str) -> Option<Arc<About>> {
         self.table().present.get(name).map(|worker| Arc::clone(&worker.about))
     }
 
-    /// Names of the agents beside the daemon.
+    /// Returns the names of the agents that the daemon runs on its own machine.
     #[must_use]
     pub fn expected(&self) -> &[String] {
         &self.expected
     }
 }
 
-/// Whether a process of this machine has another program than this one.
+/// Whether the local process `pid` runs a different executable file than this process.
 fn is_of_another_program(pid: u32) -> bool {
     let program = |of: &str| fs::metadata(format!("/proc/{of}/exe")).map(|found| (found.dev(), found.ino()));
     matches!((program(&pid.to_string()), program("self")), (Ok(its), Ok(own)) if its != own)

@@ -1,5 +1,6 @@
-//! What is in a backup of the tables: a line that says so, then parts of LZ4, each with its lengths and checksum. The first part has
-//! the files that belong to the tables, the others their records, and an empty one is the end.
+//! The format of a metadata backup: a header line, then LZ4-compressed blocks, each with its lengths and a
+//! checksum. The first block holds the accompanying files, such as the cluster files. The following blocks
+//! hold the key-value records, and an empty block marks the end.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
@@ -20,16 +21,17 @@ use super::epochs::Epochs;
 use super::options::options;
 use super::{far, found};
 
-/// Counts up whenever the layout changes.
+/// The header line of a backup. Increment its number whenever the format changes.
 const BEGIN: &[u8] = b"kosfs tables, format 1\n";
-/// Bytes of records that are compressed together, and then one more record.
+/// A block is compressed once its records reach this size, so it can be larger by one record.
 const PART_BYTES: usize = 1 << 20;
-/// Far more than that and the longest record.
+/// The largest block that a reader accepts. It is far above `PART_BYTES` plus the largest record.
 const PART_BYTES_MAX: usize = 64 << 20;
-/// What is handed on at once.
+/// The size at which the buffered output is passed to the caller as one chunk.
 const PIECE_BYTES: usize = 4 << 20;
 
-/// Make one of the tables as they are now, and of these files by their names. `hand` gets its pieces, and whether each is the last.
+/// Streams a backup of a consistent snapshot of `db`, and of `files` (name and contents). `hand` receives
+/// each chunk, and whether it is the last.
 pub(crate) fn write(db: &Db, files: &[Pair], mut hand: impl FnMut(&[u8], bool) -> Result<()>) -> Result<()> {
     let (mut piece, mut part) = (BEGIN.to_vec(), Vec::new());
     files.iter().for_each(|(name, bytes)| add(&mut part, name, bytes));
@@ -58,7 +60,7 @@ fn add(part: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     }
 }
 
-/// Move a part to the end of a piece.
+/// Compresses `part`, appends it with its header to `piece`, and clears it.
 fn pack(part: &mut Vec<u8>, piece: &mut Vec<u8>) {
     let packed = block::compress(part);
     for number in [part.len() as u32, packed.len() as u32, checksum(&packed)] {
@@ -72,7 +74,7 @@ fn damaged() -> io::Error {
     io::Error::other("the backup is damaged")
 }
 
-/// The pairs of the next part.
+/// Reads and verifies the next block, and returns its key-value pairs.
 fn next_part(from: &mut impl Read) -> io::Result<Vec<Pair>> {
     let mut number = || {
         let mut bytes = [0; 4];
@@ -101,7 +103,8 @@ fn next_part(from: &mut impl Read) -> io::Result<Vec<Pair>> {
     Ok(pairs)
 }
 
-/// Make tables of a backup in `dir`, in the place of what is there. Answers them, not flushed yet, and the files that belong to them.
+/// Restores `backup` into a new database in `dir`, deleting the directory's contents. Returns the database,
+/// which the caller must flush, and the accompanying files.
 pub(crate) fn unpack(backup: &Path, dir: &Path) -> Result<(DB, Vec<Pair>)> {
     let failed = |e: io::Error| Error::io(&backup.display().to_string(), &e);
     let mut from = BufReader::new(File::open(backup).map_err(failed)?);
@@ -126,27 +129,29 @@ pub(crate) fn unpack(backup: &Path, dir: &Path) -> Result<(DB, Vec<Pair>)> {
         pairs.iter().for_each(|(key, value)| batch.put(key, value));
         tables.write_opt(batch, &unlogged).map_err(db::io("metadata: cannot restore the backup"))?;
     }
-    // Zeros in the place of a part must not pass for the end.
+    // Require the end of the file here, so that a zeroed block is not mistaken for the end marker.
     if from.read(&mut [0]).map_err(failed)? > 0 {
         return Err(failed(damaged()));
     }
     Ok((tables, files))
 }
 
-/// Give such tables an epoch that no others have: a copy on a disk that comes back is refused then, and does not replace them.
+/// Gives a restored database a new random epoch. An old mirror on a disk that reappears is then detected as
+/// diverged, and does not replace the restored metadata.
 pub(crate) fn set_apart(dir: &Path) -> Result<()> {
     let mut epoch = [0; 8];
     getrandom(&mut epoch, GetRandomFlags::empty()).map_err(|e| Error::io("metadata: epoch", &e.into()))?;
     Epochs::default().next(u64::from_le_bytes(epoch)).write(dir)
 }
 
-/// The last commit of the tables in `dir`, where they are a filesystem's and all of them can be read.
+/// Returns the sequence number of the last commit in `dir`, if that directory holds a filesystem's metadata
+/// and all records are readable.
 pub(crate) fn last_of_whole(dir: &Path) -> Result<Option<Seq>> {
     let found = found::look(dir.to_owned()).filter(|found| !found.copy.epochs.unfinished);
     let Some(tables) = found.and_then(|found| found.tables) else { return Ok(None) };
     let Ok(Some(state)) = tables.get(keys::STATE) else { return Ok(None) };
     let seq = match State::decode(&state) {
-        // Another version of kosfs reads them.
+        // The metadata is not damaged, but needs another version of kosfs.
         Err(e) if e.kind() == Kind::Unsupported => return Err(e),
         state => state.ok().map(|state| state.seq),
     };
@@ -158,7 +163,7 @@ pub(crate) fn last_of_whole(dir: &Path) -> Result<Option<Seq>> {
     Ok(seq.filter(|_| iter.status().is_ok()))
 }
 
-/// One of these nodes that has a whole copy of a first node's tables.
+/// Returns a node of `others` that holds a complete metadata replica under the older replication protocol.
 pub(crate) fn copy_among(others: &[Arc<ShardClient>]) -> Option<NodeId> {
     let whole = far::look(others).into_iter().find(|found| !found.voter.epochs.unfinished);
     whole.map(|found| found.client.node())

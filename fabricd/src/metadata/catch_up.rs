@@ -1,4 +1,5 @@
-//! Tables that a kill or a power cut has left behind get what they lack from the log of others.
+//! Brings a database that lags after a crash or a power cut up to date, by replaying the write-ahead log of a
+//! newer mirror.
 
 use kos_copies::HEADER_BYTES;
 use kos_rpc::limits::DATA_BYTES_MAX;
@@ -8,12 +9,13 @@ use rocksdb::DB;
 use super::epochs::Epochs;
 use super::replica::Keeper;
 
-/// Who has changes that others lack.
+/// A source of logged changes from which a lagging database can catch up.
 pub(crate) trait Log {
-    /// The last one by its own count.
+    /// Returns the source's last RocksDB sequence number.
     fn last(&self) -> u64;
 
-    /// Those behind one, as many as go in one message; none where the log does not reach back so far.
+    /// Returns the write batches after sequence number `change`, as many as fit in one message. Returns none
+    /// if the log no longer goes back that far.
     fn after(&self, change: u64) -> Result<Vec<Vec<u8>>>;
 }
 
@@ -38,8 +40,8 @@ impl Log for DB {
     }
 }
 
-/// Bring a copy to where `newest` are, by the log of those; `last` is its last change by its own count. Answers the same
-/// afterwards where it is there: the log may not reach back so far.
+/// Replays the log of `newest` into `copy`, whose last sequence number is `last`. Returns the new last
+/// sequence number, or `None` if the log does not go back far enough.
 pub(crate) fn catch_up(
     copy: &mut impl Keeper,
     (epochs, mut last): (&Epochs, u64),
@@ -87,10 +89,10 @@ mod tests {
     fn what_a_power_cut_took_is_in_the_log_of_a_copy() {
         let [own, other] = [(); 2].map(|()| tempfile::tempdir().expect("directory"));
         let mut newest = CopiedTables::open(other.path()).expect("opens");
-        // As it was made: by more changes than there were.
+        // Simulate a mirror whose creation used extra sequence numbers, which gives it an offset.
         newest.write(&[change(100), change(101)]).expect("writes");
         newest.write(&(0..50).map(change).collect::<Vec<_>>()).expect("writes");
-        // It keeps a log that is written out.
+        // A mirror retains its log even after a flush.
         newest.end().expect("ends");
         newest.write(&[change(50)]).expect("writes");
         let mut tables = CopiedTables::open_as(&options(), own.path()).expect("opens");

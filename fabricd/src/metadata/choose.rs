@@ -1,4 +1,4 @@
-//! Which copy of the tables a start goes on with. Decides, and looks at no disk.
+//! Decides at startup which of a standalone node's metadata mirrors to use. It performs no I/O.
 
 use std::path::PathBuf;
 
@@ -6,17 +6,18 @@ use kos_types::{Error, Kind, Result};
 
 use super::epochs::Epochs;
 
-/// A copy as it was found.
+/// The state of one metadata mirror, as found at startup.
 #[derive(Debug, Clone)]
 pub(crate) struct Copy {
-    /// Where.
+    /// The mirror's directory.
     pub(crate) dir: PathBuf,
     pub(crate) epochs: Epochs,
-    /// The last change in it by the count that all share, or why it cannot be gone on with.
+    /// The position of the mirror's last change, comparable across mirrors, or the error that makes the
+    /// mirror unusable.
     pub(crate) position: Result<u64>,
 }
 
-/// Add what to type for going on without what is lost.
+/// Builds the error for damaged metadata, with advice on how to start without the lost data.
 pub(crate) fn damaged(what: &str) -> Error {
     let what = format!(
         "{what}. Nothing was changed. If you have a copy of the directory, restore it. To \
@@ -25,10 +26,10 @@ pub(crate) fn damaged(what: &str) -> Error {
     Error::new(Kind::Io, what)
 }
 
-/// The number of the newest copy; none where there is none at all.
+/// Returns the index of the newest mirror, or `None` if there is no metadata at all.
 ///
 /// # Errors
-/// `Io` when going on would lose what was synced, or two copies went on alone.
+/// `Io` if starting would lose synced changes, or if two mirrors have diverged.
 pub(crate) fn newest(copies: &[Option<Copy>], accepts_loss: bool) -> Result<Option<usize>> {
     let all = || copies.iter().enumerate().filter_map(|(at, copy)| Some((at, copy.as_ref()?)));
     let whole: Vec<_> = all().filter(|(_, copy)| !copy.epochs.unfinished).collect();
@@ -53,7 +54,8 @@ pub(crate) fn newest(copies: &[Option<Copy>], accepts_loss: bool) -> Result<Opti
             ),
         ));
     }
-    // Of the same epoch the one that a kill or a power cut has left most of.
+    // Among the mirrors of the latest epoch, choose the one that has the most changes after a crash or power
+    // cut.
     let mut best: Option<(u64, usize)> = None;
     for (at, copy) in &latest {
         if let Ok(position) = copy.position
@@ -65,7 +67,8 @@ pub(crate) fn newest(copies: &[Option<Copy>], accepts_loss: bool) -> Result<Opti
     if let Some((_, at)) = best {
         return Ok(Some(at));
     }
-    // Older copies lack what was synced since.
+    // All mirrors of the latest epoch are damaged. A mirror of an older epoch is no substitute, because it
+    // lacks synced changes.
     match latest.iter().find_map(|(at, copy)| Some((*at, copy.position.as_ref().err()?))) {
         Some((at, _)) if accepts_loss => Ok(Some(at)),
         Some((_, e)) => Err(damaged(e.step())),

@@ -1,4 +1,5 @@
-//! The copies of one node's tables: who is told of changes, whom a sync waits for, and what happens when one stays behind.
+//! The set of metadata mirrors of one node. Every change is forwarded to them, and a sync waits for them. A
+//! mirror that fails is dropped by starting a new epoch without it.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,26 +14,26 @@ use super::epochs::{Epochs, machine};
 use super::far::{self, Witness};
 use super::replica::Replica;
 
-/// All copies but the one that is read.
+/// The mirrors of the primary metadata database. Only the primary serves reads.
 #[derive(Debug)]
 pub(crate) struct Copies {
-    /// Where the tables are that are read.
+    /// The directory of the primary database.
     own: PathBuf,
     epochs: Mutex<Epochs>,
     majority: Mutex<Majority>,
     replicas: RwLock<Vec<(Arc<Replica>, i64)>>,
-    /// Held by whoever goes on without some.
+    /// Serializes the removal of failed mirrors.
     leaving: Mutex<()>,
-    /// Too few are left for that.
+    /// Set if too few voters were reachable to start a new epoch.
     is_cut_off: AtomicBool,
     witnesses: Mutex<Vec<Witness>>,
     has_led: AtomicBool,
 }
 
-/// Make room for a copy in a directory, in place of an older one than that of these epochs.
+/// Empties `dir` for a new mirror, provided that any mirror in it is an ancestor of `epochs`.
 ///
 /// # Errors
-/// `Io` also where the one that is there went on alone: its disk may have come back only now.
+/// `Io`, also if the existing mirror has diverged, which can happen if its disk has only just reappeared.
 pub(crate) fn make_room(dir: &Path, epochs: &Epochs) -> Result<()> {
     if Epochs::read(dir).is_ok_and(|there| there.is_some_and(|there| !epochs.covers(&there))) {
         let what = format!(
@@ -45,18 +46,19 @@ pub(crate) fn make_room(dir: &Path, epochs: &Epochs) -> Result<()> {
     clear(dir, &Epochs::default())
 }
 
-/// Begin a copy, whatever is there. What is known of these epochs stays known.
+/// Empties `dir` unconditionally, and marks it as an unfinished mirror with the given `epochs`.
 pub(crate) fn clear(dir: &Path, epochs: &Epochs) -> Result<()> {
     let io = |e| Error::io("metadata: cannot create a mirror", &e);
     match std::fs::remove_dir_all(dir) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(io(e)),
-        // Where the directory above is missing, so is a disk. It is there: then the new name is made to stay.
+        // `create_dir` fails if the parent is missing, which indicates an unmounted disk. `make_dir` then
+        // makes the new directory durable.
         _ => std::fs::create_dir(dir).and_then(|()| make_dir(dir)).map_err(io)?,
     }
     Epochs { unfinished: true, ..epochs.clone() }.write(dir)
 }
 
-/// What a sync waits for.
+/// The mirror syncs that are in progress, each with the position to wait for.
 pub(crate) type Syncing = Vec<(Arc<Replica>, u64)>;
 
 fn epoch() -> Result<u64> {
@@ -67,8 +69,8 @@ fn epoch() -> Result<u64> {
 }
 
 impl Copies {
-    /// Those that are as the tables in `own` are, each with its offset. A first node that takes the place of another `has_led`
-    /// only once more than half know it.
+    /// Creates the set from the mirrors that match the primary in `own`, each with its sequence number
+    /// offset. `has_led` is false for a new leader until a majority knows of its takeover.
     pub(crate) fn new(
         own: PathBuf,
         epochs: Epochs,
@@ -95,27 +97,28 @@ impl Copies {
         change(&mut self.replicas.write().expect("nothing panics under this lock"));
     }
 
-    /// Those of the tables that are read.
+    /// Returns the epochs of the primary database.
     pub(crate) fn epochs(&self) -> Epochs {
         lock(&self.epochs).clone()
     }
 
-    /// Whether anybody is to be told of changes.
+    /// Whether there is any mirror to forward changes to.
     pub(crate) fn any(&self) -> bool {
         !self.all().is_empty()
     }
 
-    /// Where copies are that are as the tables.
+    /// Returns the directories of the mirrors that are in sync.
     pub(crate) fn dirs(&self) -> Vec<PathBuf> {
         self.all().iter().filter(|(replica, _)| replica.counts()).map(|(one, _)| one.dir.clone()).collect()
     }
 
-    /// These changes were made.
+    /// Forwards a batch that was written to the primary to all mirrors.
     pub(crate) fn tell(&self, batch: &[u8]) {
         self.all().iter().for_each(|(replica, _)| replica.tell(batch.to_vec()));
     }
 
-    /// A change was refused, and may be in the tables' log all the same.
+    /// Marks all mirrors as failed. Called after a failed write, which may be in the primary's log although
+    /// no mirror has it.
     pub(crate) fn lose_all(&self, why: &Error) {
         self.all().iter().for_each(|(replica, _)| replica.fail(why.clone()));
     }
@@ -126,11 +129,12 @@ impl Copies {
         counting.map(|(replica, _)| (Arc::clone(replica), replica.begin_sync())).collect()
     }
 
-    /// Wait for the copies. One that fails stays behind from now on, and that is on stable storage before anybody is
-    /// told of the sync. Answers why each did.
+    /// Waits for the mirrors' syncs. A mirror that fails is dropped, and its removal is durable before this
+    /// returns. Returns the dropped mirrors with their errors.
     ///
     /// # Errors
-    /// `Io`: then one that lacks what was written may be taken for whole.
+    /// `Io` if the removal cannot be recorded, so that a stale mirror could later be mistaken for an
+    /// up-to-date one.
     pub(crate) fn end_sync(&self, syncing: Syncing) -> Result<Vec<(PathBuf, Error)>> {
         let wait = |(replica, upto): (Arc<Replica>, u64)| {
             let failed = replica.await_sync(upto, SYNC_LIMIT).err()?;
@@ -139,7 +143,7 @@ impl Copies {
         self.leave(syncing.into_iter().filter_map(wait).collect())
     }
 
-    /// Wait until other machines have all changes so far: one of them may go on when this one is gone.
+    /// Waits until the remote replicas have all changes so far, so that the changes survive a failover.
     ///
     /// # Errors
     /// As [`Self::end_sync`].
@@ -155,8 +159,9 @@ impl Copies {
         self.leave(far.into_iter().filter_map(wait).collect())
     }
 
-    /// What a node with a copy may take for a change: one that hangs is waited for once, and not by each change anew. Where this
-    /// machine stood still it has heard nobody since, and waits as if nothing were.
+    /// Returns how long to wait for a remote replica, reduced by the time that it has already been
+    /// unresponsive, so that a stalled replica does not delay every change. That time is measured against the
+    /// other replicas, so a pause of this machine does not count.
     fn patience_with(&self, node: Option<NodeId>) -> Duration {
         let majority = lock(&self.majority);
         let heard = node.and_then(|node| majority.heard.get(&node.0));
@@ -165,14 +170,14 @@ impl Copies {
         far::LIMIT.saturating_sub(silent).max(far::LIMIT / 10)
     }
 
-    /// Go on without the copy of a node that is about to end.
+    /// Drops the replica on `node`, which is about to stop.
     pub(crate) fn part(&self, node: NodeId) -> Result<Vec<(PathBuf, Error)>> {
         let all: Vec<_> = self.all().iter().map(|(replica, _)| Arc::clone(replica)).collect();
         let its = all.into_iter().filter(|replica| replica.node == Some(node));
         self.leave(its.map(|replica| (replica, Error::new(Kind::Io, "its node is stopping"))).collect())
     }
 
-    /// Go on without the copy in a directory of this machine. Nothing is open there when this returns.
+    /// Drops the local mirror in `dir`, and waits until its files are closed.
     pub(crate) fn part_from(&self, dir: &Path) -> Result<()> {
         let all: Vec<_> = self.all().iter().map(|(replica, _)| Arc::clone(replica)).collect();
         for replica in all.into_iter().filter(|replica| replica.node.is_none() && replica.dir == dir) {
@@ -182,18 +187,19 @@ impl Copies {
         Ok(())
     }
 
-    /// Go on without these.
+    /// Drops the `lost` mirrors by starting a new epoch without them.
     fn leave(&self, lost: Vec<(Arc<Replica>, Error)>) -> Result<Vec<(PathBuf, Error)>> {
         if !lost.is_empty() {
             let _one_at_a_time = lock(&self.leaving);
             let is_lost = |one: &Arc<Replica>| lost.iter().any(|(replica, _)| Arc::ptr_eq(replica, one));
             if self.all().iter().any(|(replica, _)| is_lost(replica)) {
-                // They may know of it, too.
+                // The nodes of dropped replicas can still vote for the new epoch, as witnesses.
                 lock(&self.witnesses).extend(lost.iter().filter_map(|(replica, _)| replica.witness.clone()));
-                // Until the others know, nobody is answered without them.
+                // Record the epoch before removing the mirrors. Until the others have it, no write may be
+                // acknowledged without them.
                 let begun = self.begin_epoch_without(&is_lost);
                 self.set(|all| all.retain(|(replica, _)| !is_lost(replica)));
-                // Who waits for a sync of theirs goes on without them, too.
+                // Wake any other threads that are waiting for these mirrors to sync.
                 lost.iter().for_each(|(replica, e)| replica.fail(e.clone()));
                 begun?;
             }
@@ -201,7 +207,7 @@ impl Copies {
         Ok(lost.into_iter().map(|(replica, e)| (replica.dir.clone(), e)).collect())
     }
 
-    /// Those that are as the tables now belong together.
+    /// Starts a new epoch that includes the primary and all mirrors that are in sync.
     pub(crate) fn begin_epoch(&self) -> Result<()> {
         self.begin_epoch_without(&|_| false)
     }
@@ -210,7 +216,8 @@ impl Copies {
         self.begin_epoch_of(is_lost, |own, far| [&[own], far].concat())
     }
 
-    /// `voters` says who is asked from then on before anybody goes on without some, of this machine and the others with a copy.
+    /// Starts a new epoch without the lost mirrors. `voters` chooses the epoch's voters from this machine and
+    /// the machines with a replica.
     fn begin_epoch_of(
         &self,
         is_lost: &dyn Fn(&Arc<Replica>) -> bool,
@@ -225,7 +232,8 @@ impl Copies {
             counting.iter().filter_map(|(replica, _)| replica.node).map(|node| node.0).collect();
         let voters = voters(own, &far);
         let next = Epochs { copies: 1 + counting.len() as u32, ..epochs.joint(epoch()?, voters) };
-        // The others first: until the own one has it, each of them by itself is the newest. Answers who has it.
+        // Writes the epoch to the mirrors, and returns the machines that have it. The primary is written
+        // last, so that after a crash any mirror with the new epoch counts as newest.
         let note = |next: &Epochs| {
             let mut there = vec![own];
             for (replica, offset) in &counting {
@@ -247,8 +255,8 @@ impl Copies {
             kos_types::log!("fabricd: {e}");
             false
         });
-        // Those that have it belong to these tables also where this fails, and the same as before are asked then. The next
-        // start finds others as they were.
+        // Adopt the epoch in memory even without a quorum, because some mirrors already have it. The previous
+        // voters then remain required, and the primary's file is left unchanged.
         *epochs = if may_lead { next.settled() } else { next };
         lock(&self.majority).voters = epochs.clone();
         if may_lead && counting.iter().any(|(replica, _)| replica.node.is_some()) {
@@ -259,7 +267,7 @@ impl Copies {
         if may_lead { epochs.write(&self.own) } else { Ok(()) }
     }
 
-    /// One is to be told of all changes from now on, and gets what was before.
+    /// Adds a mirror that is being created. It receives all new changes while the existing data is copied.
     pub(crate) fn begin(&self, replica: &Arc<Replica>) {
         lock(&self.witnesses).retain(|witness| Some(witness.node) != replica.node);
         self.set(|all| {
@@ -268,50 +276,53 @@ impl Copies {
         });
     }
 
-    /// It has everything: `changes` is the count of the tables where it has come to `last` by its own.
+    /// Marks a new mirror as in sync. `changes` and `last` are the sequence numbers of the same state in the
+    /// primary and in the mirror.
     pub(crate) fn complete(&self, replica: &Arc<Replica>, changes: u64, last: u64) -> Result<()> {
         let offset = lock(&self.epochs).position(changes).wrapping_sub(last).cast_signed();
         replica.begin_to_count();
         self.set(|all| {
             all.iter_mut().filter(|(one, _)| Arc::ptr_eq(one, replica)).for_each(|(_, own)| *own = offset);
         });
-        // A sync that did not wait for it has begun before; whatever it acknowledged is here.
+        // Earlier syncs did not wait for this mirror, so sync it now to cover everything that they
+        // acknowledged.
         replica.await_sync(replica.begin_sync(), SYNC_LIMIT)?;
         self.begin_epoch()
     }
 
-    /// A copy could not be made.
+    /// Removes a mirror whose creation has failed.
     pub(crate) fn give_up(&self, replica: &Arc<Replica>) {
         self.set(|all| all.retain(|(one, _)| !Arc::ptr_eq(one, replica)));
     }
 
-    /// A node with a copy has answered what it was told at `sent`: then it heard no other first node.
+    /// Records that `node` has acknowledged a message sent at `sent`, and thus followed no other leader at
+    /// that time.
     pub(crate) fn heard_by(&self, node: NodeId, sent: Instant) {
         lock(&self.majority).heard.insert(node.0, sent);
     }
 
-    /// For how long no other machine can lead.
+    /// Returns the time left on the leader's lease, during which no other machine can lead.
     pub(crate) fn leads_for(&self) -> Duration {
         lock(&self.majority).leads_for(Instant::now())
     }
 
-    /// Whether no other machine can have led then.
+    /// Whether this machine was certainly the only leader at time `then`.
     pub(crate) fn led_at(&self, then: Instant) -> bool {
         lock(&self.majority).led_at(then)
     }
 
-    /// Whether too few of those are there that had copies.
+    /// Whether this leader has lost its quorum of replicas.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.is_cut_off.load(Ordering::SeqCst)
     }
 
-    /// Whether other machines have copies, or had too many.
+    /// Whether there are remote replicas, or the quorum of remote replicas has been lost.
     pub(crate) fn any_far(&self) -> bool {
         self.is_cut_off() || self.all().iter().any(|(replica, _)| replica.node.is_some())
     }
 
-    /// End all, with nothing left to replay. One of the `successors` takes the place of this first node; without any nobody does,
-    /// and it begins again without asking.
+    /// Flushes and closes all mirrors. The `successors` become the voters, so that one of them takes over.
+    /// Without successors this node becomes the only voter, and can restart without an election.
     pub(crate) fn close(&self, successors: &[NodeId]) {
         let is_far = |(replica, _): &(Arc<Replica>, i64)| replica.node.is_some() && replica.counts();
         let has_far = self.all().iter().any(is_far);
