@@ -1,5 +1,17 @@
-//! Decisions: a deterministic state machine over ordered tables. It owns what every command means
-//! and what every read answers; it has no clock, thread, socket, file or randomness.
+//! The core logic of kosfs, without any I/O.
+//!
+//! The filesystem's metadata is a deterministic state machine over an ordered key-value store (`Tables`).
+//! `apply` turns one command into a reply and a set of changes, which the caller writes atomically. The crate
+//! is `no_std` and has no clock, threads, sockets, files or randomness, so the same code runs in the daemon
+//! and in simulations.
+//!
+//! - `keys` and `record` define the stored format, and `read` implements queries.
+//! - `namespace`, `extents`, `quota`, `history` and `session` implement the commands.
+//! - `attributes` validates the `user.kos.*` attributes, and `policy` resolves their inheritance.
+//! - `job` has the job lifecycle and the scheduler.
+//! - `lease` keeps the caches of mounts coherent.
+//! - `cluster` has the rules for replication and failover.
+//! - `near` decides which nodes cache sealed files.
 #![no_std]
 extern crate alloc;
 

@@ -1,5 +1,9 @@
-//! Which nodes have whole copies of sealed files in their memory, near who reads them, and whom each takes its own from. Nodes
-//! that draw one file at the same time form a chain, in which each feeds one other: so those that store it send it once.
+//! The leader's plan for the sealed cache: which nodes hold a complete copy of each sealed file in RAM, and
+//! where each fetches it from.
+//!
+//! A node gets a cache entry if the file is opened repeatedly on its machine, or if caching is requested
+//! explicitly. A full node evicts its least valuable entries. Nodes that fetch the same file at the same time
+//! form a `chain` in which each feeds the next, so the file's shards are read only once.
 
 mod chain;
 
@@ -8,49 +12,50 @@ use alloc::vec::Vec;
 
 use kos_types::{Ino, NodeId, Seal};
 
-/// Files that are remembered; of more those are forgotten that were opened least.
+/// The maximum number of tracked files. At the limit, the least opened file is forgotten.
 pub const FILES_MAX: usize = 8192;
-/// Copies that one node is to have.
+/// The maximum number of cache entries on one node.
 pub const COPIES_MAX: usize = 1024;
-/// From this open on, counted over all machines, a file is worth copies: who reads it once may never come again.
+/// The number of opens, across all machines, from which a file is cached. A file that is read once may never
+/// be read again.
 const OPENS_MIN: u32 = 2;
 
-/// A sealed file.
+/// A sealed file that can be cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct File {
-    /// Which.
+    /// Identifies the file and the seal under which its contents are immutable.
     pub seal: Seal,
-    /// How long it is.
+    /// The file's length in bytes.
     pub size: u64,
-    /// What a copy of it takes.
+    /// The memory that one cached copy occupies.
     pub bytes: u64,
 }
 
-/// A copy that a node is to have.
+/// An instruction for a node to cache a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wanted {
-    /// Of which file.
     pub file: File,
-    /// The node that it is taken from; without, from those that store the file.
+    /// The node whose cache to fetch from, or `None` to read the file's shards.
     pub from: Option<NodeId>,
 }
 
-/// Why a copy is wanted.
+/// The reason why a node caches a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Why {
-    /// The file was opened again and again.
+    /// The file was opened repeatedly.
     Opened,
-    /// Somebody has said so: nothing that was only opened pushes it out.
+    /// Caching was requested explicitly. Files that were merely opened never evict such an entry.
     Named,
 }
 
-/// Why there is a copy, and how often the file was opened for each, in thousandths.
+/// The eviction priority of a cache entry: its reason, and then the file's opens per cached copy, in
+/// thousandths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Worth(Why, u64);
 
 impl Worth {
-    /// Whether a copy makes way for another one. Of files that are read in turn none was opened much more often than another: those
-    /// that are there stay.
+    /// Returns true if an entry with this priority should be evicted for `new`. The required margin prevents
+    /// thrashing when files are read in a cycle and so have nearly equal open counts.
     const fn yields_to(self, new: Self) -> bool {
         match (self.0, new.0) {
             (Why::Opened, Why::Named) => true,
@@ -63,10 +68,10 @@ impl Worth {
 #[derive(Debug)]
 struct Known {
     file: File,
-    /// How often it was opened, halved each hour.
+    /// The number of times the file was opened, halved every hour.
     opens: u32,
     copies: BTreeMap<NodeId, Copy>,
-    /// The first node, which decides on its own copies, has one too.
+    /// True if the leader, which manages its own cache separately, also has a copy.
     is_at_first: bool,
 }
 
@@ -74,7 +79,8 @@ struct Known {
 struct Copy {
     why: Why,
     from: Option<NodeId>,
-    /// Bytes that were there at the last [`Near::judge`], and that had come since the one before.
+    /// The bytes fetched at the time of the last [`Near::judge`]. `gained` is the increase since the call
+    /// before.
     done: u64,
     gained: u64,
     slow: u8,
@@ -86,17 +92,18 @@ impl Copy {
     }
 }
 
-/// A node as it said last.
+/// A node's cache, as of its last report.
 #[derive(Debug, Default)]
 struct Node {
     room: u64,
     has: BTreeMap<Seal, u64>,
-    /// How many copies it is to have, and their bytes.
+    /// The number of entries assigned to the node. `bytes` is their total size.
     copies: usize,
     bytes: u64,
 }
 
-/// What the leader knows of all copies. It is in memory alone: the nodes tell a new one what they have.
+/// The leader's view of all nodes' sealed caches. It exists only in memory; after a failover, the nodes
+/// report their entries to the new leader.
 #[derive(Debug, Default)]
 pub struct Near {
     files: BTreeMap<Ino, Known>,
@@ -104,32 +111,32 @@ pub struct Near {
 }
 
 impl Node {
-    /// It is to have a copy less.
+    /// Accounts for the removal of an entry of size `bytes`.
     const fn lose(&mut self, bytes: u64) {
         (self.copies, self.bytes) = (self.copies - 1, self.bytes - bytes);
     }
 }
 
 impl Known {
-    /// What a copy is worth beside so many on other nodes: of files that do not all fit, several machines have more together if none
-    /// has what another one has.
+    /// Returns the priority of an entry if `others` other nodes also cache the file. Duplicates count for
+    /// less, so that the nodes together cache more distinct files.
     fn worth(&self, why: Why, others: usize) -> Worth {
         Worth(why, u64::from(self.opens) * 1000 / (1 + others + usize::from(self.is_at_first)) as u64)
     }
 
-    /// That of a copy that there is to be.
+    /// Returns the priority of the entry assigned to `node`, if there is one.
     fn worth_at(&self, node: NodeId) -> Option<Worth> {
         self.copies.get(&node).map(|copy| self.worth(copy.why, self.copies.len() - 1))
     }
 }
 
 impl Near {
-    /// Bytes that a node has of a file, from the first one on.
+    /// Returns the length of the file's prefix that `node` has cached.
     fn done(&self, node: NodeId, seal: Seal) -> u64 {
         self.nodes.get(&node).and_then(|node| node.has.get(&seal)).copied().unwrap_or(0)
     }
 
-    /// What is known of a file, which may be new or sealed anew.
+    /// Returns the state of `file`, creating it if the file is new or was sealed again.
     fn know(&mut self, file: File) -> &mut Known {
         if self.files.len() >= FILES_MAX && !self.files.contains_key(&file.seal.ino) {
             let least = self.files.iter().min_by_key(|(_, known)| (!known.copies.is_empty(), known.opens));
@@ -144,21 +151,23 @@ impl Near {
         self.files.entry(file.seal.ino).or_insert_with(new)
     }
 
-    /// A program has opened a file, which is open on the machines of these nodes now. Whether copies are wanted that were not.
+    /// Counts an open of `file`, which is now open on the machines of the nodes `at`. Returns true if this
+    /// assigned new cache entries.
     pub fn opened(&mut self, file: File, at: &[NodeId]) -> bool {
         let known = self.know(file);
         known.opens = known.opens.saturating_add(1);
         known.opens >= OPENS_MIN && at.iter().filter(|&&node| self.want(file, node, Why::Opened)).count() > 0
     }
 
-    /// Have a node draw a copy, if there is room or others there are opened less. Whether it was not to have one.
+    /// Assigns `file` to the cache of `node` if it fits, evicting less valuable entries if necessary. Returns
+    /// true if the assignment is new.
     pub fn want(&mut self, file: File, node: NodeId, why: Why) -> bool {
         self.want_all(&[file], node, why)
     }
 
-    /// The same of many. Whether any is new.
+    /// Like `want`, for several files. Returns true if any assignment is new.
     pub fn want_all(&mut self, files: &[File], node: NodeId, why: Why) -> bool {
-        // What is there already is looked at when there is no room beside it.
+        // The list of eviction candidates is built only if a file does not fit.
         let mut others = None;
         files.iter().filter(|file| self.want_beside(&mut others, **file, node, why)).count() > 0
     }
@@ -185,7 +194,7 @@ impl Near {
             let others = others.get_or_insert_with(|| self.at(node));
             let mut left = others.len();
             while short > 0 || (is_full && left == others.len()) {
-                // The least of them stands last.
+                // The candidates are sorted with the least valuable last.
                 let least = left.checked_sub(1).map(|last| others[last]);
                 let Some((_, least)) = least.filter(|(worth, _)| worth.yields_to(own)) else { return false };
                 short = short.saturating_sub(least.bytes);
@@ -197,7 +206,7 @@ impl Near {
         true
     }
 
-    /// It is to have one that it was not to have.
+    /// Records a new cache entry for `node`, and chooses its source.
     fn add_copy(&mut self, file: File, node: NodeId, why: Why) {
         let Some(taker) = self.nodes.get_mut(&node) else { return };
         (taker.copies, taker.bytes) = (taker.copies + 1, taker.bytes + file.bytes);
@@ -212,7 +221,7 @@ impl Near {
         self.nodes.get_mut(&node).into_iter().for_each(|node| node.lose(bytes));
     }
 
-    /// Nobody is to have a copy of a file any more, which is forgotten.
+    /// Forgets a file and removes its cache entries from all nodes.
     fn drop_file(&mut self, ino: Ino) -> Option<Known> {
         let gone = self.files.remove(&ino)?;
         for node in gone.copies.keys() {
@@ -221,7 +230,7 @@ impl Near {
         Some(gone)
     }
 
-    /// The files that a node is to have copies of, those first that are worth most.
+    /// Returns the files assigned to `node`, most valuable first.
     fn at(&self, node: NodeId) -> Vec<(Worth, File)> {
         let own = self.files.values().filter_map(|known| Some((known.worth_at(node)?, known.file)));
         let mut own: Vec<_> = own.collect();
@@ -229,11 +238,12 @@ impl Near {
         own
     }
 
-    /// A node says what it has, and how many bytes its copies may take. Answers seals that are not known, as after another
-    /// machine took the first one's place.
+    /// Records a node's report of its cache capacity and contents, and evicts entries that no longer fit.
+    /// Returns the reported seals that the leader does not know, for example after a failover.
     pub fn heard(&mut self, node: NodeId, room: u64, has: &[(Seal, u64)]) -> Vec<Seal> {
         let has: BTreeMap<Seal, u64> = has.iter().copied().collect();
-        // One that is back has what it had.
+        // A returning node still has its old entries, so treat them all as unknown and let the caller adopt
+        // them.
         let is_back = !self.nodes.contains_key(&node);
         let is_known = |seal: &&Seal| !is_back && self.files.contains_key(&seal.ino);
         let unknown = has.keys().filter(|seal| !is_known(seal)).copied().collect();
@@ -250,7 +260,8 @@ impl Near {
         unknown
     }
 
-    /// A node has a copy that was not known, of a file that is still sealed so.
+    /// Registers a cache entry that `node` already has. The caller has checked that the seal is still
+    /// current.
     pub fn adopt(&mut self, file: File, node: NodeId) {
         let known = self.know(file);
         known.opens = known.opens.max(1);
@@ -259,37 +270,37 @@ impl Near {
         }
     }
 
-    /// A node does not answer any more.
+    /// Forgets an unreachable node and its cache entries.
     pub fn lost(&mut self, node: NodeId) {
         self.nodes.remove(&node);
         let files: Vec<Ino> = self.files.keys().copied().collect();
         files.into_iter().for_each(|ino| self.drop_copy(ino, node));
     }
 
-    /// The seal is taken off, or the file is gone: nobody is to have a copy. Whether anybody was.
+    /// Removes all cache entries of a file that was unsealed or deleted. Returns true if there were any.
     pub fn forget(&mut self, ino: Ino) -> bool {
         self.drop_file(ino).is_some_and(|known| !known.copies.is_empty())
     }
 
-    /// Hear of which files the first node has copies itself.
+    /// Records which files are in the leader's own cache.
     pub fn note_first(&mut self, has: impl Fn(Ino) -> bool) {
         self.files.iter_mut().for_each(|(&ino, known)| known.is_at_first = has(ino));
     }
 
-    /// An hour has passed.
+    /// Halves all open counts, and forgets files that are neither used nor cached. Call this once an hour.
     pub fn halve(&mut self) {
         self.files.values_mut().for_each(|known| known.opens /= 2);
         self.files.retain(|_, known| known.opens > 0 || !known.copies.is_empty());
     }
 
-    /// The files of which there are to be copies.
+    /// Returns the files that are assigned to at least one node.
     #[must_use]
     pub fn files(&self) -> Vec<Ino> {
         let copied = self.files.iter().filter(|(_, known)| !known.copies.is_empty());
         copied.map(|(&ino, _)| ino).collect()
     }
 
-    /// What a node is to have, in the order in which it is to be drawn.
+    /// Returns the files that `node` should cache, in the order in which to fetch them.
     #[must_use]
     pub fn wanted(&self, node: NodeId) -> Vec<Wanted> {
         let is_whole = |file: &File| self.done(node, file.seal) >= file.size;
@@ -298,19 +309,20 @@ impl Near {
         self.at(node).into_iter().map(|(_, file)| Wanted { file, from: from(&file) }).collect()
     }
 
-    /// Bytes for which a node has room beside the copies that it is to have.
+    /// Returns the bytes of the node's cache capacity that are not assigned yet.
     #[must_use]
     pub fn free(&self, node: NodeId) -> u64 {
         self.nodes.get(&node).map_or(0, |node| node.room.saturating_sub(node.bytes))
     }
 
-    /// Which nodes are to have a copy of a file, and how many bytes are there.
+    /// Returns the nodes to which a file is assigned, each with the bytes that it has fetched so far.
     pub fn copies(&self, ino: Ino) -> impl Iterator<Item = (NodeId, u64)> {
         let known = self.files.get(&ino).into_iter();
         known.flat_map(|known| known.copies.keys().map(|&node| (node, self.done(node, known.file.seal))))
     }
 
-    /// Which nodes have how many bytes of a file, whatever they are to have.
+    /// Returns the nodes that report data of a file, each with its cached bytes, whether or not the file is
+    /// still assigned to them.
     #[must_use]
     pub fn holders(&self, ino: Ino) -> Vec<(NodeId, u64)> {
         let of = |node: &Node| {

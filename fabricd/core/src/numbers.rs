@@ -1,5 +1,8 @@
-//! Numbers that are given out once. A power cut may take the end of the tables, and whoever lives on may still have what was
-//! numbered there: so the next start skips more than can be lost.
+//! Prevents the reuse of IDs after a crash.
+//!
+//! A power failure can lose the newest metadata changes, while surviving clients still use the inode numbers
+//! and other IDs that those changes allocated. After an unclean shutdown, the counters therefore skip more
+//! IDs than can have been lost.
 
 use alloc::vec::Vec;
 
@@ -8,31 +11,34 @@ use kos_types::Result;
 use crate::record::State;
 use crate::{Changes, Tables, job, keys, read};
 
-/// About so many records are written without a sync, and no more.
+/// The approximate limit on the number of records written between two syncs.
 pub const UNSYNCED_MAX: u64 = 1 << 18;
-/// Commits and sessions that are skipped. Inode numbers are made of commits, and have room for 16 million such starts.
+/// The number of sequence numbers and session IDs skipped. Inode numbers derive from sequence numbers, and
+/// their range allows 16 million such skips.
 const SKIPPED: u64 = 4 * UNSYNCED_MAX;
-/// The same of views, which are given out again after all others.
+/// The number of snapshot view IDs skipped. They wrap around, so the skipped IDs are reused after all others.
 const VIEWS_SKIPPED: u64 = 64;
-/// The same of jobs: each is more than thirty records. Only large arrays have more numbers than that.
+/// The number of job IDs skipped. Each job writes more than thirty records, so only large arrays can use more
+/// IDs between syncs.
 const JOBS_SKIPPED: u64 = 10_000;
 
-/// What is known of the tables where a start finds no orderly end.
+/// How much metadata may have been lost in an unclean shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lost {
-    /// All that was answered should be there: only a process has ended, or other machines had it, too.
+    /// No acknowledged change was lost, because only the process crashed or other replicas had the changes.
     Nothing,
-    /// A power cut may have taken their end.
+    /// A power failure may have lost the most recent changes.
     End,
-    /// Any of them may be old: they were damaged.
+    /// The metadata was damaged, so any record may be outdated.
     Any,
 }
 
-/// What a start writes, and syncs, before it gives out a number. People type those of jobs: they go on where they can. So many
-/// `times` others may have begun before, and what they gave out is lost.
+/// Returns the changes that a starting leader must write and sync before it allocates any ID. `times` is the
+/// number of earlier leaders whose allocations may be missing. Job IDs are skipped only if changes may have
+/// been lost, because users have to type them.
 ///
 /// # Errors
-/// `Io` when the tables cannot be read.
+/// `Io` if the metadata cannot be read.
 pub fn begin<T: Tables>(tables: &T, lost: Lost, times: u64) -> Result<Changes> {
     let mut state = read::state(tables)?;
     let mut changes = Changes::new();
@@ -41,9 +47,9 @@ pub fn begin<T: Tables>(tables: &T, lost: Lost, times: u64) -> Result<Changes> {
         state.session += SKIPPED * times;
         state.view += VIEWS_SKIPPED * times;
     }
-    // Damaged tables may lack a content version.
+    // Damaged metadata may lack a content version, so end the tracking period of `fences`.
     state.tracking.take_if(|_| lost == Lost::Any);
-    // Of an earlier program's end nothing is known.
+    // Older versions do not record whether they shut down cleanly (`None`), so that case skips no job IDs.
     if state.is_whole == Some(false) && lost == Lost::End || lost == Lost::Any {
         changes.extend(job::skip(tables, JOBS_SKIPPED)?.map(|jobs| (keys::JOBS.to_vec(), Some(jobs))));
     }
@@ -51,10 +57,10 @@ pub fn begin<T: Tables>(tables: &T, lost: Lost, times: u64) -> Result<Changes> {
     Ok(changes)
 }
 
-/// What an orderly end writes last.
+/// Returns the change that marks a clean shutdown. It must be written last.
 ///
 /// # Errors
-/// `Io` when the tables cannot be read.
+/// `Io` if the metadata cannot be read.
 pub fn end<T: Tables>(tables: &T) -> Result<Changes> {
     Ok(Changes::from([record(State { is_whole: Some(true), ..read::state(tables)? })]))
 }

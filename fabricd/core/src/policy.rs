@@ -1,4 +1,5 @@
-//! Policies of inodes, by their `user.kos.*` extended attributes and those of the directories above.
+//! Resolves an inode's storage and sharing policy from its `user.kos.*` extended attributes and those of its
+//! ancestors.
 
 use alloc::vec::Vec;
 
@@ -13,13 +14,13 @@ use crate::{Tables, read};
 
 pub use kos_types::xattr::{COMPRESS, CONSISTENCY, DURABILITY, EC, NEAR, PIN, SEAL, SEALED, TIER, TYPE};
 
-/// Directories above an inode: PATH_MAX bytes hold no more.
+/// The maximum number of ancestors searched. A path of `PATH_MAX` bytes cannot have more.
 pub const DEPTH_MAX: usize = 4096;
 
-/// The defaults of a type of memory.
+/// Returns the defaults of the memory type `name`, as defined in `sched/quotas`.
 ///
 /// # Errors
-/// `Invalid` when there is no such type.
+/// `Invalid` if there is no such type.
 pub(crate) fn preset<T: Tables>(tables: &T, name: &[u8]) -> Result<Preset> {
     let known =
         core::str::from_utf8(name).ok().map(|name| Ok(site::quotas(tables)?.memory(name))).transpose()?;
@@ -31,7 +32,8 @@ pub(crate) fn preset<T: Tables>(tables: &T, name: &[u8]) -> Result<Preset> {
     })
 }
 
-/// What an inode's own attributes set; with [`Said::or`], also what it inherits.
+/// The policy settings from an inode's attributes. Unset fields are `None`, and [`Said::or`] fills them in
+/// from a parent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Said {
     class: Option<Class>,
@@ -45,13 +47,13 @@ pub struct Said {
 }
 
 impl Said {
-    /// By the attributes of `ino` alone.
+    /// Reads the settings of `ino` itself, without inheritance.
     ///
     /// # Errors
-    /// `Io` when the tables cannot be read.
+    /// `Io` if the metadata cannot be read.
     pub fn of<T: Tables>(tables: &T, ino: Ino) -> Result<Self> {
         let said = |name| read::own_xattr(tables, ino, name);
-        // A type that was removed from the table sets nothing.
+        // A type that was since removed from `sched/quotas` sets no defaults.
         let preset = said(TYPE)?.and_then(|v| preset(tables, &v).ok()).unwrap_or_default();
         Ok(Self {
             class: said(DURABILITY)?.map(|v| class(&v)).transpose()?.or(preset.class),
@@ -59,14 +61,14 @@ impl Said {
             compress: said(COMPRESS)?.map(|v| compress(&v)).transpose()?,
             pin: said(PIN)?.map(|v| pin(&v)).transpose()?.or(preset.pin),
             share: preset.share.map(|name| site::share_number(tables, &name)).transpose()?,
-            // A 0 on the file overrides its directory.
+            // Any value other than `on-close`, such as 0, overrides an inherited `on-close`.
             seal_on_close: said(SEAL)?.map(|v| v == ON_CLOSE),
             on_gpu: said(TIER)?.map(|v| on_gpu(&v)).transpose()?,
             consistency: said(CONSISTENCY)?.map(|v| consistency(&v)).transpose()?,
         })
     }
 
-    /// The same, with the rest inherited from `above`.
+    /// Fills in the unset fields from `above`, the settings of an ancestor.
     #[must_use]
     pub fn or(self, above: Self) -> Self {
         Self {
@@ -81,7 +83,7 @@ impl Said {
         }
     }
 
-    /// Whether nothing is left to inherit.
+    /// Returns true if every field is set, so that nothing is left to inherit.
     #[must_use]
     pub const fn is_all(&self) -> bool {
         self.class.is_some()
@@ -94,10 +96,10 @@ impl Said {
             && self.consistency.is_some()
     }
 
-    /// The policy; `default` is the geometry where no attribute sets one.
+    /// Returns the storage policy. `default` is the erasure code to use if no attribute sets one.
     ///
     /// # Errors
-    /// `Invalid`; never for attributes that were checked when they were set.
+    /// `Invalid` for an invalid erasure code, which validated attributes cannot produce.
     pub fn policy(self, default: Geometry) -> Result<Policy> {
         let class = self.class.unwrap_or_default();
         let geometry = self.geometry.unwrap_or(default);
@@ -105,7 +107,7 @@ impl Said {
             Class::Scratch => Geometry::new(u8::try_from(geometry.k()).unwrap_or(1), 0)?,
             Class::Disk | Class::Memory => geometry,
         };
-        // Nothing of class disk is in memory.
+        // Data of class `disk` is never in the memory tier, so pinning and shares do not apply.
         let (pin, share) = if class == Class::Disk { Default::default() } else { (self.pin, self.share) };
         Ok(Policy {
             class,
@@ -116,12 +118,12 @@ impl Said {
         })
     }
 
-    /// How the inode is shared.
+    /// Returns the settings for sealing, GPU memory and consistency between mounts.
     #[must_use]
     pub fn sharing(self) -> Sharing {
         let on_gpu = self.on_gpu.unwrap_or_default();
         Sharing {
-            // Only bytes that do not change have copies.
+            // Only sealed files can be cached in GPU memory, so the GPU tier implies sealing on close.
             seal_on_close: self.seal_on_close.unwrap_or(on_gpu),
             on_gpu,
             consistency: self.consistency.unwrap_or_default(),
@@ -129,10 +131,11 @@ impl Said {
     }
 }
 
-/// What the attributes of `ino` set, and what it inherits from its ancestors, the nearest first.
+/// Returns the effective settings of `ino`. Each comes from the inode itself or from the nearest ancestor
+/// that sets it.
 ///
 /// # Errors
-/// `Io` when the tables cannot be read.
+/// `Io` if the metadata cannot be read.
 pub fn said<T: Tables>(tables: &T, ino: Ino) -> Result<Said> {
     let (mut said, mut at) = (Said::of(tables, ino)?, ino);
     for _ in 0..DEPTH_MAX {
@@ -146,7 +149,8 @@ pub fn said<T: Tables>(tables: &T, ino: Ino) -> Result<Said> {
     Ok(said)
 }
 
-/// From which directory `ino` inherits: one that holds a name of it, or the one it was made in without a name.
+/// Returns the directory from which `ino` inherits: a directory that links to it or, for an unnamed file, the
+/// directory in which it was created.
 fn above<T: Tables>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
     match read::any_parent(tables, ino)? {
         None => read::made_in(tables, ino),
@@ -154,28 +158,29 @@ fn above<T: Tables>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
     }
 }
 
-/// What new stripes of `ino` are written with on a node of one directory.
+/// Returns the storage policy for new stripes of `ino`, with the default erasure code of a node that has one
+/// data directory.
 ///
 /// # Errors
-/// As [`said`].
+/// As for [`said`].
 pub fn of<T: Tables>(tables: &T, ino: Ino) -> Result<Policy> {
     said(tables, ino)?.policy(Geometry::DEFAULT)
 }
 
-/// On which nodes copies of sealed files are wanted.
+/// The nodes that should cache a sealed file, as set by `user.kos.near`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum NearAt {
-    /// Where they are opened often.
+    /// The nodes on whose machines the file is opened repeatedly.
     #[default]
     Readers,
-    /// On all.
+    /// Every node caches the file.
     All,
-    /// On these.
+    /// The listed nodes cache the file.
     Nodes(Vec<NodeId>),
 }
 
 impl NearAt {
-    /// Whether this node is to have them, whoever reads them.
+    /// Returns true if `node` should cache the file even if its machine does not read it.
     #[must_use]
     pub fn has(&self, node: NodeId) -> bool {
         match self {
@@ -186,10 +191,10 @@ impl NearAt {
     }
 }
 
-/// What the attribute [`NEAR`] of `ino` or of the nearest directory above says.
+/// Returns the [`NEAR`] setting of `ino`, or of its nearest ancestor that has one.
 ///
 /// # Errors
-/// `Io` when the tables cannot be read.
+/// `Io` if the metadata cannot be read.
 pub fn near<T: Tables>(tables: &T, ino: Ino) -> Result<NearAt> {
     let mut at = ino;
     for _ in 0..DEPTH_MAX {
@@ -204,10 +209,10 @@ pub fn near<T: Tables>(tables: &T, ino: Ino) -> Result<NearAt> {
     Ok(NearAt::Readers)
 }
 
-/// How `ino` is shared.
+/// Returns the effective settings of `ino` for sealing, GPU memory and consistency.
 ///
 /// # Errors
-/// As [`said`].
+/// As for [`said`].
 pub fn sharing<T: Tables>(tables: &T, ino: Ino) -> Result<Sharing> {
     Ok(said(tables, ino)?.sharing())
 }

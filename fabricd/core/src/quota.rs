@@ -1,5 +1,6 @@
-//! Quotas, exact: each command charges its changes of inodes to their owners, and to the directory
-//! trees they are in, in the same batch.
+//! Storage quotas for users and directory trees. Usage is exact, because each command updates it in the same
+//! atomic write as the inodes that it changes. A *quota tree* is a directory that has a quota, with
+//! everything below it.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -15,18 +16,19 @@ pub use crate::usage::{Account, Usage, accounts, all_trees, tightest, usage, use
 use crate::usage::{Charge, NESTED_MAX, trees};
 use crate::{Tables, keys, read};
 
-/// The attribute of a directory that limits what is in it, as `bytes=10G inodes=1000`.
+/// The attribute that sets a directory's quota, with a value such as `bytes=10G inodes=1000`.
 pub const QUOTA: &[u8] = b"trusted.kos.quota";
-/// The attribute of the root that limits what a user owns: its number follows.
+/// The prefix of the root directory's attributes that set user quotas. The user ID follows it.
 pub const USER_QUOTA: &[u8] = b"trusted.kos.quota.uid.";
-/// No other names begin so.
+/// The reserved attribute prefix. Unknown names with this prefix are rejected.
 pub(crate) const PREFIX: &[u8] = b"trusted.kos.";
-/// Most entries that one command may move from one tree to another.
+/// The maximum number of entries that one command may move between quota trees.
 const WALK_MAX: usize = 100_000;
-/// A limit: `bytes=` and `inodes=`, either or both, with K, M, G or T. `u64::MAX` stands for the one that is not said.
+/// Parses `bytes=N inodes=N` into `(bytes, inodes)`. Numbers may end in K, M, G or T. An omitted limit is
+/// `u64::MAX`.
 ///
 /// # Errors
-/// `Invalid`.
+/// `Invalid` if the value is malformed or sets neither limit.
 pub fn parse(value: &[u8]) -> Result<(u64, u64)> {
     let bad =
         || Error::new(Kind::Invalid, "quota: expected bytes=N inodes=N, where N may end in K, M, G or T");
@@ -52,7 +54,8 @@ pub fn parse(value: &[u8]) -> Result<(u64, u64)> {
     Ok((bytes.unwrap_or(u64::MAX), inodes.unwrap_or(u64::MAX)))
 }
 
-/// Set a quota by its attribute, or remove it with no value. Answers whether the attribute is one of a quota.
+/// Sets the quota for attribute `name`, or removes it if `value` is `None`. Returns false if `name` is not a
+/// quota attribute.
 pub(crate) fn set<T: Tables>(
     txn: &mut Txn<'_, T>,
     ino: Ino,
@@ -110,12 +113,12 @@ fn put<T: Tables>(txn: &mut Txn<'_, T>, account: Account, usage: &Usage) {
     }
 }
 
-/// Move `top` and all below it that is of the tree `from` to the tree `to`. Trees below stay, and
-/// are then in `to`.
+/// Moves `top` and its descendants from quota tree `from` to quota tree `to`. Nested quota trees stay intact
+/// and become children of `to`.
 fn retag<T: Tables>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) -> Result<()> {
     let mut left = WALK_MAX;
     let mut found = vec![top];
-    // Files with several links, and how many of those were not found yet.
+    // For each hard-linked file, the number of its links that the walk has not found yet.
     let mut linked = BTreeMap::<Ino, u32>::new();
     while let Some(ino) = found.pop() {
         let mut inode = txn.inode(ino)?;
@@ -161,7 +164,7 @@ fn retag<T: Tables>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) -> Resul
     Ok(())
 }
 
-/// Move the tree `dir`, with all that it contains, into the tree `to`.
+/// Makes the quota tree `dir` a child of quota tree `to`, and transfers its usage.
 fn reparent<T: Tables>(txn: &mut Txn<'_, T>, dir: Ino, to: Ino) -> Result<()> {
     let mut moved = usage(&txn.tables, Account::Tree(dir))?.unwrap_or_default();
     let (mut out, mut into) = (Vec::new(), Vec::new());
@@ -179,7 +182,7 @@ fn reparent<T: Tables>(txn: &mut Txn<'_, T>, dir: Ino, to: Ino) -> Result<()> {
     Ok(())
 }
 
-/// Move an inode that gets a name in `parent` to that directory's tree.
+/// Moves an inode that is being renamed into `parent` to that directory's quota tree.
 pub(crate) fn enter<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, parent: Ino) -> Result<()> {
     let (inode, to) = (txn.inode(ino)?, txn.inode(parent)?.tree);
     let is_tree = inode.tree == ino;
@@ -200,7 +203,7 @@ pub(crate) fn enter<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, parent: Ino) -> R
         return reparent(txn, ino, to);
     }
     retag(txn, ino, from, to).map_err(|e| match e.kind() {
-        // As between filesystems: mv(1) copies instead.
+        // Report `EXDEV`, as between filesystems, so that mv(1) falls back to copying.
         Kind::Busy => {
             Error::new(Kind::CrossDevice, "rename: the directory is too large to move to another quota")
         }
@@ -208,7 +211,7 @@ pub(crate) fn enter<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, parent: Ino) -> R
     })
 }
 
-/// Charge what the command changed, or refuse it for a quota.
+/// Charges the command's inode changes to their users and quota trees. Fails if that exceeds a quota.
 pub(crate) fn settle<T: Tables>(txn: &mut Txn<'_, T>) -> Result<()> {
     let mut charges: BTreeMap<Account, Charge> = core::mem::take(&mut txn.moved);
     let changed: Vec<(Ino, Option<Inode>)> = txn
@@ -228,7 +231,8 @@ pub(crate) fn settle<T: Tables>(txn: &mut Txn<'_, T>) -> Result<()> {
             continue;
         }
         if let Some(old) = old {
-            // A tree that this command made or moved was charged as it was before.
+            // Refund to the quota trees as they were before this command, which may have created or moved
+            // one.
             let mut before = vec![Account::User(old.attr.uid)];
             trees(txn.tables.base(), old.tree, &mut before)?;
             for account in before {
@@ -262,7 +266,7 @@ fn charge_one<T: Tables>(txn: &mut Txn<'_, T>, account: Account, charge: Charge)
         return Err(Error::new(Kind::QuotaExceeded, format!("the quota of {account:?} is exceeded")));
     }
     if record.inodes == 0 && matches!(account, Account::Tree(_)) {
-        // The directory was removed, and all that was in it.
+        // The quota's directory and all of its contents were deleted.
         txn.tables.delete(account.key());
     } else {
         put(txn, account, &record);

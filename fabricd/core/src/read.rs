@@ -1,4 +1,4 @@
-//! Every read of the tables, for front ends, the daemon and the state machine itself.
+//! Read-only metadata queries, used by mounts, the daemon and the state machine itself.
 
 use alloc::vec::Vec;
 
@@ -11,15 +11,15 @@ use kos_types::{
 use crate::record::{Dentry, ExtentRecord, Inode, Place, Session, State, Stripe, birth};
 use crate::{Tables, keys};
 
-/// Records taken from the tables at once by the listings that answer everything.
+/// The number of records fetched per scan by the queries that return a whole table.
 const SCAN: usize = 1024;
-/// Names in a path: a ring of directories must not go on for ever.
+/// The maximum number of path components followed, so that a directory cycle cannot cause an endless loop.
 const PATH_NAMES_MAX: usize = 4096;
 
-/// The counters.
+/// Returns the state machine's global counters.
 ///
 /// # Errors
-/// `Io` when the tables cannot be read or were never initialised.
+/// `Io` if the metadata cannot be read or was never initialised.
 pub fn state<T: Tables>(tables: &T) -> Result<State> {
     let bytes = tables
         .get(keys::STATE)?
@@ -27,8 +27,10 @@ pub fn state<T: Tables>(tables: &T) -> Result<State> {
     State::decode(&bytes)
 }
 
+/// Returns the record of inode `ino`.
+///
 /// # Errors
-/// `Stale` when it is gone.
+/// `Stale` if the inode no longer exists.
 pub fn inode<T: Tables>(tables: &T, ino: Ino) -> Result<Inode> {
     match tables.get(&keys::inode(ino))? {
         Some(bytes) => Inode::decode(ino, &bytes),
@@ -36,8 +38,10 @@ pub fn inode<T: Tables>(tables: &T, ino: Ino) -> Result<Inode> {
     }
 }
 
+/// Returns the record of directory `ino`.
+///
 /// # Errors
-/// `Stale`, `NotDir`.
+/// `Stale` if the inode no longer exists, or `NotDir` if it is not a directory.
 pub fn dir<T: Tables>(tables: &T, ino: Ino) -> Result<Inode> {
     let inode = inode(tables, ino)?;
     if inode.attr.kind != FileKind::Dir {
@@ -46,14 +50,18 @@ pub fn dir<T: Tables>(tables: &T, ino: Ino) -> Result<Inode> {
     Ok(inode)
 }
 
+/// Returns the directory entry `name` in `parent`, if it exists.
+///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn dentry<T: Tables>(tables: &T, parent: Ino, name: &[u8]) -> Result<Option<Dentry>> {
     tables.get(&keys::dentry(parent, name))?.map(|bytes| Dentry::decode(&bytes)).transpose()
 }
 
+/// Returns the attributes of the inode called `name` in `parent`.
+///
 /// # Errors
-/// `NotFound`, `NotDir`, `NameTooLong`, `Stale`.
+/// `NotFound`, `NotDir`, `NameTooLong`, or `Stale` if `parent` no longer exists.
 pub fn lookup<T: Tables>(tables: &T, parent: Ino, name: &[u8]) -> Result<Attr> {
     if name.len() > limits::NAME_BYTES_MAX {
         return Err(Error::new(Kind::NameTooLong, "lookup"));
@@ -67,29 +75,31 @@ pub fn lookup<T: Tables>(tables: &T, parent: Ino, name: &[u8]) -> Result<Attr> {
     }
 }
 
-/// A directory that holds a name of `ino`; none for the root and for orphans.
+/// Returns a directory that links to `ino`, or `None` for the root and for orphans.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn any_parent<T: Tables>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
     let prefix = keys::back_links(ino);
     let found = tables.scan(&prefix, &keys::end_of(&prefix), 1)?;
     Ok(found.first().map(|(key, _)| Ino(keys::field(key, prefix.len()))))
 }
 
-/// The directory that an inode was made in without a name, if it has none since then; none for what was removed.
+/// Returns the directory in which an unnamed (`O_TMPFILE`) file was created. Returns `None` for any inode
+/// that has or once had a name.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn made_in<T: Tables>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
     let dir = tables.get(&keys::orphan(ino))?.filter(|dir| !dir.is_empty());
     Ok(dir.map(|dir| Ino(keys::field(&dir, 0))))
 }
 
-/// Whether an inode is this directory or below it, by any of its names; one without a name by where it was made.
+/// Returns true if `ino` is `dir`, or is below `dir` through any of its links. An unnamed file counts as
+/// being in the directory in which it was created.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn is_below<T: Tables>(tables: &T, ino: Ino, dir: Ino) -> Result<bool> {
     if ino == dir {
         return Ok(true);
@@ -114,10 +124,10 @@ pub fn is_below<T: Tables>(tables: &T, ino: Ino, dir: Ino) -> Result<bool> {
     Ok(false)
 }
 
-/// A path of an inode below the root, for people to read: one that is gone or has no name has `?`.
+/// Returns one path of `ino` from the root, for display. A deleted or unnamed inode appears as `?`.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn path<T: Tables>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
     let (mut names, mut at) = (Vec::new(), ino);
     while at != ROOT && names.len() < PATH_NAMES_MAX {
@@ -138,19 +148,19 @@ pub fn path<T: Tables>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
     Ok(out)
 }
 
-/// The directory that holds an inode, or one of those that do; the root holds itself, what was removed too.
+/// Returns a directory that links to `ino`. The root and orphans are their own parents.
 ///
 /// # Errors
-/// `Stale`.
+/// `Stale` if the inode no longer exists.
 pub fn parent<T: Tables>(tables: &T, ino: Ino) -> Result<Ino> {
     inode(tables, ino)?;
     Ok(any_parent(tables, ino)?.unwrap_or(ino))
 }
 
-/// At most `max` entries behind position `after`, in order.
+/// Returns up to `max` directory entries that follow readdir position `after`, in order.
 ///
 /// # Errors
-/// `Stale`, `NotDir`.
+/// `Stale` if the inode no longer exists, or `NotDir` if it is not a directory.
 pub fn list<T: Tables>(tables: &T, ino: Ino, after: u64, max: usize) -> Result<Vec<Dirent>> {
     dir(tables, ino)?;
     let Some(from) = after.checked_add(1) else { return Ok(Vec::new()) };
@@ -159,7 +169,7 @@ pub fn list<T: Tables>(tables: &T, ino: Ino, after: u64, max: usize) -> Result<V
     let mut out = Vec::new();
     for (key, value) in tables.scan(&keys::listing(ino, from), &to, max)? {
         let (target, name) = listed(&value)?;
-        // Reads do not stop the committer: the entry may be gone since the scan.
+        // Reads run concurrently with commits, so the inode may have been deleted since the scan.
         if let Some(bytes) = tables.get(&keys::inode(target))? {
             let attr = Inode::decode(target, &bytes)?.attr;
             out.push(Dirent { cookie: keys::field(&key, 9), name: name.to_vec(), attr });
@@ -168,26 +178,26 @@ pub fn list<T: Tables>(tables: &T, ino: Ino, after: u64, max: usize) -> Result<V
     Ok(out)
 }
 
-/// The value of a listing record: the inode and the name.
+/// Decodes the inode number and name in a listing record.
 fn listed(value: &[u8]) -> Result<(Ino, &[u8])> {
     let short = || Error::new(Kind::Io, "listing record: too short");
     let (ino, name) = unborn(value)?.split_first_chunk().ok_or_else(short)?;
     Ok((Ino(u64::from_le_bytes(*ino)), name))
 }
 
-/// Whether a directory has no entries.
+/// Returns true if the directory has no entries.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn is_empty_dir<T: Tables>(tables: &T, ino: Ino) -> Result<bool> {
     let prefix = keys::listings(ino);
     Ok(tables.scan(&prefix, &keys::end_of(&prefix), 1)?.is_empty())
 }
 
-/// Target of a symbolic link.
+/// Returns the target of a symbolic link.
 ///
 /// # Errors
-/// `Invalid` when it is none, `Stale`.
+/// `Invalid` if the inode is not a symbolic link, or `Stale` if it no longer exists.
 pub fn readlink<T: Tables>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
     let inode = inode(tables, ino)?;
     if inode.attr.kind != FileKind::Symlink {
@@ -196,24 +206,24 @@ pub fn readlink<T: Tables>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
     Ok(inode.target)
 }
 
-/// A record without its birth.
+/// Strips the leading sequence number from a versioned record.
 fn unborn(value: &[u8]) -> Result<&[u8]> {
     value.get(8..).ok_or_else(|| Error::new(Kind::Io, "a metadata record has no creation version"))
 }
 
-/// The value of an extended attribute, if it is set on this inode.
+/// Returns the value of an extended attribute that is set on this inode itself, without inheritance.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn own_xattr<T: Tables>(tables: &T, ino: Ino, name: &[u8]) -> Result<Option<Vec<u8>>> {
     let found = tables.get(&keys::xattr(ino, name))?;
     found.map(|value| Ok(unborn(&value)?.to_vec())).transpose()
 }
 
-/// Which seal a file with these attributes has, if it has one.
+/// Returns the identity of a file's current seal, or `None` if the file is not sealed.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn seal<T: Tables>(tables: &T, attr: &Attr) -> Result<Option<Seal>> {
     if !attr.sealed {
         return Ok(None);
@@ -222,8 +232,10 @@ pub fn seal<T: Tables>(tables: &T, attr: &Attr) -> Result<Option<Seal>> {
     record.map(|record| Ok(Seal { ino: attr.ino, since: birth(&record)? })).transpose()
 }
 
+/// Returns the value of an extended attribute.
+///
 /// # Errors
-/// `NoAttr`, `Stale`.
+/// `NoAttr` if the attribute is not set, or `Stale` if the inode no longer exists.
 pub fn xattr<T: Tables>(tables: &T, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
     match own_xattr(tables, ino, name)? {
         Some(value) => Ok(value),
@@ -234,8 +246,10 @@ pub fn xattr<T: Tables>(tables: &T, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
     }
 }
 
+/// Returns the names of an inode's extended attributes.
+///
 /// # Errors
-/// `Stale`.
+/// `Stale` if the inode no longer exists.
 pub fn xattrs<T: Tables>(tables: &T, ino: Ino) -> Result<Vec<Vec<u8>>> {
     inode(tables, ino)?;
     let prefix = keys::xattrs(ino);
@@ -243,16 +257,18 @@ pub fn xattrs<T: Tables>(tables: &T, ino: Ino) -> Result<Vec<Vec<u8>>> {
     Ok(found.into_iter().map(|(key, _)| key[prefix.len()..].to_vec()).collect())
 }
 
+/// Returns the record of stripe `id`, if it exists.
+///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn stripe<T: Tables>(tables: &T, id: StripeId) -> Result<Option<Stripe>> {
     tables.get(&keys::stripe(id))?.map(|bytes| Stripe::decode(&bytes)).transpose()
 }
 
-/// At most `max` extents that share a byte with `off..end`, in order, each with its offset.
+/// Returns up to `max` extents that overlap `off..end`, in order, each with its file offset.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn overlapping<T: Tables>(
     tables: &T,
     ino: Ino,
@@ -263,7 +279,7 @@ pub fn overlapping<T: Tables>(
     if off >= end || max == 0 {
         return Ok(Vec::new());
     }
-    // Mostly there is one, or none: a search for more of them takes as long again.
+    // Usually at most one extent overlaps. Handle that case without a scan, which would double the cost.
     let covers = |(start, record): &(u64, ExtentRecord)| *start <= off && off < start + record.len;
     let first = || Ok(last(tables, ino, off, off)?.filter(covers).map(|(start, _)| start));
     let mut from = if let Some(value) = tables.get(&keys::extent(ino, off))? {
@@ -280,7 +296,8 @@ pub fn overlapping<T: Tables>(
     };
     loop {
         let found = starting(tables, ino, from.unwrap_or(off), end, max)?;
-        // A commit between the two reads may have made it part of one that begins before it, or cut it short.
+        // Retry if a commit between the two reads merged the first extent into an earlier one, or shortened
+        // it.
         if from.is_none() || found.first().is_some_and(covers) {
             return Ok(found);
         }
@@ -288,18 +305,19 @@ pub fn overlapping<T: Tables>(
     }
 }
 
-/// The last extent that begins at `upto` or before, with its offset, and may reach to `off`.
+/// Returns the last extent that starts at or before `upto`, with its offset. Ignores extents that start too
+/// early to reach `off`.
 fn last<T: Tables>(tables: &T, ino: Ino, off: u64, upto: u64) -> Result<Option<(u64, ExtentRecord)>> {
-    // None is longer than a stripe, and none begins before the file.
+    // No extent is longer than a stripe, which bounds how far back to search.
     let first = off.saturating_sub(limits::STRIPE_BYTES_MAX as u64);
     let found = tables.last(&keys::extent(ino, first), &keys::extent(ino, upto))?;
     found.map(|(key, value)| Ok((keys::field(&key, 9), ExtentRecord::decode(&value)?))).transpose()
 }
 
-/// At most `max` extents that begin in `from..end`, in order, each with its offset.
+/// Returns up to `max` extents that start in `from..end`, in order, each with its file offset.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn starting<T: Tables>(
     tables: &T,
     ino: Ino,
@@ -314,16 +332,17 @@ pub fn starting<T: Tables>(
     found.iter().map(|(key, value)| Ok((keys::field(key, 9), ExtentRecord::decode(value)?))).collect()
 }
 
-/// Where the bytes `off..off+len` are.
+/// Maps the file range `off..off + len` to stripes, inline data and holes. The map covers only a prefix of
+/// the range if it would otherwise be too large.
 ///
 /// # Errors
-/// `Stale`.
+/// `Stale` if the inode no longer exists.
 pub fn extents<T: Tables>(tables: &T, ino: Ino, off: u64, len: u64) -> Result<ExtentMap> {
     let size = inode(tables, ino)?.attr.size;
     let end = off.saturating_add(len).min(size);
     let mut map = ExtentMap { size, extents: Vec::new() };
     let mut at = off;
-    // Every extent may have a hole before it.
+    // Halve the limit, because each extent may need an additional entry for a hole before it.
     let max = limits::EXTENTS_MAX / 2;
     let found = overlapping(tables, ino, off, end, max)?;
     let mut complete = found.len() < max;
@@ -353,10 +372,10 @@ pub fn extents<T: Tables>(tables: &T, ino: Ino, off: u64, len: u64) -> Result<Ex
     Ok(map)
 }
 
-/// Inodes without a name.
+/// Returns all inodes that have no name and have not been deleted yet.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn orphans<T: Tables>(tables: &T) -> Result<Vec<Ino>> {
     let mut out = Vec::new();
     let mut from = keys::orphan(Ino(0));
@@ -369,10 +388,10 @@ pub fn orphans<T: Tables>(tables: &T) -> Result<Vec<Ino>> {
     }
 }
 
-/// Logged sessions, and whether each has ended.
+/// Returns all stored sessions as `(ID, epoch, has ended)`.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn sessions<T: Tables>(tables: &T) -> Result<Vec<(SessionId, u64, bool)>> {
     let mut out = Vec::new();
     let mut from = keys::session(SessionId(0));
@@ -388,11 +407,11 @@ pub fn sessions<T: Tables>(tables: &T) -> Result<Vec<(SessionId, u64, bool)>> {
     }
 }
 
-/// At most `max` stripes that died from one second on and before another, oldest first: when each died, its
-/// id and its record.
+/// Returns up to `max` stripes that became garbage within the Unix times `from..before`, oldest first, as
+/// `(time, ID, record)`.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn garbage<T: Tables>(
     tables: &T,
     (from, before): (u64, u64),

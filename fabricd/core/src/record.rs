@@ -1,4 +1,5 @@
-//! The bytes of every record. Each starts with the sequence number of its birth.
+//! The binary encoding of metadata records. A record that snapshots version starts with its *birth*, the
+//! sequence number of the command that wrote it.
 
 use alloc::vec::Vec;
 
@@ -11,7 +12,7 @@ use kos_types::{
 /// Reads fields off the front of a record.
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
-/// The birth of a versioned record.
+/// Returns the sequence number of the command that wrote a versioned record.
 pub(crate) fn birth(value: &[u8]) -> Result<Seq> {
     match value.first_chunk() {
         Some(bytes) => Ok(Seq(u64::from_le_bytes(*bytes))),
@@ -50,7 +51,7 @@ impl<'a> Reader<'a> {
         Ok(Time { secs: i64::from_le_bytes(self.array()?), nanos: self.u32()? })
     }
 
-    /// What [`put_attr`] wrote.
+    /// Decodes attributes that [`put_attr`] encoded.
     pub(crate) fn attr(&mut self, ino: Ino) -> Result<Attr> {
         let kind = self.u8()?;
         let sealed = kind & SEALED != 0;
@@ -81,35 +82,39 @@ pub(crate) fn put_time(out: &mut Vec<u8>, time: Time) {
     out.extend_from_slice(&time.nanos.to_le_bytes());
 }
 
-/// Counts up whenever a record's layout changes: "kos" and a number.
+/// The metadata format marker: the bytes "kos" and a version, which increases with each incompatible layout
+/// change.
 const FORMAT: u64 = 0x6b6f_7300_0000_0005;
-/// That of a state of which other nodes keep a part: programs that know of one node alone refuse it.
+/// The format marker used once shards are stored on other nodes. Versions that support only a single node
+/// reject it.
 const FORMAT_OF_CLUSTER: u64 = FORMAT + 1;
 
-/// The state machine's counters.
+/// The state machine's global counters, which every command updates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct State {
     /// Sequence number of the last commit.
     pub seq: Seq,
-    /// The open batch of stripe ids.
+    /// The newest batch from which stripe IDs are allocated.
     pub batch: u64,
-    /// Inodes alive.
+    /// The number of existing inodes.
     pub inodes: u64,
-    /// The newest snapshot: what was born up to it is kept when it is overwritten.
+    /// The sequence number of the newest snapshot. Records written up to it move to the history when they are
+    /// overwritten.
     pub snapshot: Option<Seq>,
-    /// The view given out last.
+    /// The most recently allocated snapshot view ID.
     pub view: u64,
-    /// The session opened last.
+    /// The most recently allocated session ID.
     pub session: u64,
-    /// Shards are or were on other nodes than the first.
+    /// True if shards have ever been stored on a node other than `NodeId::FIRST`.
     pub is_cluster: bool,
-    /// Nothing of what was numbered is missing, as after an orderly end. Earlier programs do not say.
+    /// True after a clean shutdown, when no allocated ID can be missing from the counters. `None` if an older
+    /// version wrote the record.
     pub is_whole: Option<bool>,
     /// The period in which content versions are stored: see [`crate::fences`]. It is stored only together with `is_whole`.
     pub tracking: Option<Tracking>,
 }
 
-/// A period that begins with a command and ends at a time.
+/// A period during which changes to file contents are tracked for fenced sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tracking {
     /// The first command of the period.
@@ -132,10 +137,9 @@ impl Tracking {
 }
 
 impl State {
-    /// To bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        // Commits count from 1, so 0 is no snapshot.
+        // Sequence numbers start at 1, so 0 can mean that there is no snapshot.
         let snapshot = self.snapshot.map_or(0, |seq| seq.0);
         let format = if self.is_cluster { FORMAT_OF_CLUSTER } else { FORMAT };
         let fields = [format, self.seq.0, self.batch, self.inodes, snapshot, self.view, self.session];
@@ -148,8 +152,10 @@ impl State {
             .collect()
     }
 
+    /// Decodes the state record.
+    ///
     /// # Errors
-    /// `Io` when the bytes are no such record.
+    /// `Io` if the record is malformed, or `Unsupported` if it has another format version.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let mut r = Reader(bytes);
         let format = r.u64()?;
@@ -162,21 +168,21 @@ impl State {
         let snapshot = Some(Seq(r.u64()?)).filter(|seq| seq.0 > 0);
         let (view, session) = (r.u64()?, r.u64()?);
         let is_cluster = format == FORMAT_OF_CLUSTER;
-        // Records of earlier programs end here, and those do not look further.
+        // The remaining fields are optional: older versions neither write nor read them.
         let is_whole = if r.0.is_empty() { None } else { Some(r.u8()? != 0) };
         let tracking = if r.0.is_empty() { None } else { Some(Tracking::read(&mut r)?) };
         Ok(Self { seq, batch, inodes, snapshot, view, session, is_cluster, is_whole, tracking })
     }
 }
 
-/// An inode.
+/// The stored record of an inode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Inode {
-    /// Commit of this version.
+    /// The sequence number of the command that wrote this version of the record.
     pub birth: Seq,
-    /// What stat shows.
+    /// The attributes that stat(2) reports.
     pub attr: Attr,
-    /// The nearest directory with a quota that it is in, or itself one; 0 for none.
+    /// The nearest directory with a quota at or above this inode, or 0 if there is none.
     pub tree: Ino,
     /// Target of a symbolic link.
     pub target: Vec<u8>,
@@ -192,10 +198,10 @@ const KINDS: [FileKind; 7] = [
     FileKind::BlockDev,
 ];
 
-/// Bit of an inode's kind that says it is sealed.
+/// The flag in an inode's kind byte that marks a sealed file.
 const SEALED: u8 = 0x80;
 
-/// All but the inode number.
+/// Encodes all attributes except the inode number.
 pub(crate) fn put_attr(out: &mut Vec<u8>, a: &Attr) {
     // KINDS holds every kind, so the position exists and is below 7.
     let kind = KINDS.iter().position(|k| *k == a.kind).map_or(0, |i| i as u8);
@@ -212,7 +218,6 @@ pub(crate) fn put_attr(out: &mut Vec<u8>, a: &Attr) {
 }
 
 impl Inode {
-    /// To bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(128 + self.target.len());
@@ -223,8 +228,10 @@ impl Inode {
         out
     }
 
+    /// Decodes the record of inode `ino`.
+    ///
     /// # Errors
-    /// `Io` when the bytes are no such record.
+    /// `Io` if the record is malformed.
     pub fn decode(ino: Ino, bytes: &[u8]) -> Result<Self> {
         let mut r = Reader(bytes);
         let birth = Seq(r.u64()?);
@@ -233,65 +240,67 @@ impl Inode {
     }
 }
 
-/// A dentry.
+/// The stored record of a directory entry. Its parent and name are in the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Dentry {
-    /// Commit of this version.
+    /// The sequence number of the command that wrote this version of the record.
     pub birth: Seq,
-    /// What it names.
+    /// The inode that the entry refers to.
     pub ino: Ino,
-    /// Its position in listings.
+    /// The entry's readdir position.
     pub cookie: u64,
 }
 
 impl Dentry {
-    /// To bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         [self.birth.0, self.ino.0, self.cookie].iter().flat_map(|v| v.to_le_bytes()).collect()
     }
 
+    /// Decodes a directory entry.
+    ///
     /// # Errors
-    /// `Io` when the bytes are no such record.
+    /// `Io` if the record is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let mut r = Reader(bytes);
         Ok(Self { birth: Seq(r.u64()?), ino: Ino(r.u64()?), cookie: r.u64()? })
     }
 }
 
-/// Where the bytes of an extent are.
+/// Where an extent's data is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Place {
-    /// In a stripe, from this byte of its user bytes on.
+    /// In a stripe, starting at this offset within the stripe's file data.
     Stripe(StripeId, u64),
-    /// In this record.
+    /// In the extent record itself.
     Inline(Vec<u8>),
 }
 
-/// An extent; its file offset is in the key.
+/// The stored record of an extent. Its inode and file offset are in the key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExtentRecord {
-    /// Commit of this version.
+    /// The sequence number of the command that wrote this version of the record.
     pub birth: Seq,
-    /// Bytes.
+    /// The extent's length in bytes.
     pub len: u64,
-    /// Where they are.
+    /// Where the extent's data is stored.
     pub place: Place,
 }
 
 impl ExtentRecord {
-    /// `len` of its bytes after the first `skip`, born now.
+    /// Returns the sub-extent of `len` bytes that starts `skip` bytes into this extent, with `birth` as its
+    /// sequence number.
     #[must_use]
     pub fn part(&self, birth: Seq, skip: u64, len: u64) -> Self {
         let place = match &self.place {
             Place::Stripe(id, at) => Place::Stripe(*id, at + skip),
-            // An inline extent is small, and callers stay inside it.
+            // The casts and slicing are safe: inline extents are small, and callers pass a range within the
+            // extent.
             Place::Inline(bytes) => Place::Inline(bytes[skip as usize..(skip + len) as usize].to_vec()),
         };
         Self { birth, len, place }
     }
 
-    /// To bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.birth.0.to_le_bytes().to_vec();
@@ -308,8 +317,10 @@ impl ExtentRecord {
         out
     }
 
+    /// Decodes an extent record.
+    ///
     /// # Errors
-    /// `Io` when the bytes are no such record.
+    /// `Io` if the record is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let mut r = Reader(bytes);
         let birth = Seq(r.u64()?);
@@ -323,26 +334,25 @@ impl ExtentRecord {
     }
 }
 
-/// Bit of a stripe's class that says it is pinned to memory.
+/// The flag in a stripe's class byte that marks it as pinned to memory.
 const PINNED: u8 = 0x80;
 
-/// A stripe.
+/// The stored record of a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stripe {
-    /// Commit of this version.
+    /// The sequence number of the command that first committed the stripe.
     pub birth: Seq,
-    /// Extents that point at it.
+    /// The number of extents that reference the stripe, including extents preserved for snapshots.
     pub refs: u32,
-    /// How it is kept.
+    /// The stripe's storage settings, such as its class and erasure code.
     pub policy: Policy,
-    /// User bytes.
+    /// The bytes of file data in the stripe, before compression and erasure coding.
     pub len: u64,
-    /// Which nodes have its shards.
+    /// The node that stores each shard.
     pub placement: Placement,
 }
 
 impl Stripe {
-    /// To bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(25);
@@ -364,7 +374,7 @@ impl Stripe {
             Compress::None => 2,
         };
         let geometry = self.policy.geometry;
-        // A Geometry holds k <= 16 and m <= 4.
+        // The casts are safe because `k` is at most 16 and `m` at most 4.
         out.extend_from_slice(&[class | pin, geometry.k() as u8, geometry.m() as u8, compress]);
         let is_placed = self.placement != Placement::FIRST;
         if self.policy.share != Share::NONE || is_placed {
@@ -377,8 +387,10 @@ impl Stripe {
         out
     }
 
+    /// Decodes a stripe record.
+    ///
     /// # Errors
-    /// `Io` when the bytes are no such record.
+    /// `Io` if the record is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let mut r = Reader(bytes);
         let (birth, refs, len) = (Seq(r.u64()?), r.u32()?, r.u64()?);
@@ -397,10 +409,10 @@ impl Stripe {
             2 => Compress::None,
             _ => return Err(Error::new(Kind::Io, "stripe record: unknown compression")),
         };
-        // Records end here without one, as all did before there were shares.
+        // The memory share is optional. Records without one, including those of older versions, may end here.
         let share = r.0.split_off_first().map_or(Share::NONE, |&number| Share(number));
         let mut placement = Placement::FIRST;
-        // And here where one node has them all.
+        // The placement is omitted if all shards are on `NodeId::FIRST`.
         if !r.0.is_empty() {
             for shard in (0..).take(geometry.n()) {
                 placement.set(shard, NodeId(u16::from_le_bytes(r.array()?)));
@@ -410,19 +422,17 @@ impl Stripe {
     }
 }
 
-/// A snapshot.
+/// The stored record of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotRecord {
-    /// The last commit it shows.
+    /// The last commit that the snapshot includes.
     pub seq: Seq,
-    /// When it was taken.
+    /// The time at which the snapshot was taken.
     pub taken: Time,
-    /// Its name.
     pub name: Vec<u8>,
 }
 
 impl SnapshotRecord {
-    /// To bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.seq.0.to_le_bytes().to_vec();
@@ -431,53 +441,56 @@ impl SnapshotRecord {
         out
     }
 
+    /// Decodes a snapshot record.
+    ///
     /// # Errors
-    /// `Io` when the bytes are no such record.
+    /// `Io` if the record is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let mut r = Reader(bytes);
         Ok(Self { seq: Seq(r.u64()?), taken: r.time()?, name: r.0.to_vec() })
     }
 }
 
-/// A session.
+/// The stored record of a mount's session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Session {
-    /// Raised when everything granted to it is taken away.
+    /// The fencing epoch. Fencing raises it, and commands with another epoch are rejected.
     pub epoch: u64,
-    /// Its client has all answers up to this number.
+    /// The command number up to which the client has received all replies.
     pub answered: u64,
-    /// It proposes nothing any more.
+    /// True if the session has ended and may submit no more commands.
     pub ended: bool,
 }
 
 impl Session {
-    /// To bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let fields = [self.epoch, self.answered, u64::from(self.ended)];
         fields.iter().flat_map(|v| v.to_le_bytes()).collect()
     }
 
+    /// Decodes a session record.
+    ///
     /// # Errors
-    /// `Io` when the bytes are no such record.
+    /// `Io` if the record is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let mut r = Reader(bytes);
         Ok(Self { epoch: r.u64()?, answered: r.u64()?, ended: r.u64()? != 0 })
     }
 }
 
-/// What a user or a directory tree has, and may have.
+/// The storage usage and quota of a user or a directory tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
-    /// For a tree: the tree around it, or 0.
+    /// For a directory tree, the nearest enclosing directory with a quota, or 0 if there is none.
     pub parent: Ino,
-    /// Bytes of data mapped, each file counted for itself.
+    /// The bytes of file data. Data that cloned files share is counted once for each file.
     pub bytes: u64,
-    /// Inodes, those without a name that are still open among them.
+    /// The number of inodes, including unlinked files that are still open.
     pub inodes: u64,
-    /// The most bytes, or `u64::MAX`.
+    /// The byte quota, or `u64::MAX` for no limit.
     pub bytes_max: u64,
-    /// The most inodes, or `u64::MAX`.
+    /// The inode quota, or `u64::MAX` for no limit.
     pub inodes_max: u64,
 }
 
@@ -488,21 +501,22 @@ impl Default for Usage {
 }
 
 impl Usage {
-    /// Whether it may not have everything.
+    /// Returns true if a byte or inode quota is set.
     #[must_use]
     pub const fn is_limited(&self) -> bool {
         self.bytes_max < u64::MAX || self.inodes_max < u64::MAX
     }
 
-    /// To bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let fields = [self.parent.0, self.bytes, self.inodes, self.bytes_max, self.inodes_max];
         fields.iter().flat_map(|v| v.to_le_bytes()).collect()
     }
 
+    /// Decodes a usage record.
+    ///
     /// # Errors
-    /// `Io` when the bytes are no such record.
+    /// `Io` if the record is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let mut r = Reader(bytes);
         let (parent, bytes, inodes) = (Ino(r.u64()?), r.u64()?, r.u64()?);

@@ -1,22 +1,24 @@
-//! What a mount may whose machine's root is not trusted: as much as some other user may. Whoever is root there can be any of
-//! them.
+//! Permission checks for mounts whose machine's root user is not trusted. That user can impersonate any other
+//! user, so the mount is allowed whatever some non-root user could do.
 
 use kos_types::Attr;
 
-/// What is to be done with an inode.
+/// The kind of access that an operation needs to an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// Read its bytes or entries; programs are read to be run.
+    /// Read a file's data or a directory's entries. Execute permission is enough, because running a program
+    /// requires reading it.
     Read,
-    /// Change them.
+    /// Change a file's data or a directory's entries.
     Write,
-    /// Look names up in it.
+    /// Look up names in a directory.
     Enter,
-    /// Change its attributes.
+    /// Change the inode's attributes, which requires ownership.
     Own,
 }
 
-/// Whether a user who is not root may, perhaps after a chmod.
+/// Returns true if some non-root user has this access, or could gain it by changing the mode of an inode that
+/// they own.
 #[must_use]
 pub const fn anyone_may(attr: &Attr, need: Need) -> bool {
     let of_group = if attr.gid == 0 { 0 } else { attr.mode >> 3 };
@@ -30,7 +32,7 @@ pub const fn anyone_may(attr: &Attr, need: Need) -> bool {
         }
 }
 
-/// Whether such a user may take a name from a directory.
+/// Returns true if some non-root user may remove the entry for `named` from `dir`.
 #[must_use]
 pub const fn anyone_may_remove(dir: &Attr, named: &Attr) -> bool {
     const STICKY: u32 = 0o1000;

@@ -1,4 +1,5 @@
-//! Sessions: who may propose, and the answers that make a retried command apply once.
+//! Sessions in the metadata: rejects the commands of fenced sessions, and stores replies so that a retried
+//! command is applied only once.
 
 use alloc::vec::Vec;
 
@@ -10,15 +11,17 @@ use crate::record::{Reader, Session};
 use crate::txn::Txn;
 use crate::{Tables, fences, job, keys, record};
 
-/// Most answers that one command drops, so that none takes long.
+/// The maximum number of stored replies that one command deletes, which keeps commands short.
 const DROP: usize = 64;
 
-/// Before a command runs: refuse what is fenced, and find the answer if it ran before.
+/// Checks a command's origin before the command runs. Returns the stored reply if it was already applied, and
+/// fails if its session is fenced.
 pub(crate) fn admit<T: Tables>(txn: &mut Txn<'_, T>, origin: &Origin) -> Result<Option<Reply>> {
     if origin.session == SessionId::default() {
         return origin.once.map_or(Ok(None), |once| answered(txn, once));
     }
-    // The answer comes first: what was applied stays applied when the session has ended since.
+    // Look for a stored reply first: an applied command must report success even if its session has since
+    // ended.
     if origin.seq > 0
         && let Some(bytes) = txn.tables.get(&keys::answer(origin.session, origin.seq))?
     {
@@ -42,7 +45,7 @@ pub(crate) fn admit<T: Tables>(txn: &mut Txn<'_, T>, origin: &Origin) -> Result<
     Ok(None)
 }
 
-/// After it ran: keep its answer, and drop those the client has.
+/// Stores the reply of an applied command, and deletes the replies that the client has confirmed receiving.
 pub(crate) fn keep<T: Tables>(txn: &mut Txn<'_, T>, origin: &Origin, reply: &Reply) -> Result<()> {
     if let Some(once) = origin.once {
         let kept = [name(once).as_slice(), &encode_reply(reply)].concat();
@@ -54,7 +57,8 @@ pub(crate) fn keep<T: Tables>(txn: &mut Txn<'_, T>, origin: &Origin, reply: &Rep
     txn.tables.put(keys::answer(origin.session, origin.seq), encode_reply(reply));
     let Some(mut session) = get(txn, origin.session)? else { return Ok(()) };
     if origin.answered > session.answered {
-        // Those up to here were dropped before: a scan would pass over all their tombstones.
+        // Start after the replies that were already deleted, so that the scan does not have to skip their
+        // tombstones.
         let from = session.answered.saturating_add(1);
         session.answered = drop_answers(txn, origin.session, from, origin.answered, DROP)?;
         txn.tables.put(keys::session(origin.session), session.encode());
@@ -75,7 +79,8 @@ pub fn outcome_of_fenced<T: Tables>(
         let session = tables.get(&keys::session(id))?.map(|bytes| Session::decode(&bytes)).transpose()?;
         Ok(session.is_some_and(|session| (session.ended || session.epoch != epoch) && session.answered < seq))
     };
-    // The command may be applied until the fence, and its answer is deleted together with the session.
+    // Check the session both before and after reading the reply: the command can be applied until the fence,
+    // and its reply is deleted together with the session.
     let (was_final, answer) = (is_final()?, tables.get(&keys::answer(id, seq))?);
     match answer {
         Some(bytes) => decode_reply(&bytes).map(Some),
@@ -95,7 +100,7 @@ fn name(once: Once) -> [u8; 16] {
     name
 }
 
-/// The answer of a request of the fabric's own mount that was applied before.
+/// Returns the stored reply if this request from the daemon's own mount was already applied.
 fn answered<T: Tables>(txn: &Txn<'_, T>, once: Once) -> Result<Option<Reply>> {
     let kept = txn.tables.get(&once_key(once))?;
     let of_it = kept.as_deref().and_then(|kept| kept.strip_prefix(&name(once)));
@@ -115,7 +120,7 @@ pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
             txn.tables.put(keys::session(id), session.encode());
             Ok(Reply::Done)
         }
-        // Of the fabric's own mount, which has ended.
+        // The default session ID stands for the daemon's own mount, which has been unmounted.
         Op::ForgetSession { session: id } if id == SessionId::default() => {
             drop_answers(txn, id, 0, u64::MAX, usize::MAX)?;
             Ok(Reply::Done)
@@ -132,7 +137,8 @@ pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
         }
         Op::FenceSession { session: id } => {
             let mut session = known(txn, id)?;
-            // Other clients may have changed files since the first fence, so a later one is not recorded.
+            // Record only the first fence. A later record would hide changes that other clients have made
+            // since the first.
             if session.epoch == 1 {
                 fences::record_fence(txn, id)?;
             }
@@ -150,7 +156,8 @@ pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
     }
 }
 
-/// Drop the answers from one number to another, at most `max` of them; answers up to where none is left.
+/// Deletes up to `max` stored replies numbered `from..=upto`. Returns the number up to which all are now
+/// deleted.
 fn drop_answers<T: Tables>(
     txn: &mut Txn<'_, T>,
     id: SessionId,

@@ -1,4 +1,4 @@
-//! Checks the start of a settings file while the rest is still being written.
+//! Validates the beginning of a settings file while the rest is still being written.
 
 use alloc::format;
 
@@ -8,44 +8,44 @@ use toml::de::DeTable;
 use crate::job::sched::{NEEDS_END, NEEDS_RESOURCES, Policy, Quotas};
 use crate::{Tables, automatic, keys};
 
-/// Parts of the error messages for faults that later lines can repair.
+/// Substrings that identify errors which later lines of the file could still resolve.
 const INCOMPLETE: [&str; 3] = [NEEDS_RESOURCES, NEEDS_END, "in [shares]"];
 
-/// The scheduling policy as it was written, without the defaults.
+/// Returns the scheduling policy as it was written, without defaults filled in.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn policy_text<T: Tables>(tables: &T) -> Result<alloc::string::String> {
     Ok(alloc::string::String::from_utf8_lossy(&tables.get(keys::POLICY)?.unwrap_or_default()).into_owned())
 }
 
-/// Checks the start of `sched/policy`.
+/// Validates a partly written `sched/policy`.
 ///
 /// # Errors
-/// `Invalid`, with the bad line.
+/// `Invalid`, with the invalid line.
 pub fn check_policy(start: &str) -> Result<()> {
     check_toml(start, |text| Policy::parse(text).map(drop))
 }
 
-/// Checks the start of `sched/quotas`. `numbered` replaces the names of users and groups.
+/// Validates a partly written `sched/quotas`. `numbered` replaces user and group names with their IDs.
 ///
 /// # Errors
-/// `Invalid`, with the bad line.
+/// `Invalid`, with the invalid line.
 pub fn check_quotas(start: &str, numbered: impl Fn(&str) -> alloc::string::String) -> Result<()> {
     check_toml(start, |text| Quotas::parse(&numbered(text)).map(drop))
 }
 
-/// Checks the start of `sys/snapshots`.
+/// Validates a partly written `sys/snapshots`.
 ///
 /// # Errors
-/// `Invalid`, with the bad line.
+/// `Invalid`, with the invalid line.
 pub fn check_snapshots(start: &str) -> Result<()> {
     let (lines, rest) = split_last_line(start);
     let may_continue = ["hourly ", "daily ", "weekly "].iter().any(|word| word.starts_with(rest));
     automatic::check_rules(if may_continue { lines } else { start })
 }
 
-/// The complete lines, and the text after the last line end.
+/// Splits `text` into its complete lines and the unterminated rest.
 fn split_last_line(text: &str) -> (&str, &str) {
     text.split_at(text.rfind('\n').map_or(0, |at| at + 1))
 }
@@ -53,7 +53,7 @@ fn split_last_line(text: &str) -> (&str, &str) {
 fn check_toml(start: &str, parse: impl Fn(&str) -> Result<()>) -> Result<()> {
     let is_toml = |text: &str| DeTable::parse(text).is_ok();
     let text = if is_toml(start) { start } else { split_last_line(start).0 };
-    // An array may span several lines.
+    // The text may end inside a multi-line array, so also try it with the array closed.
     let closed = format!("{text}]");
     match parse(if !is_toml(text) && is_toml(&closed) { &closed } else { text }) {
         Err(e) if INCOMPLETE.iter().any(|part| e.step().contains(part)) => Ok(()),

@@ -1,4 +1,5 @@
-//! The seam to the ordered key-value tables, and the overlay in which one command runs.
+//! The interface to the ordered key-value store that holds the metadata, and the overlay that collects a
+//! command's changes.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -10,36 +11,36 @@ use kos_types::Result;
 /// A key and its value.
 pub type Pair = (Vec<u8>, Vec<u8>);
 
-/// What a command changed: a value, or `None` for a deletion.
+/// A set of metadata changes: each key's new value, or `None` to delete it.
 pub type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// Ordered tables, read at one applied index.
+/// Read access to the ordered key-value store that holds the metadata.
 pub trait Tables {
-    /// The value of a key.
+    /// Returns the value of `key`, if it exists.
     ///
     /// # Errors
-    /// `Io` when the tables cannot be read.
+    /// `Io` if the metadata cannot be read.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>>;
 
-    /// At most `max` pairs with `from <= key < to`, in order.
+    /// Returns up to `max` pairs with `from <= key < to`, in key order.
     ///
     /// # Errors
-    /// `Io` when the tables cannot be read.
+    /// `Io` if the metadata cannot be read.
     fn scan(&self, from: &[u8], to: &[u8], max: usize) -> Result<Vec<Pair>>;
 
-    /// The last pair with `from <= key <= last`.
+    /// Returns the pair with the highest key in `from..=last`.
     ///
     /// # Errors
-    /// `Io` when the tables cannot be read.
+    /// `Io` if the metadata cannot be read.
     fn last(&self, from: &[u8], last: &[u8]) -> Result<Option<Pair>>;
 }
 
-/// Tables in memory, for tests and the simulator.
+/// An in-memory metadata store, for tests and simulations.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct MemTables(BTreeMap<Vec<u8>, Vec<u8>>);
 
 impl MemTables {
-    /// Put a command's changes in force.
+    /// Applies a set of changes to the store.
     pub fn write(&mut self, changes: Changes) {
         for (key, value) in changes {
             match value {
@@ -49,7 +50,7 @@ impl MemTables {
         }
     }
 
-    /// All pairs, in order.
+    /// Iterates over all pairs in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
         self.0.iter()
     }
@@ -71,31 +72,31 @@ impl Tables for MemTables {
     }
 }
 
-/// Tables with one command's changes on top, dropped when the command is refused; or those of several
-/// that are written together.
+/// A metadata store with unwritten changes layered on top. It holds the changes of one command, which are
+/// dropped if the command fails, or of a group of commands that are written together.
 #[derive(Debug)]
 pub struct Overlay<'a, T> {
     base: &'a T,
     changes: Changes,
-    /// What was read below: a command asks for some keys several times.
+    /// A cache of reads from `base`, because a command reads some keys several times.
     seen: RefCell<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
 }
 
 impl<'a, T: Tables> Overlay<'a, T> {
-    /// No changes yet.
+    /// Creates an overlay with no changes on top of `base`.
     pub fn new(base: &'a T) -> Self {
         Self { base, changes: Changes::new(), seen: RefCell::default() }
     }
 
-    /// The tables below.
+    /// Returns the underlying store, without the overlay's changes.
     pub const fn base(&self) -> &T {
         self.base
     }
 
-    /// The value of a key before any change.
+    /// Returns the value of `key` in the underlying store, ignoring the overlay's changes.
     ///
     /// # Errors
-    /// `Io` when the tables cannot be read.
+    /// `Io` if the metadata cannot be read.
     pub fn before(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         if let Some(value) = self.seen.borrow().get(key) {
             return Ok(value.clone());
@@ -105,27 +106,27 @@ impl<'a, T: Tables> Overlay<'a, T> {
         Ok(value)
     }
 
-    /// What changed so far.
+    /// Iterates over the changes collected so far.
     pub fn changed(&self) -> impl Iterator<Item = (&Vec<u8>, &Option<Vec<u8>>)> {
         self.changes.iter()
     }
 
-    /// Put what a command changed, which was run on top of this, in force here.
+    /// Merges in the changes of a command that ran on top of this overlay.
     pub fn absorb(&mut self, changes: Changes) {
         self.changes.extend(changes);
     }
 
-    /// What changed.
+    /// Consumes the overlay and returns its changes.
     pub fn into_changes(self) -> Changes {
         self.changes
     }
 
-    /// Set the value of a key.
+    /// Sets the value of `key`.
     pub fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.changes.insert(key, Some(value));
     }
 
-    /// Take a key away, also one that is not there.
+    /// Deletes `key`, which need not exist.
     pub fn delete(&mut self, key: Vec<u8>) {
         self.changes.insert(key, None);
     }
@@ -164,7 +165,7 @@ impl<T: Tables> Tables for Overlay<'_, T> {
         let mut upto = last.to_vec();
         let below = loop {
             match self.base.last(from, &upto)? {
-                // Deleted or overwritten in the overlay: look below it.
+                // The overlay deletes or overwrites this key, so continue with the next lower one.
                 Some((key, _)) if self.changes.contains_key(&key) => match predecessor(&key) {
                     Some(next) if next.as_slice() >= from => upto = next,
                     _ => break None,
@@ -176,7 +177,7 @@ impl<T: Tables> Tables for Overlay<'_, T> {
     }
 }
 
-/// A key that sorts below `key` with no fixed-length key between them.
+/// Returns the largest key of the same length that sorts before `key`, or `None` if `key` is all zeros.
 pub(crate) fn predecessor(key: &[u8]) -> Option<Vec<u8>> {
     let mut out = key.to_vec();
     for byte in out.iter_mut().rev() {

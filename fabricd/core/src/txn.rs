@@ -9,24 +9,24 @@ use crate::record::{Inode, State};
 use crate::usage::{Account, Charge};
 use crate::{Overlay, Tables, keys, read};
 
-/// Work that follows from a command.
+/// A side effect that the daemon carries out after a command's changes are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// The stripe is dead: free its bytes after the grace period.
+    /// The stripe has lost its last reference. Free its shards after the grace period.
     Free(StripeId),
 }
 
-/// A command in progress: the tables with its changes, and its context.
+/// A command in progress: an overlay with its changes so far, and its context.
 pub(crate) struct Txn<'a, T> {
     pub(crate) tables: Overlay<'a, T>,
     pub(crate) state: State,
     pub(crate) now: Time,
-    /// Where the stripes are that the command brings.
+    /// The shard placement of each new stripe in the command.
     pub(crate) placed: &'a [(StripeId, Placement)],
     pub(crate) effects: Vec<Effect>,
-    /// Charges of directory trees that were moved as a whole.
+    /// Pending usage changes from moving whole quota trees.
     pub(crate) moved: BTreeMap<Account, Charge>,
-    /// Quotas are counted and not enforced.
+    /// True if this command's usage is charged but may exceed quotas.
     pub(crate) unlimited: bool,
 }
 
@@ -39,7 +39,7 @@ impl<T: Tables> Txn<'_, T> {
         read::inode(&self.tables, ino)
     }
 
-    /// A directory that still has a name, so that entries may be added to it.
+    /// Returns directory `ino`, checking that it has not been removed, so that entries may be added.
     pub(crate) fn live_dir(&self, ino: Ino) -> Result<Inode> {
         let dir = self.inode(ino)?;
         if dir.attr.kind != FileKind::Dir {
@@ -65,7 +65,8 @@ impl<T: Tables> Txn<'_, T> {
 }
 
 impl<T> Txn<'_, T> {
-    /// Whether a snapshot holds a record of this birth: when it is overwritten, the history takes it with its references.
+    /// Returns true if a snapshot sees a live record written at sequence number `birth`. When overwritten,
+    /// such a record moves to the history and keeps its stripe reference.
     pub(crate) fn is_held(&self, birth: Seq) -> bool {
         self.state.snapshot.is_some_and(|newest| birth <= newest)
     }

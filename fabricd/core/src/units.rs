@@ -1,12 +1,12 @@
-//! Times and sizes as people write them.
+//! Parses human-readable durations and sizes.
 
 use alloc::format;
 use alloc::string::{String, ToString};
 
-/// A job's time is counted in seconds; a year is longer than any node lives.
+/// The longest accepted duration: one year, which exceeds any expected node uptime.
 const TIME_SECS_MAX: u64 = 366 * 86_400;
 
-/// Seconds, or with a unit, or `HH:MM:SS`.
+/// Parses a duration into seconds: a plain number, a number with a unit, or `HH:MM:SS`.
 pub(crate) fn seconds(value: &str) -> Result<u64, String> {
     let parts = value.split(':').map(digits);
     let secs = if value.contains(':') {
@@ -22,7 +22,7 @@ pub(crate) fn seconds(value: &str) -> Result<u64, String> {
     })
 }
 
-/// Bytes, or with a unit of 1024.
+/// Parses a positive size in bytes. All unit suffixes are powers of 1024.
 pub(crate) fn bytes(value: &str) -> Result<u64, String> {
     let (number, unit) = with_unit(
         value,
@@ -41,13 +41,14 @@ pub(crate) fn bytes(value: &str) -> Result<u64, String> {
     bytes.ok_or_else(|| format!("{value}: expected bytes or a size such as 512M or 2G"))
 }
 
-/// The number before a unit, and the unit's factor; 1 without a unit.
+/// Splits off a unit suffix, and returns the rest with the unit's factor. The factor is 1 if there is no
+/// suffix.
 pub(crate) fn with_unit<'a>(value: &'a str, units: &[(&str, u64)]) -> (&'a str, u64) {
     let found = units.iter().find_map(|&(unit, factor)| Some((value.strip_suffix(unit)?, factor)));
     found.unwrap_or((value, 1))
 }
 
-/// parse() would take a sign.
+/// Parses a number that consists only of digits. Unlike `str::parse`, it rejects a leading `+`.
 pub(crate) fn digits(text: &str) -> Option<u64> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) { text.to_string().parse().ok() } else { None }
 }

@@ -1,4 +1,4 @@
-//! Usage of users, and of directories with a quota.
+//! Queries for the storage usage of users and of directories that have a quota.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -9,15 +9,15 @@ use crate::record::Inode;
 pub use crate::record::Usage;
 use crate::{Tables, keys, read};
 
-/// Most directories with a quota that may be nested.
+/// The maximum nesting depth of directories that have a quota.
 pub(crate) const NESTED_MAX: usize = 16;
 
-/// What an inode is charged to.
+/// An account to which an inode's storage is charged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Account {
-    /// A user.
+    /// The inodes that this user owns.
     User(u32),
-    /// A directory with a quota, and all in it.
+    /// A directory with a quota, and everything below it.
     Tree(Ino),
 }
 
@@ -30,29 +30,30 @@ impl Account {
     }
 }
 
-/// An account's usage and limits.
+/// Returns an account's usage and limits.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn usage<T: Tables>(tables: &T, account: Account) -> Result<Option<Usage>> {
     tables.get(&account.key())?.map(|bytes| Usage::decode(&bytes)).transpose()
 }
 
-/// All accounts an inode is charged to.
+/// Returns the accounts that an inode is charged to: its owner and all enclosing directory quotas.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn accounts<T: Tables>(tables: &T, inode: &Inode) -> Result<Vec<Account>> {
     let mut out = vec![Account::User(inode.attr.uid)];
     trees(tables, inode.tree, &mut out)?;
     Ok(out)
 }
 
-/// Of the directories with a quota that an inode is in: used and most bytes where least are left, and the same of inodes. None
-/// where there is no such directory. `growth` says by how many bytes each will grow that are on their way.
+/// Returns `(used, limit)` for bytes and for inodes, each from the enclosing directory quota with the least
+/// remaining. Returns `None` if no directory quota applies. `growth` gives each account's bytes that are not
+/// committed yet.
 ///
 /// # Errors
-/// `Io`, `NotFound`.
+/// `Io`, or `Stale` if the inode no longer exists.
 pub fn tightest<T: Tables>(
     tables: &T,
     ino: Ino,
@@ -72,7 +73,8 @@ pub fn tightest<T: Tables>(
     Ok(bytes.zip(inodes).map(|(bytes, inodes)| [bytes, inodes]))
 }
 
-/// Append a tree, and those that it is nested in.
+/// Appends the account of the quota directory `tree` to `out`, followed by the accounts of all enclosing
+/// quotas.
 pub(crate) fn trees<T: Tables>(tables: &T, mut tree: Ino, out: &mut Vec<Account>) -> Result<()> {
     for _ in 0..NESTED_MAX {
         if tree == Ino(0) {
@@ -84,20 +86,20 @@ pub(crate) fn trees<T: Tables>(tables: &T, mut tree: Ino, out: &mut Vec<Account>
     Ok(())
 }
 
-/// All users' usage.
+/// Returns the usage of up to `max` users.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn users<T: Tables>(tables: &T, max: usize) -> Result<Vec<(u32, Usage)>> {
     let found = tables.scan(&keys::user(0), &keys::end_of(b"Q"), max)?;
-    // The key was made of a u32.
+    // The cast is safe because the key was built from a `u32`.
     found.iter().map(|(key, value)| Ok((keys::field(key, 1) as u32, Usage::decode(value)?))).collect()
 }
 
-/// All trees' usage.
+/// Returns the usage of up to `max` directories that have a quota.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn all_trees<T: Tables>(tables: &T, max: usize) -> Result<Vec<(Ino, Usage)>> {
     let found = tables.scan(&keys::tree(Ino(0)), &keys::end_of(b"U"), max)?;
     found.iter().map(|(key, value)| Ok((Ino(keys::field(key, 1)), Usage::decode(value)?))).collect()

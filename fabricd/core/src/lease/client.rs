@@ -1,5 +1,6 @@
-//! A session's half: what the mount may cache and buffer now, requests parked until it may, and the
-//! lease of its own session. Recalls are in `recall.rs`, the session's end in `loss.rs`.
+//! The mount's side of the lease protocol. It tracks the leases that the mount holds, *parks* (queues)
+//! requests until their leases arrive, and renews the session. `recall` handles recalls, and `loss` handles
+//! fencing.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -11,172 +12,171 @@ use super::pieces::{Piece, Pieces};
 use super::recall::Recall;
 use super::{Epoch, GrantId, Holds, Lane, Limits, Mode, RequestId, Span, TREE, ToClient, ToLeader, Want};
 
-/// What happens to a mount.
+/// An event for the mount's lease state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// The log has a session for it.
+    /// The leader has opened a session for this mount.
     Opened {
-        /// Which.
         session: SessionId,
-        /// Its epoch.
+        /// The session's epoch, which the leader raises to fence it.
         epoch: Epoch,
-        /// The term of the leader at the connection's other end.
+        /// The term of the leader that opened the session.
         term: u64,
-        /// The own clock when the session was asked for.
+        /// The local time at which the mount requested the session.
         sent: u64,
     },
-    /// A new connection to the leader of this term.
+    /// The mount has established a new connection to a leader.
     Connected {
-        /// The term.
+        /// The term of the connected leader.
         term: u64,
     },
-    /// The connection is gone.
+    /// The connection to the leader was lost.
     Disconnected,
-    /// The leader has opened another session for the mount: this one is over.
+    /// The leader has given the mount a different session, so the current session has ended.
     Replaced,
-    /// The leader said something to the session of this epoch.
+    /// A message has arrived from the leader.
     Message {
-        /// The epoch.
+        /// The session epoch to which the message is addressed.
         epoch: Epoch,
-        /// What.
         message: ToClient,
     },
-    /// A request of a program needs all of these leases at once. It runs after [`Output::Ready`].
+    /// A filesystem request needs all of the listed leases at once. It may run after [`Output::Ready`].
     Begin {
-        /// Never used twice, and below `u64::MAX`.
+        /// A unique ID for the request. `u64::MAX` is reserved.
         request: RequestId,
-        /// What it needs.
+        /// The leases that the request needs.
         wants: Vec<Want>,
-        /// When it fails.
+        /// The time at which the request fails if it is still waiting.
         deadline: u64,
-        /// What a recall may wait for until it has run.
+        /// The pages that the Linux kernel keeps locked until the request completes, which can block a
+        /// recall.
         holds: Holds,
     },
-    /// A request that ran is done: what it changed is buffered or committed, and the kernel has its
-    /// reply. A running request must never wait for another lease.
+    /// A running request has completed: its changes are buffered or committed, and the kernel has the reply.
+    /// A running request must never wait for another lease.
     End {
-        /// Which.
         request: RequestId,
     },
-    /// A parked request is to time out now: its program was killed.
+    /// A parked request should time out immediately, because its process was killed.
     GiveUp {
-        /// Which.
         request: RequestId,
     },
-    /// What [`Output::Flush`] asked for is committed; also when it could not be, and was discarded and
-    /// reported.
+    /// An [`Output::Flush`] has completed. The data was either committed, or discarded and reported as lost.
     Flushed {
-        /// For which recall.
+        /// The recall that required the flush.
         recall: GrantId,
     },
-    /// What [`Output::Invalidate`] asked for is out of every cache.
+    /// An [`Output::Invalidate`] has completed, so the data is in no cache any more.
     Invalidated {
-        /// For which recall.
+        /// The recall that required the invalidation.
         recall: GrantId,
     },
-    /// What [`Output::FlushAll`] asked for is done.
+    /// An [`Output::FlushAll`] has completed.
     FlushedAll {
-        /// The leader's name for the request.
+        /// The ID of the leader's flush request.
         id: GrantId,
     },
-    /// What [`Output::Abandon`] asked for is done.
+    /// An [`Output::Abandon`] has completed.
     Abandoned,
-    /// Recalls wait for pages of requests that are parked because of them. Those whose leases are still here run now; what they
-    /// bring into a cache goes before the recalls are done. What is under another recall is not here: that may be past throwing
-    /// out. [`Holds::Several`] fails where not all is here. Requests without pages stay where they are: programs begin
-    /// others for ever, and the recall would never be done. Once the session is lost, all that have pages fail; while nobody knows
-    /// whether it lives they wait, as an error would end programs that map the file. In the leader's process they fail then, too.
+    /// Breaks a deadlock in which recalls wait for locked pages, while the requests that locked the pages are
+    /// parked behind those recalls.
+    ///
+    /// - A request runs now if the mount still holds its leases. The recalls invalidate whatever it caches
+    ///   before they finish. Leases under other recalls do not count, because their invalidation may already
+    ///   be over.
+    /// - A [`Holds::Several`] request fails if any of its leases is missing.
+    /// - Requests without locked pages stay parked. Otherwise a stream of new requests could delay the recall
+    ///   forever.
+    /// - If the session is lost, all requests with locked pages fail.
+    /// - If the session may or may not have expired, the requests keep waiting, because an error would kill
+    ///   programs that map the file. A mount in the leader's process fails them in this case too.
     Admit {
-        /// Which recalls; none where the session's end waits for the pages.
+        /// The blocked recalls. Empty if the cleanup of an expired session is waiting for the pages instead.
         recalls: Vec<GrantId>,
-        /// Pages of which inode.
+        /// The file to which the locked pages belong.
         ino: Ino,
-        /// Of which bytes.
+        /// The byte range that is being invalidated.
         span: Span,
     },
-    /// Nobody leads at this time of the own clock: a leader that comes grants nothing for the time of a
-    /// lease.
+    /// No leader was running at time `at`. This counts as a renewal, because a new leader grants nothing for
+    /// one session lifetime.
     Leaderless {
-        /// When that was seen.
+        /// The local time at which the leader was found to be absent.
         at: u64,
     },
-    /// Time has passed.
+    /// A timer has fired; see `Client::next_deadline`.
     Tick,
 }
 
-/// What a mount must do, in this order.
+/// An action that the mount must carry out. Actions must be handled in the order in which they are returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Tell the leader, over the connection as it is now; lost with it.
+    /// Send a message to the leader over the current connection. Do not resend it if the connection breaks.
     Send {
-        /// Of which epoch.
+        /// The epoch of the session that sends the message.
         epoch: Epoch,
-        /// What.
         message: ToLeader,
     },
-    /// Run a request now, and end it.
+    /// The request has its leases. Run it, and then report `Input::End`.
     Ready {
-        /// Which.
         request: RequestId,
     },
-    /// Run a request now, in the middle of a recall, and end it.
+    /// Run the request although its leases are being recalled, and then report `Input::End`.
     Admitted {
-        /// Which.
         request: RequestId,
-        /// For which inode.
+        /// The file whose recall the request is blocking.
         ino: Ino,
     },
-    /// A request does not run: its deadline has passed.
+    /// Fail the request, because it did not get its leases in time.
     TimedOut {
-        /// Which.
         request: RequestId,
     },
-    /// A request does not run: too many wait, or a recall waits for it.
+    /// Fail the request, because too many requests are waiting or because it blocks a recall.
     Busy {
-        /// Which.
         request: RequestId,
     },
-    /// A request ran while the session was lost: it is answered with EIO.
+    /// The session was lost while the request ran, so reply with `EIO`.
     Lost {
-        /// Which.
         request: RequestId,
     },
-    /// Commit what is buffered here. Nothing new is buffered until the recall is done.
+    /// Commit the buffered writes in a recalled range. No new writes are buffered there until the recall is
+    /// complete.
     Flush {
-        /// For which recall.
+        /// The recall to name in `Input::Flushed`.
         recall: GrantId,
-        /// The inode; [`TREE`] for all.
+        /// The inode to flush, or [`TREE`] for all inodes.
         ino: Ino,
-        /// The lane.
+        /// The category of the recalled lease.
         lane: Lane,
-        /// The bytes.
+        /// The byte range to flush.
         span: Span,
     },
     /// Commit everything that is buffered now. Requests continue meanwhile, and no lease is given back.
     FlushAll {
-        /// The leader's name for the request.
+        /// The ID of the leader's flush request.
         id: GrantId,
     },
-    /// Take this out of every cache; never from a thread that a request may wait for.
+    /// Drop a recalled range from all caches. To avoid deadlock, never do this on a thread that a request may
+    /// wait for.
     Invalidate {
-        /// For which recall.
+        /// The recall to name in `Input::Invalidated`.
         recall: GrantId,
-        /// The inode; [`TREE`] for all.
+        /// The inode to invalidate, or [`TREE`] for all inodes.
         ino: Ino,
-        /// The lane.
+        /// The category of the recalled lease.
         lane: Lane,
-        /// The bytes.
+        /// The byte range to invalidate.
         span: Span,
-        /// What is given back.
+        /// The mode of the lease that is being returned.
         mode: Mode,
     },
-    /// Nobody knows whether the session lives: take everything out of the caches, and keep what is buffered. Nothing runs
-    /// until the leader has answered.
+    /// The session was not renewed in time and may have expired. Empty all caches, but keep the buffered
+    /// writes. No request runs until the leader responds.
     Freeze,
-    /// The session is lost: take everything out of the caches. What is buffered has no lease any more, and must be discarded
-    /// unless [`Reclaims`](super::Reclaims) allows the mount to commit it under a new one.
+    /// The session is lost, so empty all caches. Buffered writes no longer have a lease, and must be
+    /// discarded unless [`Reclaims`](super::Reclaims) allows the mount to commit them under a new one.
     Abandon,
-    /// Have the log end the session before, if there was one, and open a session.
+    /// Ask the leader to end the previous session, if any, and to open a new one.
     Open,
 }
 
@@ -185,11 +185,11 @@ pub(super) struct Session {
     pub(super) id: SessionId,
     pub(super) epoch: Epoch,
     term: u64,
-    /// The own clock when the last renewal that was answered left.
+    /// The local time at which the last acknowledged renewal was sent.
     renewed: u64,
 }
 
-/// A request that runs.
+/// A request that has its leases and is executing.
 #[derive(Debug)]
 pub(super) struct Running {
     pub(super) wants: Vec<Want>,
@@ -202,7 +202,8 @@ pub(super) struct Parked {
     wants: Vec<Want>,
     deadline: u64,
     holds: Holds,
-    /// When it fails if there is no connection until then. The time without a connection does not count towards `deadline`.
+    /// The request's deadline while the leader is unreachable. Time without a connection does not count
+    /// towards `deadline`.
     away: Option<u64>,
 }
 
@@ -212,27 +213,30 @@ impl Parked {
     }
 }
 
-/// Whether a session lives, or where a lost one is on its way to a new one.
+/// The state of the mount's session, including the steps from losing a session to opening the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The mount has just begun.
+    /// The mount has just started and has not requested a session yet.
     New,
     Live,
-    /// It was not renewed in time. Others may have been given what it held, or nobody leads and it lives.
+    /// The session was not renewed in time. Either it was fenced, or the leader is down and the session is
+    /// still valid.
     Frozen,
-    /// Being discarded; and whether a request was still running when that began.
+    /// The lost session's caches are being emptied. If requests were running at the start, `again` is true
+    /// and a second pass follows.
     Abandoning {
         again: bool,
     },
-    /// Discarded, but requests still run that may have cached or buffered something.
+    /// The caches were emptied once, but running requests may still cache or buffer data, so the mount waits
+    /// for them.
     Draining,
     Opening,
 }
 
-/// The request that asks for the whole tree.
+/// The reserved request ID under which a sole mount asks for a lease on the whole filesystem.
 const TREE_REQUEST: RequestId = RequestId(u64::MAX);
 
-/// A mount's leases.
+/// The state machine for one mount's session and leases.
 #[derive(Debug)]
 pub struct Client {
     pub(super) limits: Limits,
@@ -245,13 +249,13 @@ pub struct Client {
     pub(super) running: BTreeMap<RequestId, Running>,
     pub(super) recalls: BTreeMap<GrantId, Recall>,
     tree_asked: bool,
-    /// It is in the leader's process.
+    /// True if the mount runs inside the leader's process.
     resides: bool,
     pub(super) out: Vec<Output>,
 }
 
 impl Client {
-    /// A mount without a session; its first step asks for one.
+    /// Creates the state for a mount without a session. The first `step` requests one.
     #[must_use]
     pub const fn new(limits: Limits) -> Self {
         Self {
@@ -270,8 +274,9 @@ impl Client {
         }
     }
 
-    /// The mount in the leader's process. That may have to end while nobody knows whether its session lives, and cannot while the
-    /// kernel waits for a request.
+    /// Creates the state for a mount inside the leader's process. Such a mount fails requests with locked
+    /// pages while its session is in doubt, because the daemon cannot exit while the kernel waits for a
+    /// reply.
     #[must_use]
     pub const fn beside_leader(limits: Limits) -> Self {
         let mut client = Self::new(limits);
@@ -279,14 +284,16 @@ impl Client {
         client
     }
 
-    /// A mount that goes on without the session that it had: what it has of that is discarded first.
+    /// Creates the state for a mount that has lost its previous session. The first output discards what was
+    /// cached under that session.
     #[must_use]
     pub fn after_loss(limits: Limits) -> Self {
         let phase = Phase::Abandoning { again: false };
         Self { phase, out: Vec::from([Output::Abandon]), ..Self::new(limits) }
     }
 
-    /// A mount that goes on in another process, which has no connection yet.
+    /// Restores the session and leases of a mount that has moved to a new process. The mount starts
+    /// disconnected.
     #[must_use]
     pub fn going_on(limits: Limits, Holdings { session: id, epoch, term, renewed, held }: Holdings) -> Self {
         let session = Some(Session { id, epoch, term, renewed });
@@ -296,7 +303,8 @@ impl Client {
         client
     }
 
-    /// What the next process would go on with; nothing while the session is in doubt.
+    /// Returns the session and leases to hand to a successor process, or `None` while the session is in
+    /// doubt.
     #[must_use]
     pub fn holdings(&self) -> Option<Holdings> {
         let is_sure = self.phase == Phase::Live && self.connected;
@@ -311,7 +319,7 @@ impl Client {
         self.held.iter().flat_map(of).collect()
     }
 
-    /// Take one input at the time `now`, which never goes back.
+    /// Handles one input and returns the resulting actions. `now` must never decrease.
     #[must_use]
     pub fn step(&mut self, now: u64, input: Input) -> Vec<Output> {
         if self.phase == Phase::Live && self.valid_until() <= Some(now) {
@@ -356,26 +364,27 @@ impl Client {
         core::mem::take(&mut self.out)
     }
 
-    /// Whether there is a session, as far as is known.
+    /// Returns true if the mount has a session that is not known to be lost.
     const fn has_session(&self) -> bool {
         matches!(self.phase, Phase::Live | Phase::Frozen)
     }
 
-    /// Whether nobody knows if the session lives.
+    /// Returns true if the session was not renewed in time, and the mount does not know yet whether it was
+    /// fenced.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.phase == Phase::Frozen
     }
 
-    /// When the session ends unless it is renewed: what the kernel may answer from its caches must
-    /// be gone by then.
+    /// Returns the time at which the session expires unless it is renewed. Entries in the kernel's caches
+    /// must expire by then.
     #[must_use]
     pub fn valid_until(&self) -> Option<u64> {
         let session = self.session.as_ref().filter(|_| self.phase == Phase::Live)?;
         Some(session.renewed + self.limits.ttl)
     }
 
-    /// When the next [`Input::Tick`] is needed.
+    /// Returns the time at which the next [`Input::Tick`] is needed.
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {
         let parked = self.parked.values().map(Parked::ends);
@@ -383,24 +392,28 @@ impl Client {
         parked.chain(renewal).chain(self.valid_until()).min()
     }
 
-    /// Whether the mount may use this lease now: cache under it, or buffer changes if it is exclusive.
+    /// Returns true if the mount may use this lease now, to cache data or, if it is exclusive, to buffer
+    /// writes.
     #[must_use]
     pub fn may(&self, now: u64, want: &Want) -> bool {
         self.valid_until().is_some_and(|until| now < until) && self.covers(want)
     }
 
-    /// Whether a lease is here, if only until its recall is done: what is buffered has one.
+    /// Returns true if the mount holds this lease, even if it is being recalled. Buffered writes are always
+    /// covered by such a lease.
     #[must_use]
     pub fn holds(&self, want: &Want) -> bool {
         self.has(want, |_| true)
     }
 
-    /// The tree is this session's, or these leases are, and nobody wants them back.
+    /// Returns true if the mount holds this lease, or the lease on the whole filesystem, and it is not being
+    /// recalled.
     pub(super) fn covers(&self, want: &Want) -> bool {
         self.has(want, |p| p.recall.is_none())
     }
 
-    /// Whether pieces that `which` names cover it, or the tree is one of them.
+    /// Returns true if the held leases that match `which` cover `want`, either directly or through the lease
+    /// on the whole filesystem.
     fn has(&self, want: &Want, which: impl Fn(&Piece) -> bool) -> bool {
         let by = |ino, want| self.held.get(&ino).is_some_and(|pieces| pieces.cover(want, &which));
         by(want.ino, want) || by(TREE, &Want::TREE)
@@ -419,7 +432,8 @@ impl Client {
         self.connect(now, term);
     }
 
-    /// Greet a leader, and ask it for all that requests here wait for.
+    /// Handles a new connection: reports the held leases to the leader, and requests the leases of all parked
+    /// requests again.
     fn connect(&mut self, now: u64, term: u64) {
         self.connected = true;
         for parked in self.parked.values_mut() {
@@ -430,7 +444,7 @@ impl Client {
         let Some(session) = self.session.as_mut().filter(|_| has_session) else { return };
         if session.term != term {
             session.term = term;
-            // A new leader has recalled nothing yet.
+            // Recalls from the previous leader no longer apply.
             self.recalls.clear();
             self.held.values_mut().flat_map(Pieces::iter_mut).for_each(|piece| piece.recall = None);
         }
@@ -454,7 +468,7 @@ impl Client {
         }
     }
 
-    /// Whether there is a way to the leader.
+    /// Returns true if the mount has a connection to the leader.
     #[must_use]
     pub const fn is_connected(&self) -> bool {
         self.connected
@@ -472,11 +486,12 @@ impl Client {
             ToClient::Renewed { sent, alone } => {
                 if let Some(session) = &mut self.session {
                     session.renewed = sent;
-                    // Some last for less time than others.
+                    // The leader gives some sessions a shorter lifetime, so schedule the next renewal by the
+                    // time left.
                     let left = (sent + self.limits.ttl).saturating_sub(now);
                     self.renew_at = self.renew_at.min(now + self.limits.pause(left));
                     if self.phase == Phase::Frozen && session.renewed + self.limits.ttl > now {
-                        // It held all the time what it holds.
+                        // The session was never fenced, so all of its leases have remained valid.
                         self.phase = Phase::Live;
                         self.run_ready(None);
                         self.ask_all();
@@ -511,7 +526,8 @@ impl Client {
         }
     }
 
-    /// Run what has its leases now. The leader waits for none but the one that it has `granted`.
+    /// Runs the parked requests whose leases are now held. All except the `granted` request are still queued
+    /// at the leader, so they are cancelled there.
     fn run_ready(&mut self, granted: Option<RequestId>) {
         let ready = self.parked.iter().filter(|(_, parked)| parked.wants.iter().all(|w| self.covers(w)));
         for ready in ready.map(|(&id, _)| id).collect::<Vec<_>>() {
@@ -570,7 +586,7 @@ impl Client {
         }
     }
 
-    /// Pages of a file that nobody can read before requests are answered.
+    /// Returns the ranges of a file whose pages stay locked and unreadable until pending requests complete.
     #[must_use]
     pub fn pages_held(&self, ino: Ino) -> Vec<Span> {
         let parked = self.parked.values().map(|parked| (&parked.wants, parked.holds));

@@ -1,5 +1,5 @@
-//! Who holds what many hold alike: a bit for each session. A thousand mounts that read the same files cost the leader 128 bytes
-//! for each file.
+//! Compact storage for leases that many sessions share, using one bit per session. A thousand mounts that
+//! read the same file cost the leader 128 bytes.
 
 use alloc::collections::BTreeMap;
 use alloc::collections::btree_map::Entry;
@@ -8,7 +8,7 @@ use core::ops::RangeBounds;
 
 use kos_types::SessionId;
 
-/// A session's bit: the lowest that was free when it came.
+/// The index of a session's bit in the holder bitmaps. Each session gets the lowest free index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Seat(usize);
 
@@ -25,7 +25,7 @@ impl Seat {
         words.get(self.word()).is_some_and(|word| word & self.bit() != 0)
     }
 
-    /// Answers whether it was there.
+    /// Clears this bit in the bitmap `words`. Returns true if it was set.
     fn leave(self, words: &mut Vec<u64>) -> bool {
         let was_there = self.is_in(words);
         if was_there {
@@ -36,7 +36,7 @@ impl Seat {
     }
 }
 
-/// Whose each bit is.
+/// Allocates bit indexes, and maps each back to its session.
 #[derive(Debug, Default)]
 pub(super) struct Seats(Vec<Option<SessionId>>);
 
@@ -48,7 +48,7 @@ impl Seats {
         Seat(free)
     }
 
-    /// It holds nothing any more.
+    /// Makes a bit index available for reuse. The bit must already be clear in all bitmaps.
     pub(super) fn free(&mut self, seat: Seat) {
         self.0[seat.0] = None;
     }
@@ -58,7 +58,7 @@ impl Seats {
     }
 }
 
-/// The holders of each thing that has any.
+/// For each leased key, a bitmap of the sessions that hold it.
 #[derive(Debug)]
 pub(super) struct Holders<K>(BTreeMap<K, Vec<u64>>);
 
@@ -69,7 +69,7 @@ impl<K> Default for Holders<K> {
 }
 
 impl<K: Ord + Copy> Holders<K> {
-    /// How many things are held.
+    /// Returns the number of keys that have at least one holder.
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }
@@ -86,18 +86,18 @@ impl<K: Ord + Copy> Holders<K> {
         self.0.keys().next().copied()
     }
 
-    /// Who holds one.
+    /// Returns the bit indexes of the sessions that hold `key`.
     pub(super) fn of(&self, key: K) -> Vec<Seat> {
         let words = self.0.get(&key).map_or(&[][..], Vec::as_slice);
         (0..words.len() * 64).map(Seat).filter(|seat| seat.is_in(words)).collect()
     }
 
-    /// What one holds of these.
+    /// Returns the keys within the range `keys` that a session holds.
     pub(super) fn held_by(&self, seat: Seat, keys: impl RangeBounds<K>) -> impl Iterator<Item = K> {
         self.0.range(keys).filter(move |(_, words)| seat.is_in(words)).map(|(&key, _)| key)
     }
 
-    /// Answers whether it is new.
+    /// Adds a session to the holders of `key`. Returns true if it was not a holder before.
     pub(super) fn insert(&mut self, key: K, seat: Seat) -> bool {
         let words = self.0.entry(key).or_default();
         let (is_new, len) = (!seat.is_in(words), words.len().max(seat.word() + 1));
@@ -107,7 +107,7 @@ impl<K: Ord + Copy> Holders<K> {
         is_new
     }
 
-    /// Answers whether it was there.
+    /// Removes a session from the holders of `key`. Returns true if it was a holder.
     pub(super) fn remove(&mut self, key: K, seat: Seat) -> bool {
         let Entry::Occupied(mut words) = self.0.entry(key) else { return false };
         let was_there = seat.leave(words.get_mut());
@@ -117,7 +117,7 @@ impl<K: Ord + Copy> Holders<K> {
         was_there
     }
 
-    /// It holds nothing any more.
+    /// Removes a session from the holders of every key.
     pub(super) fn remove_all(&mut self, seat: Seat) {
         self.0.retain(|_, words| !seat.leave(words) || !words.is_empty());
     }

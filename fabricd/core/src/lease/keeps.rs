@@ -1,6 +1,8 @@
-//! Keeps: who answers from memory what the leader has said of an inode. Nobody waits for one, and no mount takes one from
-//! another: the leader recalls them itself before it changes the inode, for whomever. They end with the connection that they
-//! were granted over, so a new leader has none to learn of.
+//! Read leases, which let a mount cache the leader's responses about an inode.
+//!
+//! A request for a read lease is granted or refused immediately. The leader recalls an inode's read leases
+//! itself before it changes the inode, whichever mount asked for the change. Read leases end with their
+//! connection, so a new leader has none to recover.
 
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -15,24 +17,25 @@ use super::{Lane, Mode, RequestId, Span, TREE, ToClient, Want};
 #[derive(Debug, Default)]
 pub(super) struct Keeps {
     held: Holders<Ino>,
-    /// Those of them that are recalled.
+    /// The read leases for which a recall is outstanding.
     recalled: BTreeSet<(SessionId, Ino)>,
-    /// Changes under way.
+    /// The number of changes in progress for each inode.
     changing: BTreeMap<Ino, usize>,
-    /// Sessions of an earlier leader can come back.
+    /// True once the leader accepts connections, so that the previous leader's sessions can reconnect.
     pub(super) listens: bool,
 }
 
 impl Table {
-    /// Whether changes of these inodes, begun by [`Event::Change`](super::Event::Change), may be applied. Those of a leader's own
-    /// start wait for nobody: no session can come back before they are done.
+    /// Returns true if a change announced with [`Event::Change`](super::Event::Change) may be applied,
+    /// because no mount can still be caching these inodes. Changes during the leader's startup do not wait
+    /// for earlier sessions, which cannot reconnect until the startup is complete.
     #[must_use]
     pub fn may_change(&self, inodes: &[Ino]) -> bool {
         let is_kept = |&ino: &Ino| self.keeps.held.is_held(ino);
         !(self.keeps.listens && self.has_unknown() || inodes.iter().any(is_kept))
     }
 
-    /// Grant or refuse at once.
+    /// Grants or refuses a read lease immediately.
     pub(super) fn keep(&mut self, session: SessionId, request: RequestId, ino: Ino) {
         let is_free = !self.retired && ino != TREE && !self.keeps.changing.contains_key(&ino);
         let has_room = self.keeps.held.is_held(ino) || self.keeps.held.len() < self.limits.kept;
@@ -46,7 +49,7 @@ impl Table {
         self.send(session, ToClient::Granted { request, id, grants });
     }
 
-    /// A session keeps nothing of an inode any more; of any for [`TREE`].
+    /// Releases a session's read lease on `ino`, or all of its read leases if `ino` is [`TREE`].
     pub(super) fn unkeep(&mut self, session: SessionId, ino: Ino) {
         let Some(known) = self.sessions.get_mut(&session).filter(|known| known.keeps > 0) else { return };
         if ino == TREE {
@@ -83,7 +86,8 @@ impl Table {
         }
     }
 
-    /// The leader ends, and its last changes come when it hears nobody any more.
+    /// Recalls all read leases before the leader shuts down, because it makes its final changes after it has
+    /// stopped receiving messages.
     pub(super) fn recall_keeps(&mut self, now: u64) {
         let keepers = self.sessions.iter().filter(|(_, known)| known.keeps > 0);
         for session in keepers.map(|(&session, _)| session).collect::<Vec<_>>() {
@@ -91,7 +95,8 @@ impl Table {
         }
     }
 
-    /// The session releases it, and acknowledges. One that is fenced keeps it until its time is over.
+    /// Asks a session to release a read lease and acknowledge the recall. A fenced session is not asked; its
+    /// lease lasts until the session expires.
     fn recall_keep(&mut self, now: u64, session: SessionId, ino: Ino) {
         if !self.is_live(session) {
             return;

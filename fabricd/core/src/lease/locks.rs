@@ -1,6 +1,8 @@
-//! fcntl and flock locks between mounts: soft state beside the leases, gone with the session. A lock
-//! is granted when nothing held conflicts; those who wait are tried in the order they came, as the
-//! kernel does for a local filesystem.
+//! The leader's table of `fcntl` and `flock` locks across all mounts. Locks exist only in memory and end with
+//! their session.
+//!
+//! A lock is granted if no held lock conflicts with it. Waiters are retried in arrival order, as Linux does
+//! for local filesystems.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -10,34 +12,34 @@ pub use kos_types::{LockAnswer as Answer, LockKind};
 
 use super::Span;
 
-/// Locks of one session: beyond it ENOLCK, as a kernel's table would.
+/// The maximum number of locks per session. Further requests fail with `ENOLCK`.
 const SESSION_LOCKS_MAX: usize = 65_536;
-/// Requests that wait at once, all sessions together.
+/// The maximum number of waiting lock requests across all sessions.
 const WAITERS_MAX: usize = 4096;
-/// Owners a search for a deadlock visits; a longer ring waits until a signal ends it.
+/// The maximum number of owners that deadlock detection visits. A longer cycle goes undetected, and blocks
+/// until a signal interrupts it.
 const SEARCH_MAX: usize = 256;
 
-/// Who holds a lock.
+/// The owner of a file lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Owner {
-    /// The mount it came through.
+    /// The session of the mount through which the lock was taken.
     pub session: SessionId,
-    /// The kernel's name of the process or open file.
+    /// The Linux kernel's lock owner ID, which identifies a process or an open file.
     pub owner: u64,
-    /// An flock, which fcntl locks neither see nor conflict with.
+    /// True for an `flock` lock. `flock` and `fcntl` locks never conflict with each other.
     pub flock: bool,
 }
 
 /// A lock on a range of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lock {
-    /// Whose.
     pub owner: Owner,
-    /// Of which kind.
+    /// Whether this is a read or a write lock.
     pub kind: LockKind,
-    /// On which bytes.
+    /// The locked byte range.
     pub span: Span,
-    /// What F_GETLK answers.
+    /// The process ID that `F_GETLK` reports.
     pub pid: u32,
 }
 
@@ -49,12 +51,12 @@ impl Lock {
     }
 }
 
-/// A request that may wait, as its session numbers them.
+/// Identifies a blocking lock request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Waiter {
-    /// Whose.
+    /// The session that made the request.
     pub session: SessionId,
-    /// Which.
+    /// The request's ID, unique within its session.
     pub request: u64,
 }
 
@@ -65,26 +67,26 @@ struct Wait {
     lock: Lock,
 }
 
-/// The locks of all files.
+/// The held locks and waiting lock requests of all files.
 #[derive(Debug, Default)]
 pub struct Locks {
     held: BTreeMap<Ino, Vec<Lock>>,
-    /// In the order they came.
+    /// The waiting requests, in arrival order.
     waiting: Vec<Wait>,
     counts: BTreeMap<SessionId, usize>,
 }
 
 impl Locks {
-    /// The first lock that is in the way of this one.
+    /// Returns the conflicting lock with the lowest offset, if there is one.
     #[must_use]
     pub fn test(&self, ino: Ino, lock: &Lock) -> Option<Lock> {
         self.of(ino).filter(|held| held.conflicts(lock)).min_by_key(|held| held.span).copied()
     }
 
-    /// Take a lock, in place of what the owner has there. Answers also who got a lock that it waited
-    /// for: a weaker lock makes room.
+    /// Takes a lock, replacing the owner's locks in that range. On a conflict, queues the request if `wait`
+    /// is set. Also returns the waiters that were granted their locks, which a downgrade can cause.
     pub fn set(&mut self, ino: Ino, lock: Lock, wait: Option<Waiter>) -> (Answer, Vec<Waiter>) {
-        // A range in the middle of another lock makes two more of it.
+        // Locking the middle of an existing lock splits it, which adds two entries.
         let full = self.counts.get(&lock.owner.session).is_some_and(|held| held + 2 > SESSION_LOCKS_MAX);
         if self.test(ino, &lock).is_none() {
             if full {
@@ -104,26 +106,27 @@ impl Locks {
         (Answer::Waiting, Vec::new())
     }
 
-    /// Give a range back. Answers who got a lock by it.
+    /// Unlocks a range. Returns the waiters that were granted their locks as a result.
     pub fn unlock(&mut self, ino: Ino, owner: Owner, span: Span) -> Vec<Waiter> {
         self.cut(ino, owner, span);
         self.wake()
     }
 
-    /// Whether a request waits.
+    /// Returns true if the request is still in the wait queue.
     #[must_use]
     pub fn waits(&self, waiter: Waiter) -> bool {
         self.waiting.iter().any(|wait| wait.waiter == waiter)
     }
 
-    /// A waiting request is no longer wanted. Answers whether it still waited.
+    /// Removes a request from the wait queue. Returns true if it was still waiting.
     pub fn cancel(&mut self, waiter: Waiter) -> bool {
         let before = self.waiting.len();
         self.waiting.retain(|wait| wait.waiter != waiter);
         self.waiting.len() < before
     }
 
-    /// A session is over. Answers who got a lock by it.
+    /// Drops all locks and waiting requests of a session. Returns the waiters that were granted their locks
+    /// as a result.
     pub fn end_session(&mut self, session: SessionId) -> Vec<Waiter> {
         self.waiting.retain(|wait| wait.waiter.session != session);
         self.held.retain(|_, locks| {
@@ -134,12 +137,13 @@ impl Locks {
         self.wake()
     }
 
-    /// All locks of a file, in no order that means anything.
+    /// Returns the held locks of a file, in no particular order.
     pub fn of(&self, ino: Ino) -> impl Iterator<Item = &Lock> {
         self.held.get(&ino).into_iter().flatten()
     }
 
-    /// Whether somebody whom `lock` waits for waits for its owner.
+    /// Returns true if waiting for `lock` would deadlock, because a conflicting holder is directly or
+    /// indirectly waiting for the lock's owner.
     fn is_ring(&self, ino: Ino, lock: &Lock) -> bool {
         let holders =
             |ino, lock: Lock| self.of(ino).filter(move |held| held.conflicts(&lock)).map(|held| held.owner);
@@ -157,7 +161,7 @@ impl Locks {
         false
     }
 
-    /// Grant what can be granted, first come, first served.
+    /// Grants all waiting requests that no longer conflict, in arrival order, and returns them.
     fn wake(&mut self) -> Vec<Waiter> {
         let mut woken = Vec::new();
         let mut at = 0;
@@ -169,7 +173,7 @@ impl Locks {
             let wait = self.waiting.remove(at);
             self.put(wait.ino, wait.lock);
             woken.push(wait.waiter);
-            // It may have put a read lock in place of a write lock.
+            // Restart the scan: this grant may have downgraded a write lock that blocked an earlier waiter.
             at = 0;
         }
         woken
@@ -194,7 +198,7 @@ impl Locks {
         *count = *count + 1 - joined;
     }
 
-    /// Take a range out of what the owner has.
+    /// Removes `span` from the owner's locks on a file, splitting locks where necessary.
     fn cut(&mut self, ino: Ino, owner: Owner, span: Span) {
         let Some(locks) = self.held.get_mut(&ino) else { return };
         let before = locks.len();

@@ -1,5 +1,5 @@
-//! The end of a session that was fenced: nothing of it is written any
-//! more, nothing it cached is read any more, and only then comes a new session.
+//! Cleans up a mount after its session was fenced. The mount opens a new session only after it has stopped
+//! flushing the old session's writes and emptied its caches.
 
 use super::client::{Client, Output, Phase};
 
@@ -14,7 +14,8 @@ impl Client {
     }
 
     fn abandon(&mut self) {
-        // A request that runs now may still buffer something, or give the kernel a page.
+        // A running request may still buffer data or fill the page cache, so the cleanup must be repeated
+        // after it finishes.
         self.phase = Phase::Abandoning { again: !self.running.is_empty() };
         self.out.push(Output::Abandon);
     }
@@ -33,7 +34,8 @@ impl Client {
         }
     }
 
-    /// Once the last request has ended, discard what it left.
+    /// Repeats the cleanup once the last running request has finished, to discard whatever those requests
+    /// cached.
     pub(super) fn drained(&mut self) {
         if self.phase == Phase::Draining && self.running.is_empty() {
             self.abandon();

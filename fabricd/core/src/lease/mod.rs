@@ -1,9 +1,15 @@
-//! Coherence between mounts: who may cache and buffer what. It owns the leader's table of leases
-//! ([`Table`]) and what a mount may do with its own ([`Client`]); it has no clock and sends nothing:
-//! time and messages go in, messages and things to do come out.
+//! The lease protocol, which keeps the caches of several mounts coherent.
 //!
-//! Times are microseconds of the caller's own steady clock. Messages of one connection arrive in
-//! order or not at all, and none of an old connection arrives after the first of a new one.
+//! A mount may cache data only under a lease, and buffer writes only under an exclusive one. The leader
+//! recalls conflicting leases before it grants a new one, and fences a mount that does not respond in time. A
+//! request gets all of its leases or none, which prevents deadlocks.
+//!
+//! [`Table`] is the leader's state machine and [`Client`] is the mount's. Neither has a clock or performs
+//! I/O: they take the time and an event, and return messages and actions. `Locks` manages file locks, and
+//! `Reclaims` decides which locks a fenced mount may take again.
+//!
+//! Times are microseconds on the caller's monotonic clock. The transport may lose messages, but must not
+//! reorder them, or deliver a message from an old connection after the first message of a new one.
 
 mod client;
 mod holders;
@@ -28,42 +34,51 @@ pub use locks::{Answer, Lock, LockKind, Locks, Owner, Waiter};
 pub use reclaim::Reclaims;
 pub use table::{Action, Event, Site, Table};
 
-/// Every bound of the leases, with its reason. Times are microseconds.
+/// The timeouts and size limits of the lease protocol. Times are in microseconds.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// A session counts as alive this long after its last renewal: above a long pause of a busy
-    /// machine, below what people wait for.
+    /// How long a session stays valid after its last renewal. It outlasts a long pause of a busy machine, but
+    /// keeps the wait for a dead mount tolerable.
     pub ttl: u64,
-    /// The same of a mount on another machine: when that loses power, others wait for less than 3 s.
+    /// The session lifetime for mounts on other machines. It is shorter, so that other mounts wait less than
+    /// 3 s after such a machine loses power.
     pub ttl_far: u64,
-    /// The leader waits this much longer: clocks that drift, and the time to empty caches.
+    /// The extra time that the leader waits before it expires a session. It covers clock drift and the time
+    /// that the mount needs to empty its caches.
     pub margin: u64,
-    /// Between renewals: two may be lost.
+    /// The interval between session renewals, chosen so that two in a row may be lost.
     pub renew: u64,
-    /// An exclusive lease is not recalled before this, so that one that bounces does some work each time.
+    /// The minimum time before an exclusive lease can be recalled, so that its holder makes progress even
+    /// under contention.
     pub hold: u64,
-    /// To acknowledge a recall: a full write buffer reaches a slow disk in it.
+    /// The time allowed for acknowledging a recall. It is enough to flush a full write buffer to a slow disk.
     pub recall: u64,
-    /// What a request waits for a leader who is away: longer than a restart.
+    /// How long a request waits while the leader is unreachable. It is longer than a restart takes.
     pub away: u64,
-    /// Leases of one session; beyond it some are recalled, shared ones first.
+    /// The maximum number of leases per session. At the limit, some are recalled, starting with shared
+    /// leases.
     pub session_leases: usize,
-    /// Inodes with leases, some hundred bytes each, however many only read them; beyond it who holds most gives some back.
+    /// The maximum number of leased inodes. Each costs a few hundred bytes, regardless of its number of
+    /// readers. Above the limit, the session with the most leases has some recalled.
     pub leased: usize,
-    /// Pieces of one inode and session; beyond it pieces are recalled whole, not split.
+    /// The maximum number of lease ranges per inode and session. At the limit, ranges are recalled whole
+    /// instead of being split.
     pub inode_pieces: usize,
-    /// Requests of one session that may wait; also those parked at the session.
+    /// The maximum number of waiting requests per session, both in the leader's queue and parked in the
+    /// mount.
     pub session_requests: usize,
-    /// Leases of one request: a listing shows what is true of so many files.
+    /// The maximum number of leases in one request, which bounds the number of files whose attributes a
+    /// directory listing leases at once.
     pub request_wants: usize,
-    /// Keeps of one session; more are refused.
+    /// The maximum number of read leases per session. Further requests are refused.
     pub session_keeps: usize,
-    /// Inodes with keeps, at most 200 bytes each, however many keep them; those of others are refused.
+    /// The maximum number of inodes with read leases. Each costs at most 200 bytes, regardless of its number
+    /// of holders. Requests for further inodes are refused.
     pub kept: usize,
 }
 
 impl Limits {
-    /// What a cluster runs with.
+    /// The limits used in production.
     pub const DEFAULT: Self = Self {
         ttl: 3_000_000,
         ttl_far: 2_250_000,
@@ -81,16 +96,16 @@ impl Limits {
         kept: 1 << 19,
     };
 
-    /// The limits of a leader. A longer timeout delays the fencing of a silent session; its term stays the same, because mounts
-    /// compute that themselves.
+    /// Returns the leader's limits for a failure timeout. A longer timeout delays the fencing of an
+    /// unresponsive session. It does not change `ttl`, because mounts compute their own expiry.
     #[must_use]
     pub const fn of_leader(timeout: FailureTimeout) -> Self {
         let Self { ttl, margin, recall, .. } = Self::DEFAULT;
         Self { margin: margin + timeout.scale(ttl) - ttl, recall: timeout.scale(recall), ..Self::DEFAULT }
     }
 
-    /// Until the next renewal of a session that has so much time `left`. One with a short term renews more often, so that it
-    /// stands as long a pause as the others.
+    /// Returns the delay until the next renewal of a session that expires in `left`. A session with a short
+    /// lifetime renews more often, so that it survives equally long pauses.
     fn pause(&self, left: u64) -> u64 {
         let spare = left.saturating_sub(self.ttl.saturating_sub(self.renew));
         spare.max(self.renew / 4).min(left / 3)

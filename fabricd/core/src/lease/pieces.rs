@@ -1,5 +1,5 @@
-//! The pieces of one inode's leases: split, merged and searched. The leader keeps those of all
-//! sessions in one list, a session its own.
+//! The byte-range leases on one inode, with operations to split, merge and search them. The leader's list has
+//! the ranges of all sessions, and a mount's list has only its own.
 
 use alloc::vec::Vec;
 
@@ -13,9 +13,9 @@ pub(super) struct Piece {
     pub(super) lane: Lane,
     pub(super) span: Span,
     pub(super) mode: Mode,
-    /// When its newest part was granted.
+    /// The time at which the newest part of this range was granted.
     pub(super) since: u64,
-    /// The recall it is under.
+    /// The outstanding recall of this range, if any.
     pub(super) recall: Option<GrantId>,
 }
 
@@ -28,8 +28,8 @@ impl Piece {
         self.lane == lane && self.span.overlaps(span)
     }
 
-    /// Whether they are one, at a time. A lease that is new stays by itself until it was held for `hold`: beside an old one it
-    /// would be taken back at once.
+    /// Returns true if `next` directly follows this range and the two can be merged. A new lease stays
+    /// separate until it has been held for `hold`, so that its minimum hold time is tracked on its own.
     fn joins(&self, next: &Self, now: u64, hold: u64) -> bool {
         let alike = self.owner == next.owner && self.lane == next.lane && self.mode == next.mode;
         let free = self.recall.is_none() && next.recall.is_none();
@@ -58,13 +58,14 @@ impl Pieces {
         self.0.iter().filter(|piece| piece.owner == owner).count()
     }
 
-    /// Add leases of sessions that have none in that lane.
+    /// Adds ranges without merging them. Their sessions must have no other ranges in the same lane.
     pub(super) fn extend(&mut self, new: impl Iterator<Item = Piece>) {
         self.0.extend(new);
     }
 
-    /// Add a lease in place of the same and weaker ones of its owner, where that has none that is stronger: what is not under
-    /// a recall is never of two kinds. Join neighbours that were held for `hold`.
+    /// Adds a lease, replacing its owner's equal or weaker leases in that range and leaving stronger ones. An
+    /// owner's ranges therefore never overlap unless one is being recalled. Also merges adjacent ranges that
+    /// are older than `hold`.
     pub(super) fn insert(&mut self, new: Piece, hold: u64) {
         let own = |p: &Piece| p.owner == new.owner && p.recall.is_none();
         self.cut(new.lane, new.span, |p| own(p) && p.mode <= new.mode, |_| None);
@@ -75,7 +76,7 @@ impl Pieces {
         self.0.extend(spans.iter().map(|&span| Piece { span, ..new }));
         self.0.sort_by_key(|p| (p.owner, p.lane, p.mode, p.recall, p.span));
         self.0.dedup_by(|next, piece| {
-            // Only the owner's own: pieces of each are counted where they change.
+            // Merge only this owner's ranges, because the caller updates only this owner's lease count.
             let joins = piece.owner == new.owner && piece.joins(next, new.since, hold);
             if joins {
                 piece.span.end = next.span.end;
@@ -85,14 +86,18 @@ impl Pieces {
         });
     }
 
-    /// Put the owner's pieces within `span` under a recall, splitting them at its ends: also newer ones than the recall, which
-    /// may come again over another connection and find them joined to older ones. Answers whether there are any.
+    /// Marks the owner's leases within `span` as recalled, splitting ranges at its ends. Returns true if
+    /// there were any.
+    ///
+    /// Leases granted after the recall are marked too, because a recall that is resent on a new connection
+    /// may find them merged with older ones.
     pub(super) fn mark(&mut self, owner: SessionId, lane: Lane, span: Span, recall: GrantId) -> bool {
         let due = |p: &Piece| p.owner == owner && p.recall.is_none();
         self.cut(lane, span, due, |inside| Some(Piece { recall: Some(recall), ..inside }))
     }
 
-    /// Replace what of the pieces that `which` names lies in `span`. Answers whether any did.
+    /// Splits the ranges that match `which` at the ends of `span`, and replaces each inner part with the
+    /// result of `inside`. Returns true if any range was affected.
     fn cut(
         &mut self,
         lane: Lane,
@@ -121,7 +126,7 @@ impl Pieces {
         self.0.retain(which);
     }
 
-    /// Whether pieces that `which` names cover all of `want`.
+    /// Returns true if the ranges that match `which` together cover all of `want`.
     pub(super) fn cover(&self, want: &Want, which: impl Fn(&Piece) -> bool) -> bool {
         let fits = |p: &&Piece| p.lane == want.lane && p.mode >= want.mode && which(p);
         let mut from = want.span.start;
@@ -135,7 +140,7 @@ impl Pieces {
         true
     }
 
-    /// Pieces of others that do not go with `want`.
+    /// Returns the ranges of other sessions that conflict with `want`.
     pub(super) fn blocking(&self, owner: SessionId, want: &Want) -> impl Iterator<Item = &Piece> {
         self.0.iter().filter(move |p| {
             let exclusive = p.mode == Mode::Exclusive || want.mode == Mode::Exclusive;

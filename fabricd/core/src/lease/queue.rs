@@ -1,5 +1,7 @@
-//! Who waits for what, and who must give it back. Requests are granted whole or not at all, in the
-//! order of their arrival where they conflict: so none starves, and none holds something while it waits.
+//! The leader's queue of lease requests, and the recalls that they trigger.
+//!
+//! A request is granted completely or not at all, so it holds nothing while it waits. Conflicting requests
+//! are granted in arrival order, so none starves.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -16,14 +18,14 @@ pub(super) struct Request {
     pub(super) wants: Vec<Want>,
 }
 
-/// A piece in somebody's way.
+/// A held lease that conflicts with a request, with its inode.
 type Blocker = (Ino, Piece);
 
 impl Table {
-    /// Queue a request.
+    /// Queues a lease request, or refuses it if it is invalid or exceeds a limit.
     pub(super) fn ask(&mut self, session: SessionId, id: RequestId, wants: Vec<Want>) {
         if let Some(&arrival) = self.named.get(&(session, id)) {
-            // Asked again over a new connection: it keeps its turn.
+            // The request was resent on a new connection, and keeps its position in the queue.
             self.stale.insert(arrival);
             return;
         }
@@ -44,7 +46,7 @@ impl Table {
         self.stale.insert(arrival);
     }
 
-    /// Forget a request; those behind it may go on.
+    /// Removes a request from the queue, which may unblock later requests.
     pub(super) fn drop_request(&mut self, arrival: u64) -> Option<Request> {
         let request = self.requests.remove(&arrival)?;
         self.named.remove(&(request.session, request.id));
@@ -55,14 +57,14 @@ impl Table {
         for want in &request.wants {
             if let Some(inode) = self.inodes.get_mut(&want.ino) {
                 inode.waiting.remove(&arrival);
-                // A change of nothing: it looks at the others again.
+                // This empty change marks the inode's other waiters for re-evaluation.
                 self.change(request.session, want.ino, |_| ());
             }
         }
         Some(request)
     }
 
-    /// Grant and recall until nothing moves.
+    /// Re-evaluates the marked requests, granting and recalling leases, until none is left.
     pub(super) fn settle(&mut self, now: u64) {
         while let Some(arrival) = self.stale.pop_first() {
             if !self.has_unknown() {
@@ -88,7 +90,8 @@ impl Table {
         let mut is_free = true;
         for want in &wants {
             self.unfold_for(want);
-            // Anew for each: the one before may have taken a part of the same piece.
+            // Recompute the conflicts for each wanted lease, because the previous iteration may have split a
+            // range.
             for (ino, piece) in self.blockers(session, want).collect::<Vec<_>>() {
                 is_free = false;
                 self.recall_unless_new(now, ino, &piece, want.span);
@@ -100,7 +103,7 @@ impl Table {
         }
     }
 
-    /// Whether somebody who came before wants what does not go with `want`.
+    /// Returns true if an earlier queued request of another session conflicts with `want`.
     fn is_behind(&self, arrival: u64, session: SessionId, want: &Want) -> bool {
         let inodes = [want.ino, TREE].into_iter().filter_map(|ino| self.inodes.get(&ino));
         let before = inodes.flat_map(|inode| inode.waiting.range(..arrival));
@@ -109,7 +112,8 @@ impl Table {
             .any(|other| other.session != session && other.wants.iter().any(|theirs| theirs.conflicts(want)))
     }
 
-    /// What others hold that does not go with `want`, once that is [unfolded](Self::unfold_for).
+    /// Returns the leases of other sessions that conflict with `want`. Call `unfold_for` first, so that
+    /// leases stored as bits are included.
     pub(super) fn blockers(&self, session: SessionId, want: &Want) -> impl Iterator<Item = Blocker> {
         let own = self.inodes.get(&want.ino).into_iter();
         let own = own.flat_map(move |inode| inode.pieces.blocking(session, want).map(|p| (want.ino, *p)));
@@ -117,8 +121,11 @@ impl Table {
         own.chain(tree.filter(move |p| p.owner != session).map(|p| (TREE, *p)))
     }
 
-    /// Ask for a piece back, or note when it may be asked for. Never for more: the kernel waits for requests that read what
-    /// it throws out, and those may wait for a lease that is not held.
+    /// Recalls the part of a lease that overlaps `span`, or sets a timer if the lease's minimum hold time has
+    /// not passed.
+    ///
+    /// A recall never extends beyond the held lease. The kernel's invalidation waits for reads of the
+    /// recalled range, and a read outside the lease could itself be waiting for a lease.
     fn recall_unless_new(&mut self, now: u64, ino: Ino, piece: &Piece, span: Span) {
         let until = piece.since + self.limits.hold;
         if piece.recall.is_some() || !self.is_live(piece.owner) {
@@ -139,7 +146,8 @@ impl Table {
             self.recall_keeps(now);
             self.unfold_all();
         }
-        // One message is enough where leases may stay: a mount can hold more of them than it can give back in time.
+        // If mounts may keep their leases, send each a single flush request: a mount can hold more leases
+        // than it could return in time.
         let flushes =
             |(&id, known): (&SessionId, &Session)| (known.flushes && self.is_live(id)).then_some(id);
         let flushing: BTreeSet<_> =
@@ -148,7 +156,8 @@ impl Table {
         let mut all: Vec<Blocker> = Vec::new();
         for (&ino, inode) in &self.inodes {
             let due = |p: &&Piece| {
-                // What the leader's process cannot write out at its end it leaves to the next one.
+                // At shutdown, skip the mount in the leader's process, which passes unflushed writes to its
+                // successor.
                 let is_other = !self.retired || !self.resides(p.owner);
                 let asked = is_other && (retire || p.mode == Mode::Exclusive);
                 asked && p.recall.is_none() && self.is_live(p.owner) && !flushing.contains(&p.owner)
@@ -184,7 +193,8 @@ impl Table {
         let (session, id) = (request.session, self.next_id());
         for want in &mut request.wants {
             let wide = Want { span: Span::ALL, ..*want };
-            // Nobody minds: most files have one user, and one lease for all of it.
+            // If no other session is affected, grant the whole file. Most files have a single user, who then
+            // needs only one lease.
             if want.lane == Lane::Data && self.is_free(session, &wide) {
                 *want = wide;
             }

@@ -1,5 +1,8 @@
-//! Most leases are shared, of a whole lane, and never wanted back. Each of those is one bit, until somebody wants it back: then
-//! it becomes a piece like the others. In one lane a session has a bit or pieces, never both.
+//! Stores the most common leases as single bits.
+//!
+//! Most leases are shared, cover a whole lane (lease category) of an inode, and are never recalled. Such a
+//! lease is expanded to a full range record only when it has to be recalled. Within one lane, a session has
+//! either a bit or range records, never both.
 
 use alloc::vec::Vec;
 
@@ -10,11 +13,11 @@ use super::pieces::Piece;
 use super::table::Table;
 use super::{Lane, Mode, Span, Want};
 
-/// A lane of an inode.
+/// The key of a bitmap of shared leases: an inode and a lease category.
 pub(super) type Read = (Ino, Lane);
 
 impl Table {
-    /// A session has a lease from now on, which is in nobody's way.
+    /// Records that `session` holds a lease, as a bit if possible. The caller has checked for conflicts.
     pub(super) fn hold(&mut self, now: u64, session: SessionId, want: &Want) {
         let (read, hold) = ((want.ino, want.lane), self.limits.hold);
         let own = |p: &Piece| p.owner == session && p.lane == want.lane;
@@ -30,7 +33,7 @@ impl Table {
         }
     }
 
-    /// Have all that may be in the way of `want` be pieces.
+    /// Expands the shared leases that could conflict with `want` from bits into range records.
     pub(super) fn unfold_for(&mut self, want: &Want) {
         if want.mode == Mode::Exclusive {
             let read = (want.ino, want.lane);
@@ -44,7 +47,7 @@ impl Table {
         }
     }
 
-    /// Make pieces of these bits, and answer them.
+    /// Expands the given sessions' shared leases from bits into range records, and returns the records.
     pub(super) fn unfold(&mut self, (ino, lane): Read, seats: &[Seat]) -> Vec<Piece> {
         let want = Want { ino, lane, span: Span::ALL, mode: Mode::Shared };
         let held = seats.iter().filter(|&&seat| self.readers.remove((ino, lane), seat));

@@ -1,5 +1,5 @@
-//! Giving a lease back: let no new request begin, wait for those that run, flush, invalidate,
-//! acknowledge. No step waits for a lease, so two recalls can never wait for each other.
+//! How a mount returns a recalled lease: it blocks new requests, waits for running ones, flushes, invalidates
+//! its caches, and acknowledges. No step waits for a lease, so two recalls cannot deadlock.
 
 use kos_types::Ino;
 
@@ -24,7 +24,7 @@ pub(super) struct Recall {
 }
 
 impl Recall {
-    /// Whether that wants something of what is given back.
+    /// Returns true if `want` overlaps the recalled range.
     fn is_of(&self, want: &Want) -> bool {
         let meets = want.ino == self.ino && want.lane == self.lane && want.span.overlaps(self.span);
         self.ino == TREE || meets
@@ -35,7 +35,7 @@ impl Client {
     pub(super) fn recall(&mut self, id: GrantId, ino: Ino, lane: Lane, span: Span) {
         let Some(owner) = self.session.as_ref().map(|s| s.id) else { return };
         if self.recalls.contains_key(&id) {
-            // Sent again over a new connection.
+            // The leader has resent this recall on a new connection.
             return;
         }
         if let Some(pieces) = self.held.get_mut(&ino) {
@@ -52,8 +52,8 @@ impl Client {
         }
     }
 
-    /// Go on if no request runs any more under what is recalled, and nothing of it goes with an earlier recall, which was taken
-    /// for more than it was.
+    /// Moves a recall on to flushing or invalidating once no running request uses its range. It also waits
+    /// for any earlier recall that has already marked part of the range.
     fn advance(&mut self, id: GrantId) {
         let draining = |recall: &&mut Recall| recall.stage == Stage::Draining;
         let Some(recall) = self.recalls.get_mut(&id).filter(draining) else { return };
@@ -69,7 +69,7 @@ impl Client {
             return;
         }
         let Some(mode) = pieces().filter(|p| p.recall == Some(id)).map(|p| p.mode).max() else {
-            // Given back already, or never received.
+            // The lease was already returned, or its grant never arrived.
             return self.acknowledge(id);
         };
         recall.mode = mode;

@@ -14,14 +14,15 @@ use kos_types::{FileLock, Ino, LockKind, SessionId};
 
 /// Microseconds for which a fenced session can reclaim anything.
 const STALE_MAX: u64 = crate::fences::RECLAIM_SECS as u64 * 1_000_000;
-/// Files whose latest locks are remembered.
+/// The maximum number of files whose recent lock grants are remembered.
 const LOCKED_MAX: usize = 1 << 16;
-/// Distinct locks that are remembered for one file. Beyond this, the file counts as having been locked in every way.
+/// The maximum number of distinct locks remembered per file. A forgotten lock is assumed to conflict with
+/// everything.
 const GRANTS_MAX: usize = 16;
-/// Sessions that are remembered as fenced, and sessions that are remembered as having released their locks.
+/// The maximum number of sessions in each of `Reclaims::fenced` and `Reclaims::released`.
 const SESSIONS_MAX: usize = 4096;
 
-/// The position of an event in the order in which this leader recorded events.
+/// A logical timestamp that orders the events which this leader has recorded.
 type Tick = u64;
 
 /// The locks that were granted on one file.
@@ -33,7 +34,8 @@ struct Grants {
     locks: Vec<(Tick, FileLock)>,
 }
 
-/// What other clients did while sessions were fenced.
+/// The leader's record of recent lock grants, from which it decides whether a fenced session may reclaim its
+/// locks.
 #[derive(Debug, Default)]
 pub struct Reclaims {
     tick: Tick,
@@ -115,7 +117,8 @@ impl Reclaims {
         }
     }
 
-    /// Whether it is certain that no conflicting lock was granted since the fenced session lost this one.
+    /// Returns true if it is certain that no conflicting lock was granted since the fenced session lost
+    /// `lock`.
     #[must_use]
     pub fn is_uncontended(&self, session: SessionId, ino: Ino, lock: &FileLock) -> bool {
         let since = self.released.get(&session).copied().unwrap_or(0);

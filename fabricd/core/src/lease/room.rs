@@ -1,4 +1,4 @@
-//! The bounds of the leader's memory: which leases go back when a session holds too many, or all do.
+//! Bounds the leader's memory by recalling leases when one session, or all sessions together, hold too many.
 
 use alloc::vec::Vec;
 use core::ops::Bound::{Excluded, Unbounded};
@@ -7,11 +7,12 @@ use kos_types::SessionId;
 
 use super::table::Table;
 
-/// Leases that are recalled at once to make room: far fewer than may wait to be sent.
+/// The maximum number of leases evicted in one step. It is far below the capacity of a session's send queue.
 const AT_ONCE_MAX: usize = 1024;
 
 impl Table {
-    /// Whether the session may hold so many more. If not, some of its leases are recalled.
+    /// Returns true if the session may take `more` additional leases. Otherwise starts recalling some of its
+    /// leases.
     pub(super) fn make_room(&mut self, now: u64, session: SessionId, more: usize) -> bool {
         let bound = self.limits.session_leases;
         let held = self.sessions.get(&session).map_or(0, |known| known.leases);
@@ -25,7 +26,8 @@ impl Table {
         false
     }
 
-    /// Where too many inodes have leases, who holds most gives some back. Nobody waits for that.
+    /// If too many inodes are leased, recalls some leases from the session that holds the most. No request
+    /// waits for these recalls.
     pub(super) fn shed(&mut self, now: u64) {
         if self.leased() <= self.limits.leased + self.recalls.len() {
             return;
@@ -36,14 +38,15 @@ impl Table {
         }
     }
 
-    /// How many inodes have leases; one that has several kinds counts for each.
+    /// Returns the number of leased inodes. An inode with several kinds of lease is counted once per kind.
     #[must_use]
     pub fn leased(&self) -> usize {
         self.readers.len() + self.inodes.len()
     }
 
-    /// An eighth of a session's leases, so that the search is paid for by many grants, and `least` of them. What it only reads
-    /// goes first, each in its turn; then the oldest.
+    /// Recalls an eighth of a session's leases, but at least `least`, so that the cost of the search is
+    /// spread over many grants. Shared leases that are stored as bits go first, in round-robin order, and
+    /// then the oldest ranges.
     fn recall_some(&mut self, now: u64, session: SessionId, least: usize) {
         let Some(known) = self.sessions.get_mut(&session) else { return };
         let (seat, count) = (known.seat, least.max((known.leases / 8).min(AT_ONCE_MAX)));

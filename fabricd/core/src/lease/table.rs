@@ -1,5 +1,7 @@
-//! The leader's table: sessions, what they hold, and fencing. All of it is soft state: the log has
-//! only the sessions' epochs, and a new leader learns the rest from them.
+//! The leader's lease table: sessions, their leases, and fencing.
+//!
+//! The table exists only in memory. The metadata stores just each session's epoch, and a new leader learns
+//! the leases from the mounts when they reconnect.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -12,128 +14,124 @@ use super::pieces::Pieces;
 use super::queue::Request;
 use super::{Epoch, GrantId, Lane, Limits, RequestId, TREE, ToClient, ToLeader, Want};
 
-/// Where the mount of a session is.
+/// Where a session's mount runs relative to the leader, which determines the session's lifetime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Site {
-    /// On the machine of a leader whose place nobody takes.
+    /// The mount is on the leader's machine, and no failover is possible.
     Here,
-    /// On that of an elected one, and may be gone with it: it lasts only for as long as nobody else can lead.
+    /// The mount is on an elected leader's machine, and may fail together with it. Its session is valid only
+    /// as long as the leader's own lease.
     Beside,
-    /// On another machine: it lasts for [`Limits::ttl_far`].
+    /// The mount is on another machine. Its session lasts for [`Limits::ttl_far`].
     Far,
 }
 
-/// What happens to a leader.
+/// An input to the leader's lease table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// The log has opened a session, or opened it anew.
+    /// A session was opened, or reopened with a higher epoch, in the metadata.
     Opened {
-        /// Which.
         session: SessionId,
-        /// Its epoch from now on.
+        /// The session's current epoch.
         epoch: Epoch,
     },
-    /// The leader's own process has a session, which ends with the leader: it is never late.
+    /// Registers the session of the mount in the leader's own process. This session never expires, because it
+    /// cannot outlive the leader.
     Resides {
-        /// Which; the log does not have it.
+        /// The session's ID, which is not stored in the metadata.
         session: SessionId,
-        /// Its epoch.
         epoch: Epoch,
     },
-    /// The log has raised an epoch: nothing of the older ones is applied any more.
+    /// A session's epoch was raised in the metadata, so commands with older epochs are now rejected.
     Fenced {
-        /// Whose.
         session: SessionId,
-        /// The new one.
+        /// The session's new epoch.
         epoch: Epoch,
     },
-    /// The log has closed a session that gave everything back.
+    /// A session has returned all of its leases, and was closed in the metadata.
     Closed {
-        /// Which.
         session: SessionId,
     },
-    /// A session said something.
+    /// A message has arrived from a mount.
     Message {
-        /// Which.
         session: SessionId,
-        /// Of which epoch.
+        /// The session epoch with which the message was sent.
         epoch: Epoch,
-        /// What.
         message: ToLeader,
     },
-    /// Have everybody commit what is buffered; with `retire`, have the other processes give back everything, and
-    /// grant them nothing more.
+    /// Makes all mounts commit their buffered writes.
     RecallAll {
-        /// The leader ends.
+        /// True if the leader is shutting down. Mounts in other processes must then return all leases, and
+        /// get no new ones.
         retire: bool,
     },
-    /// Grant other processes nothing more: another leader does soon. What they hold stays theirs, and a recall is for them alone.
+    /// Stops granting leases to mounts in other processes, because a new leader is about to take over. Their
+    /// current leases stay valid, and `RecallAll` then applies only to those mounts.
     Hold,
-    /// From now on sessions of an earlier leader can come back.
+    /// The leader has started accepting connections, so the previous leader's sessions can reconnect.
     Listening,
     /// A session has a new connection.
     Connected {
-        /// Which.
         session: SessionId,
-        /// Where its mount is.
+        /// Where the session's mount runs.
         site: Site,
     },
     /// A session's mount understands [`ToClient::Flush`].
     Flushes(SessionId),
-    /// The machine of these sessions is gone, and they were beside its leader: if they have not come back, they are over.
+    /// The previous leader's machine is down, and these sessions belonged to its local mounts. They expire
+    /// immediately unless they have reconnected.
     Silent(Vec<SessionId>),
-    /// Whether the session of this process, or one beside it, still has what a process before it wrote, and holds no leases for
-    /// it: meanwhile nobody else is granted anything.
+    /// Sets whether a local mount has inherited buffered writes from a previous process, without leases for
+    /// them. While it has, other mounts get no leases.
     Resumes(bool),
-    /// The leader is about to change these inodes: their keeps are recalled, and none is granted. See [`Table::may_change`].
+    /// The leader is about to change these inodes. Their read leases are recalled, and no new ones are
+    /// granted. See [`Table::may_change`].
     Change(Vec<Ino>),
-    /// That change is applied, or given up.
+    /// A change that was announced with `Event::Change` has been applied or abandoned.
     Changed(Vec<Ino>),
-    /// Time has passed.
+    /// A timer has fired; see `Table::next_deadline`.
     Tick,
 }
 
-/// What a leader must do, in this order.
+/// An action that the leader must carry out. Actions must be handled in the order in which they are returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Tell a session, once a read-index round begun after the event has shown that this is still
-    /// the leader. Lost with the connection.
+    /// Send a message to a session, after confirming that this node was still the leader when the event
+    /// occurred. Do not resend it if the connection breaks.
     Send {
-        /// Whom.
         session: SessionId,
-        /// Of which epoch.
+        /// The session epoch to which the message is addressed.
         epoch: Epoch,
-        /// What.
         message: ToClient,
     },
-    /// Raise this epoch in the log, and say so with [`Event::Fenced`]. Until then nothing of what
-    /// the session holds is granted.
+    /// Raise the session's epoch in the metadata, and then report [`Event::Fenced`]. Until then, the
+    /// session's leases are not granted to other mounts.
     Fence {
-        /// Whose.
         session: SessionId,
-        /// The epoch to end.
+        /// The epoch to invalidate.
         epoch: Epoch,
     },
-    /// What a fenced session had cached is gone too: the log need not tell a next leader of it.
+    /// Close a fenced session in the metadata. Its caches have expired too, so future leaders need not wait
+    /// for it.
     Close {
-        /// Which.
         session: SessionId,
-        /// The epoch it was fenced with.
+        /// The session's epoch after the fence.
         epoch: Epoch,
     },
 }
 
-/// No time comes after it.
+/// A deadline that is never reached.
 pub(super) const NEVER: u64 = u64::MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// A new leader does not know yet what it holds.
+    /// The session dates from a previous leader, and has not reported its leases yet.
     Unclaimed,
     Live,
-    /// It is losing its leases: the log does not have the new epoch yet.
+    /// The session is being fenced, but its new epoch is not stored in the metadata yet.
     Fencing,
-    /// It writes nothing more, but its caches answer until it knows, or its time is over.
+    /// The session can no longer write. Its mount may still serve cached data until it learns of the fence or
+    /// the session expires.
     Fenced,
 }
 
@@ -141,34 +139,34 @@ enum State {
 pub(super) struct Session {
     epoch: Epoch,
     state: State,
-    /// It may hold what this leader does not know of.
+    /// True if the session may hold leases from a previous leader that it has not reported.
     unknown: bool,
-    /// Never, for the one of this process.
+    /// The time at which the session expires, or `NEVER` for the mount in the leader's process.
     expires: u64,
-    /// Since when it is on the leader's machine.
+    /// If the mount is on the leader's machine, the time at which it first connected to this leader.
     pub(super) beside: Option<u64>,
-    /// What a renewal gives it at most.
+    /// The maximum lifetime that a renewal gives this session.
     ttl: u64,
     pub(super) seat: Seat,
-    /// Its pieces, and its bits among the readers.
+    /// The number of leases that the session holds, counting both range records and bits in `Table::readers`.
     pub(super) leases: usize,
-    /// The last of those that went to make room.
+    /// The last shared lease that was evicted. The next round-robin eviction continues after it.
     pub(super) hand: (Ino, Lane),
     pub(super) waiting: usize,
     pub(super) keeps: usize,
-    /// Its mount understands [`ToClient::Flush`].
+    /// True if the session's mount understands [`ToClient::Flush`].
     pub(super) flushes: bool,
 }
 
-/// What is known of one inode.
+/// The leases and queued requests of one inode.
 #[derive(Debug, Default)]
 pub(super) struct Inode {
     pub(super) pieces: Pieces,
-    /// Requests that want something of it, by arrival.
+    /// The arrival numbers of the queued requests that need a lease on this inode.
     pub(super) waiting: BTreeSet<u64>,
 }
 
-/// A piece that a session must give back.
+/// A recall that a session has not acknowledged yet.
 #[derive(Debug)]
 pub(super) struct Recall {
     pub(super) session: SessionId,
@@ -177,7 +175,7 @@ pub(super) struct Recall {
     pub(super) ino: Ino,
 }
 
-/// A leader's leases.
+/// The leader's state machine for sessions and leases.
 #[derive(Debug)]
 pub struct Table {
     pub(super) limits: Limits,
@@ -186,29 +184,31 @@ pub struct Table {
     pub(super) sessions: BTreeMap<SessionId, Session>,
     pub(super) seats: Seats,
     pub(super) inodes: BTreeMap<Ino, Inode>,
-    /// Shared leases of whole lanes that nobody wants back.
+    /// Shared leases that cover a whole file or directory and are not being recalled, stored as one bit per
+    /// session.
     pub(super) readers: Holders<(Ino, Lane)>,
     pub(super) requests: BTreeMap<u64, Request>,
     pub(super) named: BTreeMap<(SessionId, RequestId), u64>,
     pub(super) recalls: BTreeMap<GrantId, Recall>,
     pub(super) keeps: Keeps,
-    /// Requests to look at again.
+    /// The arrival numbers of the queued requests that need to be re-evaluated.
     pub(super) stale: BTreeSet<u64>,
-    /// Only the session of this process is granted anything.
+    /// True if the leader is stepping down, and grants leases only to the mount in its own process.
     pub(super) retired: bool,
-    /// The same, until the session of this process has committed what it found.
+    /// True while a local mount commits writes that it inherited from a previous process. Only local mounts
+    /// get leases meanwhile.
     pub(super) resumes: bool,
-    /// When a lease has been held long enough for those who wait for it.
+    /// Timers for deferred recalls: the time at which a lease's minimum hold time ends, and its inode.
     pub(super) holds: BTreeSet<(u64, Ino)>,
-    /// For how long nobody else can lead.
+    /// The time left on the leader's own lease, during which no other leader can be elected.
     lead: u64,
     pub(super) out: Vec<Action>,
 }
 
 impl Table {
-    /// The table of a new leader. `logged` are the sessions in the log when its term began, also
-    /// those that were fenced and neither closed nor opened anew. Nothing new is granted until each of them has said
-    /// what it holds, or is fenced.
+    /// Creates the table of a new leader. `logged` lists the sessions stored in the metadata at the start of
+    /// its term, including fenced sessions that were not closed or reopened. No lease is granted until each
+    /// has reported its leases or expired.
     #[must_use]
     pub fn new(
         now: u64,
@@ -257,7 +257,7 @@ impl Table {
         self.sessions.insert(id, session);
     }
 
-    /// Take one event at the time `now`, which never goes back.
+    /// Handles one event and returns the resulting actions. `now` must never decrease.
     #[must_use]
     pub fn step(&mut self, now: u64, event: Event) -> Vec<Action> {
         self.pass_time(now);
@@ -311,7 +311,7 @@ impl Table {
         core::mem::take(&mut self.out)
     }
 
-    /// When the next [`Event::Tick`] is needed.
+    /// Returns the time at which the next [`Event::Tick`] is needed.
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {
         let sessions = self.sessions.values().filter(|s| s.state != State::Fencing).map(|s| s.expires);
@@ -319,13 +319,13 @@ impl Table {
         sessions.chain(recall).chain(self.holds.first().map(|hold| hold.0)).min()
     }
 
-    /// From now on nobody else can lead for so long.
+    /// Sets the time left on the leader's own lease, which caps the session lifetime of colocated mounts.
     pub const fn leads_for(&mut self, time: u64) {
         self.lead = time;
     }
 
-    /// Sessions on the leader's machine that were given no more time than it had itself: the next leader may end them as soon as it
-    /// knows that the machine is gone.
+    /// Returns the colocated sessions that cannot outlast the leader's own lease. After a failover, the new
+    /// leader may end them as soon as it knows that this machine is down.
     #[must_use]
     pub fn beside(&self, now: u64) -> Vec<SessionId> {
         let time = self.limits.ttl + self.limits.margin;
@@ -333,13 +333,15 @@ impl Table {
         self.sessions.iter().filter(|(_, known)| since(known)).map(|(&id, _)| id).collect()
     }
 
-    /// Whether there are sessions beside the one of this process, also such that may come back.
+    /// Returns true if any session belongs to another process, including sessions that have not reconnected
+    /// yet.
     #[must_use]
     pub fn has_others(&self) -> bool {
         self.sessions.values().any(|session| session.expires != NEVER)
     }
 
-    /// Whether recalls that began up to now are all answered, as seen then: `since` is what this answered first.
+    /// Returns whether all recalls up to a marker have been acknowledged, and that marker. Pass `None` to
+    /// mark the current point, and pass the returned marker when polling again.
     #[must_use]
     pub fn recalled(&self, since: Option<GrantId>) -> (bool, GrantId) {
         let last = since.unwrap_or(self.last);
@@ -361,18 +363,19 @@ impl Table {
         }
     }
 
-    /// Until this is over somebody may have buffered what this leader does not know of.
+    /// Returns true while a mount may have buffered writes for which this leader knows no lease.
     #[must_use]
     pub fn is_learning(&self) -> bool {
         self.resumes || self.has_unknown()
     }
 
-    /// Until this is over nothing is granted: a session may hold what this leader does not know of.
+    /// Returns true while a session may hold unreported leases from a previous leader. Queued requests are
+    /// not granted until then.
     pub(super) fn has_unknown(&self) -> bool {
         self.sessions.values().any(|s| s.unknown)
     }
 
-    /// How long it has to give something back.
+    /// Returns the time by which `session` must acknowledge a recall that is sent now.
     pub(super) fn recall_deadline(&self, now: u64, session: SessionId) -> u64 {
         if self.resides(session) { NEVER } else { now + self.limits.recall }
     }
@@ -413,19 +416,20 @@ impl Table {
         };
         match known.state {
             State::Fencing | State::Fenced => return self.send(session, ToClient::Gone),
-            // Of a connection that was not greeted: the hello is still to come.
+            // Ignore messages until the session has reported its leases with `Hello`.
             State::Unclaimed if !matches!(message, ToLeader::Hello { .. }) => return,
             State::Unclaimed | State::Live => {}
         }
         match message {
             ToLeader::Hello { sent, held } => {
                 if known.state == State::Unclaimed && !self.claim(now, session, &held) {
-                    // Two sessions cannot hold the same, so one of them is wrong about itself.
+                    // The reported leases conflict with another session's, so the two reports cannot both be
+                    // correct.
                     return self.fence(session);
                 }
                 self.unkeep(session, TREE);
                 self.renew(now, session, sent);
-                // The recalls went down with the old connection.
+                // Resend outstanding recalls, which may have been lost with the old connection.
                 let again = self.recalls.values().filter(|r| r.session == session);
                 for message in again.map(|r| r.message.clone()).collect::<Vec<_>>() {
                     self.send(session, message);
@@ -455,16 +459,19 @@ impl Table {
     fn renew(&mut self, now: u64, session: SessionId, sent: u64) {
         let alone = self.sessions.len() == 1;
         if let Some(known) = self.sessions.get_mut(&session).filter(|known| known.expires != NEVER) {
-            // It may not hear of this term, and have a longer one from before.
+            // Never move the expiry earlier: the mount may miss this response and still rely on a previous,
+            // longer lifetime.
             known.expires = known.expires.max(now + known.ttl + self.limits.margin);
             let term = known.beside.map_or(known.ttl, |_| known.ttl.min(self.lead));
-            // Mounts of every build count the whole of `ttl`, from when they are told that they sent this.
+            // Mounts of all versions count the full `ttl` from the returned timestamp, so shorten the
+            // lifetime by backdating it.
             let less = self.limits.ttl - term;
             self.send(session, ToClient::Renewed { sent: sent.saturating_sub(less), alone });
         }
     }
 
-    /// Take over what a session holds from the leader before. Answers whether that can be.
+    /// Restores the leases that a session holds from the previous leader. Returns false if they conflict with
+    /// another session's.
     fn claim(&mut self, now: u64, session: SessionId, held: &[Want]) -> bool {
         for want in held {
             self.unfold_for(want);
@@ -491,7 +498,7 @@ impl Table {
         self.silence(session);
     }
 
-    /// End its requests and recalls.
+    /// Drops a session's queued requests and outstanding recalls.
     fn silence(&mut self, session: SessionId) {
         self.recalls.retain(|_, recall| recall.session != session);
         let waiting = self.requests.iter().filter(|(_, r)| r.session == session);
@@ -500,7 +507,7 @@ impl Table {
         }
     }
 
-    /// It holds nothing any more.
+    /// Removes a session and releases all of its leases.
     fn forget(&mut self, session: SessionId) {
         self.silence(session);
         self.unkeep(session, TREE);
@@ -516,7 +523,8 @@ impl Table {
         self.stale.extend(self.requests.keys());
     }
 
-    /// Change what a session holds of an inode, and look again at who waits for it.
+    /// Modifies a session's leases on an inode, updates its lease count, and marks the affected requests for
+    /// re-evaluation.
     pub(super) fn change<R>(
         &mut self,
         session: SessionId,

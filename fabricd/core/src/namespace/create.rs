@@ -9,10 +9,11 @@ use crate::record::Inode;
 use crate::txn::Txn;
 use crate::{Tables, keys, read};
 
-/// Inode numbers are the creating commit's, above the ones front ends keep for themselves.
+/// An inode's number is its creating commit's sequence number plus this offset. Lower numbers are reserved
+/// for built-in inodes.
 const INO_BASE: u64 = 16;
 
-/// What to create.
+/// The parameters of an inode to create.
 pub(crate) struct New<'a> {
     pub(crate) kind: FileKind,
     pub(crate) mode: u32,
@@ -45,7 +46,8 @@ pub(crate) fn create<T: Tables>(
     Ok(txn.put_inode(inode))
 }
 
-/// Create a file without a name. Its orphan record holds the directory; that of a removed file is empty.
+/// Creates a file without a name, as for `O_TMPFILE`. Its orphan record stores `parent`, which distinguishes
+/// it from an unlinked file.
 pub(crate) fn create_unnamed<T: Tables>(
     txn: &mut Txn<'_, T>,
     parent: Ino,
@@ -60,7 +62,8 @@ pub(crate) fn create_unnamed<T: Tables>(
     Ok(txn.put_inode(inode))
 }
 
-/// Put a device 0:0 that nobody may open under a name that was just freed, in its position of listings.
+/// Creates the whiteout for `RENAME_WHITEOUT`: a character device 0:0 with mode 0, at the name and readdir
+/// position that the rename has vacated.
 pub(super) fn put_whiteout<T: Tables>(
     txn: &mut Txn<'_, T>,
     (parent, name): Name<'_>,
@@ -75,7 +78,7 @@ pub(super) fn put_whiteout<T: Tables>(
     Ok(())
 }
 
-/// A new inode without links. Its extended attributes are stored; the inode itself is left to the caller.
+/// Builds a new inode with no links, and stores its inherited ACLs. The caller must store the inode itself.
 fn make<T: Tables>(txn: &mut Txn<'_, T>, parent: Ino, dir: &Inode, new: &New<'_>) -> Result<Inode> {
     let setgid = dir.attr.mode & libc_mode::SETGID != 0;
     let (mode, inherited) = inherit(txn, parent, new)?;
@@ -98,7 +101,8 @@ fn make<T: Tables>(txn: &mut Txn<'_, T>, parent: Ino, dir: &Inode, new: &New<'_>
 /// An extended attribute's name and value.
 type Xattr = (&'static [u8], Vec<u8>);
 
-/// What a new entry gets from its parent's default access list: mode bits, and lists.
+/// Returns a new inode's mode and the ACLs that it inherits from its parent's default ACL. Without a default
+/// ACL, the umask applies.
 fn inherit<T: Tables>(txn: &Txn<'_, T>, parent: Ino, new: &New<'_>) -> Result<(u32, Vec<Xattr>)> {
     let mode = new.mode & 0o7777;
     let default = match new.kind {
@@ -118,7 +122,7 @@ fn inherit<T: Tables>(txn: &Txn<'_, T>, parent: Ino, new: &New<'_>) -> Result<(u
     Ok((mode, lists))
 }
 
-/// Mode bits by name; the crate has no libc.
+/// Mode bit constants, defined here because this crate does not depend on libc.
 pub(super) mod libc_mode {
     pub(crate) const SETUID: u32 = 0o4000;
     pub(crate) const SETGID: u32 = 0o2000;

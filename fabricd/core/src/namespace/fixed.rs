@@ -1,4 +1,4 @@
-//! What chattr(1) forbids, whoever asks: to change an inode, or to do more to it than add.
+//! The immutable and append-only flags of chattr(1), which apply to all users, including root.
 
 use kos_types::{APPEND_ONLY, Attr, Error, FileKind, IMMUTABLE, Ino, Kind, Result, SetAttr, TimeChange};
 
@@ -12,17 +12,19 @@ fn refuse(attr: &Attr, flags: u32) -> Result<()> {
     Err(Error::new(Kind::NotPermitted, "the file is immutable or append-only; see lsattr and chattr"))
 }
 
-/// Whether a directory may get more names.
+/// Checks that entries may be added to a directory, which only the immutable flag forbids.
 pub(super) fn check_adds(dir: &Attr) -> Result<()> {
     refuse(dir, IMMUTABLE)
 }
 
-/// Whether an inode may be changed, get or lose a name, or a directory lose one.
+/// Checks that an inode is neither immutable nor append-only. This is required to modify, link or unlink it,
+/// or to remove entries from a directory.
 pub(super) fn check(attr: &Attr) -> Result<()> {
     refuse(attr, IMMUTABLE | APPEND_ONLY)
 }
 
-/// Whether attributes may be set. To be told of a change now leaves what is append-only as it is.
+/// Checks that the flags allow a `setattr`. An append-only inode allows only setting its timestamps to the
+/// current time.
 pub(super) fn check_set(attr: &Attr, set: &SetAttr) -> Result<()> {
     let chosen = |time: Option<TimeChange>| matches!(time, Some(TimeChange::Set(_)));
     let is_owners = set.mode.is_some() || set.uid.is_some() || set.gid.is_some();
@@ -30,7 +32,7 @@ pub(super) fn check_set(attr: &Attr, set: &SetAttr) -> Result<()> {
     if changes { check(attr) } else { check_adds(attr) }
 }
 
-/// Set the flags, by their letters.
+/// Replaces an inode's flags. `letters` contains `i` for immutable and `a` for append-only.
 pub(super) fn set<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, letters: &[u8]) -> Result<()> {
     let mut inode = txn.inode(ino)?;
     let mut flags = 0;

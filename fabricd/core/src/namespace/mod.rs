@@ -1,4 +1,8 @@
-//! Names and inodes, a file for each operation.
+//! The commands that change directories and inodes, with one submodule for each operation.
+//!
+//! A directory entry consists of three records that always change together: the dentry for lookups, the
+//! listing record for readdir, and a back link from the inode. An inode that loses its last name becomes an
+//! orphan, because it may still be open, and `reap` deletes it later.
 
 mod create;
 mod fixed;
@@ -23,7 +27,8 @@ use crate::record::{Dentry, Inode};
 use crate::txn::Txn;
 use crate::{Tables, keys, read};
 
-/// Positions of listings start above what front ends use for `.` and `..`.
+/// A readdir position is a sequence number times this step, which leaves the lowest positions free for `.`
+/// and `..`.
 const COOKIE_STEP: u64 = 16;
 
 pub(crate) fn check_name(name: &[u8]) -> Result<()> {
@@ -43,7 +48,7 @@ fn entry<T: Tables>(txn: &Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<Dentry
     read::dentry(&txn.tables, parent, name)?.ok_or_else(|| Error::new(Kind::NotFound, "no such entry"))
 }
 
-/// Write a name; `cookie` is its position, or the next one.
+/// Writes the records of a directory entry. `cookie` is its readdir position; `None` puts it at the end.
 pub(crate) fn put_entry<T: Tables>(
     txn: &mut Txn<'_, T>,
     parent: Ino,
@@ -67,7 +72,7 @@ fn delete_entry<T: Tables>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8], dentr
     txn.tables.delete(keys::back_link(dentry.ino, parent, name));
 }
 
-/// Update a directory whose names changed, and its number of subdirectories by `subdirs`.
+/// Updates a directory's timestamps after its entries changed, and adds `subdirs` to its link count.
 pub(crate) fn touch_dir<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, subdirs: i32) -> Result<()> {
     let mut dir = txn.inode(ino)?;
     dir.attr.nlink = dir
@@ -81,7 +86,8 @@ pub(crate) fn touch_dir<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, subdirs: i32)
     Ok(())
 }
 
-/// Count a removed name of `inode`; a directory has only one.
+/// Decrements the link count after a name was removed, and marks the inode as an orphan at zero. A directory
+/// has only one name.
 fn drop_link<T: Tables>(txn: &mut Txn<'_, T>, mut inode: Inode) -> kos_types::Attr {
     let is_dir = inode.attr.kind == kos_types::FileKind::Dir;
     inode.attr.nlink = if is_dir { 0 } else { inode.attr.nlink - 1 };

@@ -35,7 +35,7 @@ pub(crate) fn rename<T: Tables>(
     match (mode, target) {
         (RenameMode::NoReplace, Some(_)) => Err(Error::new(Kind::Exists, "rename")),
         (RenameMode::Exchange, None) => Err(Error::new(Kind::NotFound, "rename: nothing to exchange")),
-        // Two names of one inode: POSIX leaves both.
+        // If both names refer to the same inode, POSIX requires that nothing changes.
         (_, Some((dentry, _))) if dentry.ino == source.ino => {
             Ok(Reply::Renamed { moved: moved.attr, replaced: None })
         }
@@ -72,7 +72,7 @@ fn replace<T: Tables>(
             _ => (),
         }
         subdirs_to -= i32::from(target_is_dir);
-        // A listing in progress sees the name once: it stays in its position.
+        // Reuse the target's readdir position, so that a listing in progress sees the name exactly once.
         cookie = Some(dentry.cookie);
         delete_entry(txn, to.0, to.1, dentry);
         replaced = Some(drop_link(txn, inode));
@@ -110,7 +110,7 @@ fn exchange<T: Tables>(
     Ok(Reply::Renamed { moved: txn.put_inode(moved), replaced: None })
 }
 
-/// Whether `dir` is `top` or below it.
+/// Returns true if `dir` is `top` or a descendant of it.
 fn is_inside<T: Tables>(txn: &Txn<'_, T>, dir: Ino, top: Ino) -> Result<bool> {
     let mut at = dir;
     loop {

@@ -20,7 +20,8 @@ pub(crate) fn set_attr<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, set: &SetAttr)
             return Err(Error::new(Kind::TooLarge, "truncate"));
         }
         extents::check_seal(&inode)?;
-        // Also when it grows: nothing may be mapped beyond the end, but cheap to be sure.
+        // Unmap everything beyond the new size. When the file grows there should be nothing to unmap, but the
+        // check is cheap.
         inode.attr.bytes -= extents::cut(txn, ino, size.size, u64::MAX)?;
         inode.attr.size = size.size;
         inode.attr.mtime = now;
@@ -29,7 +30,8 @@ pub(crate) fn set_attr<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, set: &SetAttr)
     let chown = set.uid.is_some() || set.gid.is_some();
     attr.uid = set.uid.unwrap_or(attr.uid);
     attr.gid = set.gid.unwrap_or(attr.gid);
-    // chown(2) clears them on all but directories; a write does when the kernel asks for it.
+    // chown(2) clears the setuid and setgid bits, except on directories. A write clears them if the kernel
+    // requests it.
     if (chown || set.kill_suidgid) && attr.kind != FileKind::Dir {
         attr.mode &= !SETUID;
         if attr.mode & GROUP_EXEC != 0 {

@@ -5,7 +5,7 @@ use crate::record::{Dentry, Inode};
 use crate::txn::Txn;
 use crate::{Tables, extents, keys, read};
 
-/// Extended attributes taken from the tables at once.
+/// The number of extended attributes fetched per scan.
 const SCAN: usize = 256;
 
 pub(crate) fn unlink<T: Tables>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<Attr> {
@@ -26,7 +26,7 @@ pub(crate) fn rmdir<T: Tables>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8]) -
     remove_dir(txn, parent, name, dir)
 }
 
-/// The directory of a name, if rmdir(2) may remove it.
+/// Looks up a directory, and checks that rmdir(2) may remove it.
 pub(crate) fn empty_dir<T: Tables>(txn: &Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<(Dentry, Inode)> {
     let above = read::dir(&txn.tables, parent)?;
     let dentry = entry(txn, parent, name)?;
@@ -38,7 +38,7 @@ pub(crate) fn empty_dir<T: Tables>(txn: &Txn<'_, T>, parent: Ino, name: &[u8]) -
     Ok((dentry, inode))
 }
 
-/// Remove what [`empty_dir`] found.
+/// Removes a directory that [`empty_dir`] has checked.
 pub(crate) fn remove_dir<T: Tables>(
     txn: &mut Txn<'_, T>,
     parent: Ino,
@@ -50,16 +50,18 @@ pub(crate) fn remove_dir<T: Tables>(
     Ok(drop_link(txn, inode))
 }
 
-/// Most extents that one command deletes: a file may have millions, and all others wait for the command.
+/// The maximum number of extents that one command deletes. A file can have millions, and a long command
+/// blocks all others.
 const EXTENTS_MAX: usize = 8192;
 
-/// Delete an inode without names and users; of a large file a part, and the rest when called again.
+/// Deletes an orphan inode that is no longer open. A file with many extents is deleted in parts, so call this
+/// until the inode is gone.
 pub(crate) fn reap<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()> {
     if txn.tables.get(&keys::orphan(ino))?.is_none() {
         return Ok(());
     }
     let mut inode = txn.inode(ino)?;
-    // Each extent has at least one byte.
+    // Each extent has at least one byte, so a smaller file cannot exceed the limit.
     if inode.attr.bytes > EXTENTS_MAX as u64 {
         let found = read::starting(&txn.tables, ino, 0, u64::MAX, EXTENTS_MAX + 1)?;
         if let Some(&(next, _)) = found.get(EXTENTS_MAX) {

@@ -45,7 +45,8 @@ pub(crate) fn set_xattr<T: Tables>(
     if name == policy::SEAL {
         let seals = attributes::seals(inode.attr.kind, value)?;
         if seals && inode.attr.sealed {
-            // It is the same seal: machines have copies of that one.
+            // The file is already sealed. Keep the existing attribute record, because cached copies are
+            // identified by its sequence number.
             txn.put_inode(inode);
             return Ok(());
         }
@@ -56,7 +57,7 @@ pub(crate) fn set_xattr<T: Tables>(
         if name == acl::ACCESS {
             inode.attr.mode = inode.attr.mode & !0o777 | list.mode();
             if list.is_minimal() {
-                // The mode holds all of it.
+                // The mode bits express this ACL completely, so it need not be stored.
                 txn.tables.delete(key);
                 txn.put_inode(inode);
                 return Ok(());

@@ -1,4 +1,4 @@
-//! Whom each node takes its copy from.
+//! Arranges the nodes that are fetching the same sealed file into chains, in which each node feeds the next.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -7,11 +7,12 @@ use kos_types::{Ino, NodeId};
 
 use super::{File, Known, Near};
 
-/// Reports in a row by which a node was half as quick as its source, until it goes to the chain's end.
+/// A node moves to the end of its chain after this many consecutive checks at less than half of its source's
+/// speed.
 const SLOW_MAX: u8 = 2;
 
 impl Known {
-    /// Whether what goes to one node comes from another, directly or not.
+    /// Returns true if `node` fetches from `source`, directly or through other nodes.
     fn is_fed_by(&self, node: NodeId, source: NodeId) -> bool {
         let mut at = Some(node);
         for _ in 0..=self.copies.len() {
@@ -26,7 +27,7 @@ impl Known {
 }
 
 impl Near {
-    /// A node is not to have a copy any more. Whoever takes it from there goes on with its source.
+    /// Removes a node's cache entry, and reconnects the nodes that it fed to its own source.
     pub(super) fn leave(&mut self, ino: Ino, node: NodeId) {
         let Some(known) = self.files.get_mut(&ino) else { return };
         let Some(gone) = known.copies.remove(&node) else { return };
@@ -35,7 +36,8 @@ impl Near {
         }
     }
 
-    /// Choose from whom a node takes its copy: who feeds nobody, whole copies first, else who is furthest.
+    /// Chooses the source for a node's cache entry: the node with the most cached bytes among the nodes that
+    /// are not feeding another.
     pub(super) fn link(&mut self, ino: Ino, node: NodeId) {
         let Some(known) = self.files.get(&ino) else { return };
         let File { seal, size, .. } = known.file;
@@ -47,14 +49,15 @@ impl Near {
             .collect();
         let free =
             known.copies.keys().filter(|&&other| !busy.contains(&other) && !known.is_fed_by(other, node));
-        // Of those that are as far the last one: a chain grows at its end.
+        // On a tie this picks the last node, so that a chain grows at its end.
         let from = free.max_by_key(|&&other| self.done(other, seal)).copied();
         if let Some(copy) = self.files.get_mut(&ino).and_then(|known| known.copies.get_mut(&node)) {
             copy.from = from;
         }
     }
 
-    /// Some seconds have passed: who holds others up goes to the end of its chain. Whether anybody does.
+    /// Moves nodes that slow down their successors to the end of their chains. Call this every few seconds.
+    /// Returns true if any node moved.
     pub fn judge(&mut self) -> bool {
         let mut slow = Vec::new();
         for (&ino, known) in &mut self.files {

@@ -1,4 +1,9 @@
-//! The site's configuration: quotas, types of jobs and of memory, and shares of memory.
+//! The administrator's configuration in `sched/quotas`: job quotas, job types, memory types, and shares of
+//! the memory tier.
+//!
+//! The file is validated when it is written, and stored as text in the metadata. The submodules parse the
+//! file, give each share a permanent number, and parse the TOML values that the scheduling policy uses too.
+//! Storage quotas are separate, in `crate::quota`.
 
 mod quotas;
 mod shares;
@@ -13,7 +18,7 @@ pub use shares::shares;
 
 use crate::{Overlay, Tables, keys};
 
-/// Replace the table of quotas.
+/// Validates and stores a new `sched/quotas`.
 pub(crate) fn set_quotas<T: Tables>(tables: &mut Overlay<'_, T>, text: &str) -> Result<()> {
     shares::enter(tables, &Quotas::parse(text)?)?;
     tables.put(keys::QUOTAS.to_vec(), text.as_bytes().to_vec());

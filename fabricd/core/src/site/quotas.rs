@@ -1,5 +1,5 @@
-//! The file `sched/quotas`, which the site edits: TOML with a table for each type of jobs and of memory, each user and group, and
-//! one for the shares of memory.
+//! Parses `sched/quotas`, a TOML file with a table for each job type, memory type, user and group, and one
+//! table for the shares of the memory tier.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -12,26 +12,26 @@ use toml::de::{DeTable, DeValue};
 use super::value::{Said, number, refused, string};
 use crate::{Tables, attributes, keys, units};
 
-/// The default text.
+/// The default contents of `sched/quotas`.
 pub const PRESETS: &str = include_str!("quotas.toml");
-/// The default type of jobs.
+/// The type of jobs that do not specify one.
 pub const USER: &str = "USER";
 
-/// Cores, bytes, GPUs and tasks.
+/// The quantities that a quota limits: `[cores, memory bytes, GPUs, tasks]`.
 pub(crate) type Sum = [i64; 4];
 
-/// Whose quota it is. Where several apply, they are checked in this order.
+/// The subject of a job quota. If several quotas apply, they are checked in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Owner<'a> {
-    /// Of a user.
+    /// The jobs of one user.
     User(u32),
-    /// Of a group: of those whose first group it is.
+    /// The jobs of all users who have this primary group.
     Group(u32),
-    /// Of all jobs of a type.
+    /// All jobs of one type.
     Type(&'a str),
 }
 
-/// The whole text.
+/// The parsed contents of `sched/quotas`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Quotas {
     types: BTreeMap<String, Quota>,
@@ -41,18 +41,18 @@ pub struct Quotas {
     groups: Members,
 }
 
-/// Defaults that a type of memory sets for files.
+/// The defaults that a memory type (`user.kos.type`) sets for files.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Preset {
-    /// Their durability class.
+    /// The default durability class.
     pub class: Option<Class>,
-    /// Whether they stay in memory.
+    /// Whether the files are pinned to memory by default.
     pub pin: Option<Pin>,
-    /// The name of the share that they count for.
+    /// The share of the memory tier that the files count against.
     pub share: Option<String>,
 }
 
-/// By number; `None` is the default for all without a table.
+/// Quotas by user or group ID. The key `None` is the default for IDs that are not listed.
 type Members = BTreeMap<Option<u32>, Quota>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -65,20 +65,20 @@ pub(crate) struct Quota {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Most {
     Count(i64),
-    /// Of what all workers have, or the whole tier.
+    /// A percentage of all workers' resources or, for a share, of the memory tier.
     Percent(u32),
 }
 
 impl Quotas {
-    /// Read the text.
+    /// Parses the text of `sched/quotas`.
     ///
     /// # Errors
-    /// `Invalid`, with the line and what is wrong with it.
+    /// `Invalid`, with the line number and the problem.
     pub fn parse(text: &str) -> Result<Self> {
         let table = DeTable::parse(text)
             .map_err(|e| refused(text, e.span().map_or(0, |span| span.start), e.message()))?;
         let mut quotas = Self::default();
-        // Types of memory name them.
+        // Parse the shares first, because memory types refer to them.
         if let Some(value) = table.get_ref().get("shares") {
             let keys = value.get_ref().as_table();
             let keys =
@@ -137,67 +137,67 @@ impl Quotas {
         }
     }
 
-    /// Whether jobs may be of that type.
+    /// Returns true if `name` is a valid job type.
     #[must_use]
     pub fn has_type(&self, name: &str) -> bool {
         name == USER || self.types.contains_key(name)
     }
 
-    /// The names of all types.
+    /// Returns the names of the job types that the file defines.
     pub fn types(&self) -> impl Iterator<Item = &str> {
         self.types.keys().map(String::as_str)
     }
 
-    /// What a type of memory says; none where there is no such type.
+    /// Returns the defaults of the memory type `name`, if it exists.
     #[must_use]
     pub fn memory(&self, name: &str) -> Option<Preset> {
         self.memory.get(name).cloned()
     }
 
-    /// The names of the shares of memory, and the bytes of each where the whole tier has so many.
+    /// Returns the name and size in bytes of each share, for a memory tier of `tier_bytes`.
     pub fn shares(&self, tier_bytes: u64) -> impl Iterator<Item = (&str, u64)> {
         let whole = i64::try_from(tier_bytes).unwrap_or(i64::MAX);
-        // Never below 0.
+        // The cast is safe because limits are never negative.
         self.shares.iter().map(move |(name, most)| (name.as_str(), most.of(whole).cast_unsigned()))
     }
 
-    /// Of jobs of a type that name none.
+    /// Returns the default priority of a job type.
     #[must_use]
     pub fn priority(&self, of_type: &str) -> Option<u8> {
         self.of(Owner::Type(of_type))?.priority
     }
 
-    /// How many jobs of an owner may wait.
+    /// Returns the maximum number of queued jobs for `owner`, if there is a limit.
     #[must_use]
     pub fn queued(&self, owner: Owner<'_>) -> Option<u32> {
         self.of(owner)?.queued
     }
 
-    /// Whether no quota limits what runs.
+    /// Returns true if no quota limits running tasks.
     pub(crate) fn is_open(&self) -> bool {
         let all = self.types.values().chain(self.users.values()).chain(self.groups.values());
         all.into_iter().all(|quota| quota.most == [None; 4])
     }
 }
 
-/// The text of the quotas in force.
+/// Returns the current text of `sched/quotas`.
 ///
 /// # Errors
-/// `Io`.
+/// `Io` if the metadata cannot be read.
 pub fn quotas_text<T: Tables>(tables: &T) -> Result<String> {
     let text = tables.get(keys::QUOTAS)?;
     Ok(text.map_or_else(|| PRESETS.into(), |text| String::from_utf8_lossy(&text).into_owned()))
 }
 
-/// The quotas in force.
+/// Returns the current quotas.
 ///
 /// # Errors
-/// `Io`; `Invalid` when another version wrote it.
+/// `Io`, or `Invalid` if only another kosfs version can parse the stored text.
 pub fn quotas<T: Tables>(tables: &T) -> Result<Quotas> {
     Quotas::parse(&quotas_text(tables)?)
 }
 
-/// Read a table, each key by `set`.
+/// Builds a value from a TOML table by calling `set` for each key, and adds line numbers to errors.
 fn read<T: Default>(
     text: &str,
     keys: &DeTable<'_>,
@@ -247,7 +247,7 @@ impl Quota {
             "mem" => self.most[1] = Some(most(key, true, value)?),
             "gpus" => self.most[2] = Some(most(key, false, value)?),
             "running" => self.most[3] = Some(Most::Count(number(key, value, 0..=u32::MAX)?.into())),
-            // The range fits.
+            // The cast is safe because the value is at most 10.
             "priority" if is_type => self.priority = Some(number(key, value, 1..=10)? as u8),
             "queued" if !is_type => self.queued = Some(number(key, value, 0..=limits::JOBS_MAX as u32)?),
             _ => {
@@ -258,7 +258,7 @@ impl Quota {
         Ok(())
     }
 
-    /// What may be held, if all workers have that.
+    /// Returns the absolute limits, given the total resources of all workers.
     pub(crate) fn most(&self, whole: Sum) -> Sum {
         let most = |at: usize| self.most[at].map_or(i64::MAX, |most| most.of(whole[at]));
         [most(0), most(1), most(2), most(3)]
@@ -266,7 +266,8 @@ impl Quota {
 }
 
 impl Most {
-    /// The limit, given the whole. A percentage is rounded up, so that a small one lets one task run.
+    /// Returns the absolute limit, given the total. Percentages are rounded up, so that a small one still
+    /// lets a task run.
     fn of(self, whole: i64) -> i64 {
         match self {
             Self::Count(count) => count,
@@ -278,7 +279,7 @@ impl Most {
     }
 }
 
-/// A number, `"50%"`, and of bytes `"16G"`.
+/// Parses a limit: a number, a percentage such as `"50%"`, or, if `is_bytes`, a size such as `"16G"`.
 fn most(key: &str, is_bytes: bool, value: &DeValue<'_>) -> Said<Most> {
     let Some(text) = value.as_str() else {
         return number(key, value, 0..=u32::MAX).map(|count| Most::Count(count.into()));
@@ -308,9 +309,11 @@ fn member(name: &str) -> Said<Option<u32>> {
     }
 }
 
-/// The text with the names of users and groups replaced by their numbers, and kept as comments: it then means the same on every
-/// node, even if a name is given to somebody else. `number` looks a name up in the table `users` or `groups`; names that it does not
-/// know stay, and [`Quotas::parse`] refuses them.
+/// Replaces user and group names in `text` with their numeric IDs, and keeps the names as comments. The
+/// result means the same on every node, even if a name is later reassigned.
+///
+/// `number` receives the table (`users` or `groups`) and the name. Names that it cannot resolve are left for
+/// [`Quotas::parse`] to reject.
 #[must_use]
 pub fn with_numbers(text: &str, number: impl Fn(&str, &str) -> Option<u32>) -> String {
     let mut text = text.to_string();
@@ -327,7 +330,7 @@ pub fn with_numbers(text: &str, number: impl Fn(&str, &str) -> Option<u32>) -> S
             }
         }
     }
-    // From the end, so that the spans before stay valid.
+    // Replace from the end of the text, so that earlier offsets stay valid.
     found.sort_by_key(|(span, ..)| core::cmp::Reverse(span.start));
     for (span, name, id) in found {
         let line_ends = text[span.end..].find('\n').map_or(text.len(), |at| span.end + at);

@@ -1,5 +1,5 @@
-//! Numbers of the shares of memory. Stripes store them, so a number is never given to another name, even if the share is removed
-//! from the table.
+//! Assigns numbers to the shares of the memory tier. Stripes store these numbers, so a number is never
+//! reassigned, even if its share is removed from `sched/quotas`.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -9,7 +9,7 @@ use kos_types::{Error, Kind, Result, Share};
 use super::quotas::{Quotas, quotas};
 use crate::{Overlay, Tables, keys};
 
-/// The shares of the default table, numbered from 1. New names may only be appended.
+/// The shares in the default `sched/quotas`, numbered from 1. New names may only be appended.
 const FIRST: &str = "system ai blockchain network cache";
 
 fn names<T: Tables>(tables: &T) -> Result<String> {
@@ -22,12 +22,12 @@ fn position(names: &str, name: &str) -> Option<Share> {
     u8::try_from(at + 1).ok().map(Share)
 }
 
-/// The number of a name.
+/// Returns the number of the share called `name`, or the default (no share) if the name is unknown.
 pub(crate) fn share_number<T: Tables>(tables: &T, name: &str) -> Result<Share> {
     Ok(position(&names(tables)?, name).unwrap_or_default())
 }
 
-/// Give a number to each name of a new table that has none.
+/// Assigns a number to each share in `quotas` that does not have one yet.
 pub(crate) fn enter<T: Tables>(tables: &mut Overlay<'_, T>, quotas: &Quotas) -> Result<()> {
     let mut names = names(tables)?;
     for (name, _) in quotas.shares(0) {
@@ -44,10 +44,10 @@ pub(crate) fn enter<T: Tables>(tables: &mut Overlay<'_, T>, quotas: &Quotas) -> 
     Ok(())
 }
 
-/// The shares of the table in force, each with its name, and its bytes where the whole tier has so many.
+/// Returns the number, name and size in bytes of each current share, for a memory tier of `tier_bytes`.
 ///
 /// # Errors
-/// `Io`; `Invalid` when another version wrote the table.
+/// `Io`, or `Invalid` if only another kosfs version can parse `sched/quotas`.
 pub fn shares<T: Tables>(tables: &T, tier_bytes: u64) -> Result<Vec<(Share, String, u64)>> {
     let quotas = quotas(tables)?;
     let numbered = |(name, bytes): (&str, u64)| Ok((share_number(tables, name)?, name.to_string(), bytes));

@@ -1,4 +1,5 @@
-//! TOML values in the site's configuration: numbers, durations and timestamps, read and printed.
+//! Parses and formats the TOML values of the scheduler's configuration files: numbers, durations and
+//! timestamps.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -8,10 +9,10 @@ use core::ops::RangeInclusive;
 use kos_types::{Error, Kind, utc, utc_secs};
 use toml::de::DeValue;
 
-/// A value, or an error message without its line.
+/// A parsed value, or an error message to which the caller adds the line number.
 pub(crate) type Said<T> = Result<T, String>;
 
-/// The error for a place in a text, with its line.
+/// Builds an error that names the line containing byte offset `at` of `text`.
 pub(crate) fn refused(text: &str, at: usize, why: &str) -> Error {
     let line = 1 + text.bytes().take(at).filter(|byte| *byte == b'\n').count();
     Error::new(Kind::Invalid, format!("line {line}: {why}"))
@@ -35,7 +36,8 @@ pub(crate) fn number(key: &str, value: &DeValue<'_>, range: RangeInclusive<u32>)
     within.ok_or_else(|| format!("{key}: expected a number from {} to {}", range.start(), range.end()))
 }
 
-/// `"100ms"`, `"5s"`, `"10m"`, `"2h"`, `"1d"`, or seconds as a number.
+/// Parses a duration of at least `least` milliseconds: `"100ms"`, `"5s"`, `"10m"`, `"2h"`, `"1d"`, or a
+/// number of seconds.
 pub(crate) fn millis(key: &str, value: &DeValue<'_>, least: u64) -> Said<u64> {
     let wrong = || {
         format!(
@@ -56,7 +58,7 @@ pub(crate) fn millis(key: &str, value: &DeValue<'_>, least: u64) -> Said<u64> {
     time.filter(|time| *time >= least).ok_or_else(wrong)
 }
 
-/// A time as [`millis`] reads it.
+/// Displays a duration in the format that [`millis`] parses.
 pub(crate) struct Millis(pub(crate) u64);
 
 impl Display for Millis {
@@ -67,7 +69,7 @@ impl Display for Millis {
     }
 }
 
-/// A moment in UTC, as `2026-12-24T08:00:00Z`.
+/// Parses a UTC timestamp such as `2026-12-24T08:00:00Z` into Unix milliseconds.
 pub(crate) fn moment(key: &str, value: &DeValue<'_>) -> Said<u64> {
     let utc = value.as_datetime().filter(|moment| moment.to_string().ends_with('Z'));
     let moment = utc.and_then(|moment| {
@@ -80,7 +82,7 @@ pub(crate) fn moment(key: &str, value: &DeValue<'_>) -> Said<u64> {
     moment.ok_or_else(|| format!("{key}: expected a time in UTC, such as 2026-12-24T08:00:00Z"))
 }
 
-/// A moment as [`moment`] reads it.
+/// Displays Unix milliseconds in the format that [`moment`] parses.
 pub(crate) struct Moment(pub(crate) u64);
 
 impl Display for Moment {

@@ -1,4 +1,4 @@
-//! Snapshots that are taken by themselves, by a clock that tests set.
+//! Tests of automatic snapshots, with a simulated clock.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use crate::fs::Fs;
 use crate::invariants;
 
 const HOUR: i64 = 3600;
-/// A Monday.
+/// The Unix time of midnight UTC on Monday, 2026-12-28.
 const MONDAY: i64 = 1_798_416_000;
 
 fn rules(fs: &mut Fs, rules: &str) -> Result<Reply, Kind> {
     fs.run(Op::ScheduleSnapshots { rules: rules.into() }).map_err(|e| e.kind())
 }
 
-/// As the node does it, at this time; whether one was taken.
+/// Runs the node's periodic snapshot check at time `at`. Returns true if it took a snapshot.
 fn look(fs: &mut Fs, at: i64) -> bool {
     let is_due = automatic::is_due(&fs.tables, Time { secs: at, nanos: 0 }, None).expect("rules");
     fs.clock = at - 1;
@@ -39,7 +39,7 @@ fn take(fs: &mut Fs, name: &str) {
 fn yesterdays_are_there_where_nobody_says_anything() {
     let mut fs = Fs::new();
     assert_eq!(automatic::rules(&fs.tables).as_deref(), Ok("daily 2\n"));
-    // As old as its clock.
+    // The filesystem was created at time 0, so its first snapshot is due after an hour.
     assert!(!look(&mut fs, HOUR - 1) && look(&mut fs, HOUR));
     let taken = (1..200).filter(|hour| look(&mut fs, MONDAY + hour * HOUR)).count();
     assert_eq!(taken, 9);
@@ -59,9 +59,9 @@ fn each_rule_keeps_the_newest_of_its_periods() {
         ["2027-01-03-2300", "2027-01-05-2300", "2027-01-06-0200", "2027-01-06-0300", "2027-01-06-0400"];
     let kept = kept.map(|time| format!("auto-{time}"));
     assert_eq!(names(&fs), [&["auto-2026-12-28-0000".to_owned()], &kept[..]].concat());
-    // The first one had another name, as somebody had that.
+    // The manual snapshot does not count as automatic, although it took the name of the first automatic one.
     assert_eq!(automatic::names(&fs.tables).expect("names").len(), kept.len());
-    // Without rules those that are there stay.
+    // Removing all rules keeps the existing snapshots.
     rules(&mut fs, "").expect("rules");
     assert!(!look(&mut fs, MONDAY + 1000 * HOUR));
     assert_eq!(names(&fs).len(), 6);
@@ -80,7 +80,7 @@ fn a_clock_that_jumps_costs_one_at_most() {
         assert!(!look(&mut fs, today + minute * 60) && !look(&mut fs, today + 90_000 * HOUR + minute));
     }
     assert_eq!(names(&fs)[..2], ["auto-2026-12-29-0000", "auto-2026-12-30-0000"]);
-    // The clock of the node that took the last one says that it was just now.
+    // Although the date has changed, no snapshot is due until half a day has passed on the monotonic clock.
     let tomorrow = Time { secs: today + 24 * HOUR, nanos: 0 };
     let is_due = |hours| automatic::is_due(&fs.tables, tomorrow, Some(Duration::from_hours(hours)));
     assert_eq!((is_due(11), is_due(12)), (Ok(false), Ok(true)));
@@ -109,7 +109,7 @@ fn what_only_they_hold_is_told_with_the_one_that_frees_it() {
     for (id, &file) in (1..).zip(&files) {
         fs.commit(file, StripeId(id), 100, &[(0, 100, 0)]).expect("commit");
     }
-    // A part of `a` is in `d` too, which stays.
+    // Clone part of `a` into `d`, so that the stripe stays in use after `a` is deleted.
     fs.run(Op::Clone { from: files[0], from_off: 0, to: files[3], to_off: 100, len: 10 }).expect("clone");
     let small = fs.create(ROOT, "small", FileKind::File);
     fs.inline(small, &[(0, b"inline")]).expect("commit");
@@ -128,7 +128,7 @@ fn what_only_they_hold_is_told_with_the_one_that_frees_it() {
         (held.stripes.iter().map(|(after, id, _)| (*after, id.0)).collect::<Vec<_>>(), held.inline)
     };
     assert_eq!(held(&fs), (vec![(1, 2), (2, 3)], vec![(1, 6)]));
-    // What somebody else holds is not free.
+    // Data that a manual snapshot references is not reclaimable.
     take(&mut fs, "own");
     assert_eq!(held(&fs), (vec![(1, 2), (2, 3)], vec![(1, 6)]), "it shows none of them");
     drop_file(&mut fs, "d", files[3]);

@@ -1,4 +1,4 @@
-//! What a machine does around the shipped [`Copy`]: its disk.
+//! Drives the production replica state machine against a simulated disk.
 
 use kos_core::cluster::{Event, Has, Line, Replaced, Request, Task};
 
@@ -7,11 +7,11 @@ use super::messages::Message;
 use super::plants::Plant;
 use super::world::World;
 
-/// Changes that the log keeps for others.
+/// The number of changes that a replica's log retains for catching up other replicas.
 const LOG: usize = 20;
 
 impl World {
-    /// Begin or go on with a request to the copy of `m`.
+    /// Starts a request on the replica of machine `m`, or queues it if the replica is busy.
     pub(super) fn ask(&mut self, m: usize, job: Job) {
         let Some(run) = &mut self.machines[m].run else { return };
         if job.request == Request::Sync {
@@ -43,7 +43,7 @@ impl World {
                 disk.log = disk.beside.take().expect("it was written");
                 disk.synced = disk.log.len();
             }
-            // What was made anew meanwhile is on disk anyway.
+            // If a resync replaced the replica during the sync, the new data is already durable.
             Some(Task::Sync(at)) if run.copy.history().has(at) => {
                 disk.synced = disk.synced.max(at.number as usize)
             }
@@ -78,7 +78,7 @@ impl World {
                 self.lead(m, Event::Has(node(m), Line::Changes, has));
                 self.show(m, call, job.changes.first().copied());
             }
-            // Another one leads, and says so itself.
+            // This leader was deposed, and will learn that from the new leader.
             (_, Err(_)) => {}
         }
         if is_next {
@@ -86,7 +86,7 @@ impl World {
         }
     }
 
-    /// What waits for the copy: other machines first, then programs.
+    /// Starts the next queued work on an idle replica. Replication requests go before client calls.
     pub(super) fn next_job(&mut self, m: usize) {
         while let Some(run) = self.machines[m].run.as_mut().filter(|run| !run.is_busy) {
             if let Some(job) = run.jobs.pop_front() {

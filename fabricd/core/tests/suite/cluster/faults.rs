@@ -1,4 +1,4 @@
-//! What may happen to machines, their disks and the network.
+//! Fault injection for the simulated machines, disks and network.
 
 use super::machine::{Machine, Pace, node};
 use super::plants::Plant;
@@ -8,7 +8,8 @@ impl World {
     pub(super) fn start(&mut self, m: usize) {
         if self.machines[m].run.is_none() {
             let Machine { disk, .. } = &self.machines[m];
-            // Where all others are gone for good somebody may want to go on with it.
+            // A machine must never lose its whole replica, because a recovery may need it if all other
+            // machines are lost.
             if disk.had_copy && disk.log.is_empty() {
                 self.check(Err(format!("a power cut leaves no copy on {}", node(m).name())));
             }
@@ -18,7 +19,7 @@ impl World {
         }
     }
 
-    /// The process ends; what it wrote stays.
+    /// Simulates a process crash on machine `m`. Data that the process wrote survives.
     pub(super) fn kill(&mut self, m: usize) {
         let Machine { disk, run, backlog, .. } = &mut self.machines[m];
         if disk.is_made_anew && self.plant == Some(Plant::OldGoesFirst) {
@@ -29,7 +30,7 @@ impl World {
         self.resume(m);
     }
 
-    /// A power cut leaves what was synced, and any part of what followed.
+    /// Simulates a power failure, which keeps the synced changes and a random prefix of the rest.
     pub(super) fn cut(&mut self, m: usize) {
         self.kill(m);
         self.stats.cuts += 1;
@@ -40,7 +41,7 @@ impl World {
         *boot += 1;
     }
 
-    /// It stands still, and its clock may, too.
+    /// Pauses machine `m`, optionally together with its clock.
     pub(super) fn pause(&mut self, m: usize, stops_clock: bool) {
         let machine = &mut self.machines[m];
         machine.is_paused = true;
@@ -110,7 +111,7 @@ impl World {
         self.after(next, Do::Fault);
     }
 
-    /// A machine is stopped by its user, and soon started again.
+    /// Starts a clean shutdown of machine `m`, which restarts soon afterwards.
     pub(super) fn leave(&mut self, m: usize) {
         if let Some(run) = &mut self.machines[m].run {
             run.copy.end();
@@ -119,7 +120,8 @@ impl World {
         self.after(delay, Do::End(m, life));
     }
 
-    /// From now on nothing fails; but the last fault may be a power cut of all, after which one is away for long.
+    /// Ends all faults. Sometimes first cuts the power to all machines, one of which then stays down for a
+    /// long time.
     pub(super) fn heal(&mut self) {
         self.lost = u64::MAX;
         self.late = 1000;
@@ -140,7 +142,7 @@ impl World {
         }
     }
 
-    /// Nobody has all changes for sure, and this machine begins with what it has.
+    /// Checks a takeover by machine `m` without an up-to-date replica, which may lose only unsynced changes.
     pub(super) fn lose(&mut self, m: usize) {
         self.stats.lossy += 1;
         if self.stats.cuts == 0 {

@@ -1,4 +1,4 @@
-//! What a machine does around the shipped [`Leader`]: programs, messages and the record.
+//! Connects the production [`Leader`] to the simulated clients, network and Raft.
 
 use kos_core::cluster::{Ask, Effect, Entry, Event, GONE, Leader, Line, MISSED, Request, place};
 use kos_types::NodeId;
@@ -10,7 +10,7 @@ use super::raft::Item;
 use super::truth::Answer;
 use super::world::{Do, MS, World};
 
-/// More files than one leader makes.
+/// The inode numbers skipped per term, which is more than one simulated leader allocates.
 const SKIPPED: u64 = 100_000;
 
 impl World {
@@ -43,7 +43,7 @@ impl World {
         }
     }
 
-    /// Answer a program as soon as all have what that shows.
+    /// Queues a response to a client, to be sent once the changes that it reflects are replicated.
     pub(super) fn show(&mut self, m: usize, call: Call, change: Option<Change>) {
         let plant = self.plant;
         let Some(run) = &mut self.machines[m].run else { return };
@@ -63,7 +63,7 @@ impl World {
         self.lead(m, Event::Ask(ask));
     }
 
-    /// Tell the leader on this machine, if there is one, and do what it says.
+    /// Passes an event to the leader on machine `m`, if there is one, and carries out the effects.
     pub(super) fn lead(&mut self, m: usize, mut event: Event) {
         let own = self.own(m);
         let plant = self.plant;
@@ -93,7 +93,7 @@ impl World {
     }
 
     fn effect(&mut self, m: usize, term: u64, effect: Effect) {
-        // What came before may have ended it.
+        // An earlier effect may have deposed this leader.
         let Machine { disk, run: Some(run), .. } = &mut self.machines[m] else { return };
         if run.leader.as_ref().is_none_or(|leader| leader.term() != term) {
             return;
@@ -154,7 +154,7 @@ impl World {
         }
     }
 
-    /// Wait for another machine's answer, but not for ever.
+    /// Registers a request to another machine with a timeout, and returns its ID.
     fn expect(&mut self, m: usize, to: NodeId, line: Line) -> u64 {
         self.asked += 1;
         let id = self.asked;
@@ -166,7 +166,7 @@ impl World {
         id
     }
 
-    /// Go on with entries of the record that are in force, where Raft's leader can say so.
+    /// Applies the committed Raft entries on machine `m`, if it can reach the Raft leader.
     pub(super) fn learn(&mut self, m: usize) {
         if self.raft.leader.is_none_or(|leader| !self.there(m).contains(&leader)) {
             return;
@@ -190,19 +190,19 @@ impl World {
                 }
             }
             let Machine { disk, .. } = &mut self.machines[m];
-            // One that is refused changes nothing.
+            // Ignore the error, because a rejected entry changes nothing.
             _ = disk.record.apply(entry);
             let (copies, in_sync) = (disk.record.copies.clone(), disk.record.in_sync.clone());
             self.lead(m, Event::Record { copies, in_sync, is_decided });
         }
     }
 
-    /// A leader looks after who has copies, and who votes.
+    /// Has the leader propose any due changes to the replica set and the voters.
     pub(super) fn look_after(&mut self, m: usize) {
         let own = self.own(m);
         let Machine { disk, run: Some(run), .. } = &self.machines[m] else { return };
         let Some(leader) = run.leader.as_ref().filter(|leader| leader.has_begun()) else { return };
-        // All machines hear Raft's leader, and say so.
+        // All machines acknowledge heartbeats, so the acknowledgements show which are reachable.
         let heard = |m: &usize| run.acked.get(&node(*m)).copied().unwrap_or(0).max(run.leads_since);
         let silent = (0..self.machines.len()).filter(|m| own > heard(m) + GONE).map(node).collect();
         let answers = |node: &NodeId| run.acked.get(node).is_some_and(|&at| own <= at + MISSED);

@@ -1,4 +1,4 @@
-//! A machine with a copy: its disk, and what its daemon does around the shipped code.
+//! A simulated machine with a metadata replica: its disk and its daemon process.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,16 +8,16 @@ use kos_types::NodeId;
 use super::plants::Plant;
 use super::world::{Clock, Do};
 
-/// A file is made.
+/// A simulated metadata change, which creates one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Change {
     pub(super) at: At,
-    /// The program that did, and its number for it.
+    /// The client that made the change, and its request number.
     pub(super) by: (usize, u64),
     pub(super) inode: u64,
 }
 
-/// How a disk works.
+/// The condition of a simulated disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pace {
     Works,
@@ -27,22 +27,22 @@ pub(super) enum Pace {
 
 #[derive(Debug)]
 pub(super) struct Disk {
-    /// The tables: what the process wrote, and how much of it a power cut leaves.
+    /// All changes that the process has written. The first `synced` of them survive a power failure.
     pub(super) log: Vec<Change>,
     pub(super) synced: usize,
     pub(super) beside: Option<Vec<Change>>,
     pub(super) is_made_anew: bool,
     pub(super) had_copy: bool,
-    /// The start of the machine since which the copy is sure.
+    /// The boot ID under which the replica was last marked up to date.
     pub(super) boot: u64,
-    /// Of Raft, always synced.
+    /// The machine's Raft term. Raft's state always survives a power failure.
     pub(super) term: u64,
     pub(super) record: Record,
     pub(super) applied: usize,
     pub(super) pace: Pace,
 }
 
-/// What a program asks for.
+/// The kind of a client's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Op {
     Change,
@@ -55,24 +55,24 @@ pub(super) struct Call {
     pub(super) client: usize,
     pub(super) number: u64,
     pub(super) op: Op,
-    /// By the client's clock.
+    /// The send time on the client's clock.
     pub(super) sent: u64,
-    /// In truth, for the first time, and what had been answered by then.
+    /// The true time of the call's first attempt. `floor` is the number of changes acknowledged by then.
     pub(super) asked: u64,
     pub(super) floor: usize,
 }
 
-/// Whom it tells where the copy is.
+/// The recipient of a replica's progress once a request completes.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum To {
     Leader(usize, u64),
     Own(Line),
-    /// The one that it came from, which is there.
+    /// The local leader, which fetched the changes from this machine and is given this machine's progress.
     Source(usize, Has),
     Caller(Call),
 }
 
-/// A request to a copy, with what comes with it.
+/// A request to a replica, with the changes that it carries.
 #[derive(Debug, Clone)]
 pub(super) struct Job {
     pub(super) term: u64,
@@ -81,17 +81,17 @@ pub(super) struct Job {
     pub(super) to: To,
 }
 
-/// A process.
+/// The in-memory state of a machine's daemon process.
 #[derive(Debug)]
 pub(super) struct Run {
     pub(super) copy: Copy,
     pub(super) leader: Option<Leader>,
-    /// Raft's term in which it was elected.
+    /// The Raft term in which this process was elected leader, if any.
     pub(super) elected: Option<u64>,
     pub(super) leads_since: u64,
-    /// When it heard a leader last, or began.
+    /// The time of the last heartbeat received, or of the process's start.
     pub(super) heard: u64,
-    /// What each voter has answered, by the own clock.
+    /// For each machine, the send time of the newest heartbeat that it has acknowledged.
     pub(super) acked: BTreeMap<NodeId, u64>,
     pub(super) is_busy: bool,
     pub(super) jobs: VecDeque<Job>,
@@ -99,7 +99,7 @@ pub(super) struct Run {
     pub(super) waits: BTreeMap<u64, (Call, usize, Option<Change>)>,
     pub(super) next_wait: u64,
     pub(super) next_inode: u64,
-    /// Requests that wait for others.
+    /// The outstanding requests to other machines, by ID.
     pub(super) asked: BTreeMap<u64, (NodeId, Line)>,
 }
 
@@ -108,7 +108,7 @@ pub(super) struct Machine {
     pub(super) clock: Clock,
     pub(super) disk: Disk,
     pub(super) run: Option<Run>,
-    /// What an earlier process began never ends.
+    /// The number of process starts. Events that an earlier process scheduled are dropped.
     pub(super) life: u64,
     pub(super) boot: u64,
     pub(super) is_paused: bool,
@@ -141,7 +141,7 @@ impl Machine {
         Self { clock, disk, run: None, life: 0, boot: 0, is_paused: false, backlog: Vec::new(), side: 0 }
     }
 
-    /// The copy as a new process finds it.
+    /// Opens the replica from the simulated disk, as a starting process does.
     fn open(&self, plant: Option<Plant>) -> Copy {
         let is_sure = self.disk.boot == self.boot || plant == Some(Plant::SureAfterBoot);
         Copy::new(self.disk.log.iter().map(|change| change.at).collect(), self.disk.term, is_sure)

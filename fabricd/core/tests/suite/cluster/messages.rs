@@ -1,4 +1,4 @@
-//! What machines and programs say to each other.
+//! The messages between simulated machines and clients, and their handlers.
 
 use kos_core::cluster::{At, Event, Has, Replaced, Request};
 
@@ -8,7 +8,7 @@ use super::world::World;
 
 #[derive(Debug, Clone)]
 pub(super) enum Message {
-    /// Raft's leader lives, and says so at this time of its own.
+    /// A Raft heartbeat, with its send time on the leader's clock.
     Beat {
         term: u64,
         sent: u64,

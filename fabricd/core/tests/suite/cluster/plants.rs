@@ -1,37 +1,37 @@
-//! Mistakes that are planted in the machines around the shipped code, to see that the simulation finds each.
+//! Bugs injected into the simulated machines, to verify that the simulation detects each of them.
 
 use super::world::World;
 
-/// A mistake, planted to see that it is found.
+/// A deliberate protocol bug that the simulation must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Plant {
-    /// Whoever leads the record leads, in sync or not.
+    /// The Raft leader serves even if its replica is not in sync.
     AnybodyLeads,
-    /// Reads are answered at once.
+    /// Reads return without waiting for the changes they reflect to be replicated.
     ReadsDoNotWait,
-    /// A set that was proposed counts at once.
+    /// A proposed in-sync set is used before Raft has committed it.
     CountsEarly,
-    /// A copy comes in sync with what it has in memory.
+    /// A replica joins the in-sync set before its changes are on disk.
     ComesUnsynced,
-    /// Changes are told apart by their numbers alone.
+    /// Changes are identified by number only, without their term.
     NumbersAlone,
-    /// A new leader takes the others for equal.
+    /// A new leader assumes that the other replicas end at the same change as its own.
     BeginsUnequal,
-    /// The old copy goes before the new one is there.
+    /// A resync deletes the old replica before the new one is on disk.
     OldGoesFirst,
-    /// A copy is taken for whole after a power cut.
+    /// A replica counts as up to date after a power failure.
     SureAfterBoot,
-    /// A leader answers whether it is heard or not.
+    /// The leader serves without a valid lease.
     NoLease,
-    /// One whose clock stood still does not notice.
+    /// The leader does not detect that its clock was paused.
     ClocksAreTrusted,
-    /// Numbers that were lost are given out again.
+    /// A new leader reuses inode numbers from lost changes.
     NumbersAgain,
 }
 
 #[test]
 fn planted_mistakes_are_found() {
-    // Runs step by step find the others.
+    // The scripted scenarios in `runs` cover the remaining bugs.
     let plants = [
         Plant::AnybodyLeads,
         Plant::ReadsDoNotWait,
@@ -42,7 +42,7 @@ fn planted_mistakes_are_found() {
         Plant::NumbersAgain,
     ];
     for plant in plants {
-        // That a copy stays out of sync harms nobody yet.
+        // Ignore runs in which a replica merely stays out of sync, because no client is harmed yet.
         let wrong = |seed| World::run(seed, Some(plant)).err().filter(|wrong| !wrong.contains("in sync on"));
         let found = (0..3000).find_map(|seed| Some((seed, wrong(seed)?)));
         println!("{plant:?}: {found:?}");

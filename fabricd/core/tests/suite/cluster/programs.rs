@@ -1,4 +1,4 @@
-//! Programs that make files, look at them and sync, and look for whoever leads.
+//! Simulated clients, which find the leader and then create files, read and sync.
 
 use super::machine::{Call, Op, node};
 use super::messages::Message;
@@ -7,10 +7,10 @@ use super::world::{Clock, Do, MS, REST, SECOND, World};
 #[derive(Debug)]
 pub(super) struct Client {
     clock: Clock,
-    /// Who led last, as far as it knows.
+    /// The machine that the client believes to be the leader.
     leader: usize,
     number: u64,
-    /// How often it has asked anybody, whom last, and who did not answer.
+    /// The number of attempts sent so far, which identifies outdated timeouts.
     tries: u64,
     asked: usize,
     silent: Option<(usize, u64)>,
@@ -28,19 +28,20 @@ impl World {
         if self.now >= REST || self.idle == 0 {
             return;
         }
-        // One program mostly looks on.
+        // Client 0 mostly reads.
         let op = match self.rng.within(0..10) + if c == 0 { 9 } else { 0 } {
             0..6 | 18 => Op::Change,
             9 => Op::Sync,
             _ => Op::Read,
         };
-        // Another program there may know of somebody else.
+        // Sometimes start at a random machine, as a client with different information about the leader would.
         let any = self.rng.within(0..self.machines.len() as u64) as usize;
         let to = if self.rng.one_in(self.wander) { any } else { self.clients[c].leader };
         self.begin(c, to, op);
     }
 
-    /// A program asks this machine first, and for some seconds others too. Answers whether it was answered.
+    /// Has client `c` send a request to machine `m`, retrying on other machines for six seconds. Returns true
+    /// if it got a response.
     pub(super) fn program(&mut self, c: usize, m: usize, op: Op) -> Result<bool, String> {
         self.begin(c, m, op);
         let end = self.now + 6 * SECOND;
@@ -50,7 +51,7 @@ impl World {
         Ok(self.clients[c].waits.is_none())
     }
 
-    /// A program begins something.
+    /// Has client `c` start a new request, which it first sends to machine `to`.
     pub(super) fn begin(&mut self, c: usize, to: usize, op: Op) {
         let client = &mut self.clients[c];
         client.leader = to;
@@ -67,7 +68,7 @@ impl World {
         let client = &mut self.clients[c];
         let Some(call) = client.waits.filter(|_| client.tries == tries) else { return };
         client.tries += 1;
-        // One that did not answer is left alone for a while.
+        // Skip a machine that recently timed out.
         if client.silent.is_some_and(|(m, since)| m == client.leader && now < since + 3 * SECOND) {
             client.leader = (client.leader + 1) % count;
         }
@@ -75,7 +76,7 @@ impl World {
         client.asked = to;
         client.leader = (to + 1) % count;
         self.send(call.client, to, Message::Call(Call { sent, ..call }));
-        // Where nothing runs that is known at once.
+        // A machine without a running daemon refuses the connection immediately.
         let runs = self.machines[to].run.is_some();
         let patience = if runs { self.rng.within(800 * MS..1200 * MS) } else { MS };
         self.after(patience, Do::Silent(c, tries));
@@ -85,7 +86,7 @@ impl World {
         let client = &mut self.clients[c];
         if client.tries == tries && client.waits.is_some() {
             let machine = &self.machines[client.asked];
-            // A leader that is heard only takes its time.
+            // A live leader is only slow, so retry on the same machine.
             if self.raft.leader == Some(node(client.asked)) && machine.run.is_some() && !machine.is_paused {
                 client.leader = client.asked;
             } else {
@@ -111,7 +112,7 @@ impl World {
         }
     }
 
-    /// The longest that any program has waited, also of those that still do.
+    /// Returns the longest wait of any client, including waits that are still in progress.
     pub(super) fn longest(&self) -> u64 {
         let waiting = self.clients.iter().filter_map(|client| client.waits).map(|call| self.now - call.asked);
         waiting.fold(self.stats.longest, u64::max)

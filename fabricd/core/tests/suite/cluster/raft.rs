@@ -1,5 +1,8 @@
-//! Raft, taken as right: it elects one leader a term and agrees on entries with most voters. Entries of a leader that is replaced
-//! may still come into force, machines learn of all late, and nobody is elected whom voters have no reason to elect.
+//! A model of Raft, which is assumed to be correct: it elects one leader per term and commits entries with a
+//! quorum.
+//!
+//! The model keeps the awkward cases: a deposed leader's entries may still commit, and machines learn of
+//! commits late. Voters elect a leader only after a timeout or a leadership transfer.
 
 use std::collections::BTreeSet;
 
@@ -12,34 +15,35 @@ use super::plants::Plant;
 use super::world::{Do, MS, World};
 use crate::rng::Rng;
 
-/// What is agreed on.
+/// A proposal in the modelled Raft log.
 #[derive(Debug, Clone)]
 pub(super) enum Item {
     Entry(Entry),
-    /// Who votes from then on.
+    /// A change to the set of voters.
     Voters(BTreeSet<NodeId>),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Raft {
     pub(super) term: u64,
-    /// Whoever was elected last, whether it knows yet or not.
+    /// The most recently elected leader, which may not know of its election yet.
     pub(super) leader: Option<NodeId>,
     pub(super) voters: BTreeSet<NodeId>,
-    /// In force, for good.
+    /// The committed entries.
     pub(super) log: Vec<Entry>,
     pub(super) proposed: Vec<Item>,
-    /// Disks and networks take until then.
+    /// The earliest time at which the proposals can commit, which models disk and network latency.
     pub(super) due: u64,
 }
 
 impl Raft {
-    /// Whether these are most voters.
+    /// Returns true if the given machines include a majority of the voters.
     pub(super) fn is_majority(&self, there: &BTreeSet<NodeId>) -> bool {
         2 * self.voters.intersection(there).count() > self.voters.len()
     }
 
-    /// Most voters agree to a new leader. Some of them may have had what the last one proposed.
+    /// Elects `node` and returns the new term. A random prefix of the previous leader's proposals still
+    /// commits.
     pub(super) fn elect(&mut self, node: NodeId, rng: &mut Rng) -> u64 {
         let stay = rng.within(0..self.proposed.len() as u64 + 1) as usize;
         self.proposed.truncate(stay);
@@ -55,7 +59,7 @@ impl Raft {
         }
     }
 
-    /// The leader reaches these, itself among them: what it proposed is in force where they are enough.
+    /// Commits the proposals if the machines that the leader reaches, including itself, form a quorum.
     pub(super) fn reach(&mut self, there: &BTreeSet<NodeId>) {
         let enough = self.proposed.iter().all(|item| match item {
             Item::Voters(next) => 2 * next.intersection(there).count() > next.len(),
@@ -75,7 +79,7 @@ impl Raft {
         }
     }
 
-    /// Whether the voters are to change already.
+    /// Returns true if a change of voters is already pending.
     pub(super) fn changes_voters(&self) -> bool {
         self.proposed.iter().any(|item| matches!(item, Item::Voters(_)))
     }
@@ -99,7 +103,7 @@ impl World {
         {
             self.campaign(m);
         }
-        // Some learn late.
+        // Apply entries only on some ticks, so that machines learn of commits late.
         if self.rng.one_in(3) {
             self.learn(m);
         }
@@ -158,7 +162,7 @@ impl World {
         }
     }
 
-    /// The leader has told another machine to lead, which may hear that late.
+    /// Starts a leadership transfer from machine `m` to machine `to`. The message may be delayed.
     pub(super) fn hand_over(&mut self, m: usize, to: usize) {
         if self.raft.leader == Some(node(m)) && self.there(m).contains(&node(to)) {
             if self.raft.voters.len() == 1 {
@@ -170,7 +174,8 @@ impl World {
         }
     }
 
-    /// Voters elect this machine though they have just heard the leader that said so.
+    /// Completes a leadership transfer to machine `m`. The voters elect it without waiting for an election
+    /// timeout.
     pub(super) fn take(&mut self, m: usize, term: u64) {
         let there = self.there(m);
         if self.raft.term == term && self.raft.voters.contains(&node(m)) && self.raft.is_majority(&there) {
@@ -190,7 +195,7 @@ impl World {
         self.heard(m);
     }
 
-    /// See when it sent what most voters have answered.
+    /// Gives the leader the send time of the newest heartbeat that a quorum has acknowledged.
     pub(super) fn heard(&mut self, m: usize) {
         let Some(run) = &self.machines[m].run else { return };
         let mut acked: Vec<u64> =
@@ -203,7 +208,7 @@ impl World {
         }
     }
 
-    /// Another machine leads: programs are told so.
+    /// Ends the leadership of machine `m`, and redirects its waiting clients.
     pub(super) fn depose(&mut self, m: usize) {
         let Some(run) = &mut self.machines[m].run else { return };
         (run.elected, run.leader) = (None, None);
