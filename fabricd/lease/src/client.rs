@@ -1,7 +1,8 @@
-//! The leases of a mount: requests that run when they are granted, and threads that give leases back.
+//! A mount's lease client, which runs requests once their leases are granted and handles recalls.
 //!
-//! A thread that serves requests never waits here: a request that has no lease yet is parked as a closure. Giving a lease back
-//! needs those threads, for instance to write the dirty pages of a mapping back.
+//! Threads that serve FUSE requests never block here: a request that lacks a lease is parked as a closure.
+//! Blocking could deadlock, because a recall needs those threads, for example to write back dirty mapped
+//! pages.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -18,47 +19,49 @@ use kos_types::{Error, Ino, Kind, Result, SessionId, caller, lock};
 
 use crate::{IDLE, now, rest};
 
-/// Threads that run parked requests. These do not wait for leases any more, so few are enough.
+/// The number of threads that run parked requests once their leases are granted. A few suffice, because the
+/// requests no longer wait for leases.
 const RUNNERS: usize = 4;
-/// Threads that give leases back: a slow flush does not delay all others.
+/// The number of threads that handle recalls. There are several so that one slow flush does not delay other
+/// recalls.
 const RETURNERS: usize = 4;
-/// Between tries to open a session.
+/// The delay between attempts to open a session.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A session as it was opened.
+/// A newly opened session with the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Opened {
-    /// Which.
     pub session: SessionId,
-    /// Its epoch.
     pub epoch: Epoch,
-    /// The leader's term, at the other end of the connection that is there now.
+    /// The term of the currently connected leader.
     pub term: u64,
 }
 
 /// The connection to the leader.
 pub trait Link: Send + Sync + 'static {
-    /// Send over the present connection; lost without one. Called in order, and never waits.
+    /// Sends a message over the current connection, or drops it if there is none. Must preserve message order
+    /// and must not block.
     fn send(&self, epoch: Epoch, message: ToLeader);
 
-    /// End the session before, if there was one, and open another.
+    /// Ends the previous session, if any, and opens a new session.
     ///
     /// # Errors
-    /// When nobody answers; it is tried again.
+    /// If the leader is unreachable. The caller retries.
     fn open(&self) -> Result<Opened>;
 
-    /// As [`Cache::valid_until`], for what is kept at this end of the connection. Of a new session it is said after its hello.
+    /// Publishes the session's expiry time to the connection's metadata cache; see [`Cache::valid_until`].
+    /// For a new session, this is called after the `Hello` message is sent.
     fn valid_until(&self, _micros: u64) {}
 }
 
-/// What gives a lease back.
+/// A flush or invalidation that is queued for the recall threads.
 enum Return {
     Flush(GrantId, Ino, Lane, Span),
     Invalidate(GrantId, Ino, Lane, Span, Mode),
     FlushAll(GrantId),
 }
 
-/// What is about the session.
+/// A session state change that is queued for the session thread.
 enum Turn {
     Freeze,
     Abandon,
@@ -68,7 +71,7 @@ enum Turn {
 /// A request that waits for its leases.
 struct Parked {
     run: Run,
-    /// As [`caller::current`].
+    /// The ID of the application thread that made the request; see [`caller::current`].
     caller: u32,
     since: Instant,
 }
@@ -89,7 +92,7 @@ struct State {
     turns: VecDeque<Turn>,
     /// When the timer thread wakes next.
     timer_at: u64,
-    /// The end of the session as the cache knows it.
+    /// The session expiry time that was last published to the cache.
     valid_until: u64,
     stopping: bool,
 }
@@ -105,7 +108,7 @@ struct Shared {
     link: Arc<dyn Link>,
 }
 
-/// A mount's leases.
+/// Acquires and returns the leases of one mount, and keeps the mount's session alive.
 pub struct LeaseClient {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
@@ -117,17 +120,17 @@ impl fmt::Debug for LeaseClient {
     }
 }
 
-/// A request that may run.
+/// A request whose leases have been granted.
 #[derive(Debug, Clone, Copy)]
 struct Granted {
     request: RequestId,
     admitted: Option<Ino>,
 }
 
-/// The leases of a request that runs; given up with it.
+/// The guard that keeps a running request's leases in use until it is dropped.
 struct Use {
     shared: Arc<Shared>,
-    /// None once it has ended.
+    /// The running request, or `None` after it has ended.
     request: Option<RequestId>,
     admitted: Option<Ino>,
 }
@@ -191,14 +194,16 @@ impl Leases for LeaseClient {
 }
 
 impl LeaseClient {
-    /// Open a session and hold leases for `cache`, as `client` decides.
+    /// Starts the threads that drive the state machine `client`. They open a session over `link`, and flush
+    /// and invalidate `cache` on recalls.
     ///
     /// # Errors
-    /// `Io` when there are no threads.
+    /// `Io` if a thread cannot be started.
     pub fn start(client: Client, cache: Arc<dyn Cache>, link: Arc<dyn Link>) -> Result<Self> {
         let state = State {
             client,
-            // None has the number of one of an earlier process: there is less than one in a microsecond.
+            // Start request IDs at the current time in microseconds. A mount makes fewer than one request per
+            // microsecond, so the IDs cannot collide with those of its previous process.
             requests: now(),
             parked: HashMap::new(),
             ready: VecDeque::new(),
@@ -216,7 +221,8 @@ impl LeaseClient {
         client.spawn(1, "lease-killed", Shared::end_killed_requests)?;
         client.spawn(RUNNERS, "lease-run", Shared::run_ready)?;
         client.spawn(RETURNERS, "lease-return", Shared::give_back)?;
-        // The others may all wait for requests that wait for the session.
+        // The session needs its own thread, because all other threads may be blocked on requests that wait
+        // for a session.
         client.spawn(1, "lease-session", Shared::keep_session)?;
         Ok(client)
     }
@@ -230,40 +236,42 @@ impl LeaseClient {
         Ok(())
     }
 
-    /// A message of the leader came over the present connection.
+    /// Handles a message received from the leader over the current connection.
     pub fn receive(&self, epoch: Epoch, mut message: ToClient) {
         if let ToClient::Recall { ino, lane: Lane::Data, span, .. } = &mut message
             && self.shared.cache.is_undivided(*ino)
         {
-            // The leader counts on less. What it then asks for is here no more, and acknowledged at once.
+            // Return the leases on the whole file. The leader believes that the mount still holds the other
+            // ranges, which is safe: a later recall of them is acknowledged immediately.
             *span = Span::ALL;
         }
         self.shared.step(Input::Message { epoch, message });
     }
 
-    /// There is a new connection, to the leader of `term`.
+    /// Reports a new connection to the leader of `term`.
     pub fn connected(&self, term: u64) {
         self.shared.step(Input::Connected { term });
     }
 
-    /// The leader has opened another session: the present one is over.
+    /// Reports that the leader has replaced the current session with a new session.
     pub fn replaced(&self) {
         self.shared.step(Input::Replaced);
     }
 
-    /// The connection is gone.
+    /// Reports that the connection to the leader was lost.
     pub fn disconnected(&self) {
         self.shared.step(Input::Disconnected);
     }
 
-    /// Do something while no lease comes or goes, unless the session is in doubt.
+    /// Calls `act` with the session's leases, and blocks all lease changes until it returns. Returns `None`
+    /// without calling `act` if the session may have expired.
     pub fn while_still<R>(&self, act: impl FnOnce(Holdings) -> R) -> Option<R> {
         let state = lock(&self.shared.state);
         state.client.holdings().map(act)
     }
 
-    /// Nobody leads now: no connection can be made, and a leader that comes grants nothing for the time of a
-    /// lease.
+    /// Reports that no leader is running. The mount's leases stay valid, because a new leader grants nothing
+    /// for one lease period.
     pub fn leaderless(&self) {
         let at = now();
         self.shared.step(Input::Leaderless { at });
@@ -294,7 +302,7 @@ impl Shared {
                 Output::TimedOut { request } if !state.client.is_connected() => (request, Err(Kind::Io)),
                 Output::TimedOut { request } => (request, Err(Kind::TimedOut)),
                 Output::Busy { request } => (request, Err(Kind::Busy)),
-                // Whoever ends it is told.
+                // `Use::finish` reports the lost leases to the request.
                 Output::Lost { .. } => continue,
                 Output::Flush { recall, ino, lane, span } => {
                     self.returns(state, Return::Flush(recall, ino, lane, span));
@@ -321,7 +329,7 @@ impl Shared {
                     continue;
                 }
             };
-            // Otherwise it runs in the thread that began it.
+            // A request that was never parked runs directly on the thread that started it.
             if let Some(parked) = state.parked.remove(&request) {
                 state.ready.push_back((parked, outcome));
                 self.ready.notify_one();
@@ -380,7 +388,7 @@ impl Shared {
         }
     }
 
-    /// End all requests that wait.
+    /// Fails all requests that have not started running.
     fn give_up(&self) {
         let (parked, ready) = {
             let mut state = lock(&self.state);
@@ -391,7 +399,7 @@ impl Shared {
         }
     }
 
-    /// Wait for something to do; none at the end.
+    /// Blocks until `take` yields a work item. Returns `None` when the client is stopping.
     fn next<T>(&self, wake: &Condvar, take: impl Fn(&mut State) -> Option<T>) -> Option<T> {
         let mut state = lock(&self.state);
         while !state.stopping {
@@ -484,10 +492,11 @@ impl Drop for LeaseClient {
         ] {
             wake.notify_all();
         }
-        // Nobody grants them anything any more, and some thread may wait for their pages.
+        // Fail waiting requests before joining the threads. Their leases will never be granted, and a recall
+        // thread may be blocked on their pages.
         self.shared.give_up();
         let own = thread::current().id();
-        // The last who had it may be one of them.
+        // The last reference may be dropped on one of these threads, which cannot join itself.
         for thread in self.threads.drain(..).filter(|other| other.thread().id() != own) {
             if thread.join().is_err() {
                 kos_types::log!("kos-lease: a thread panicked");

@@ -1,5 +1,7 @@
-//! The mount in the leader's own process: its messages go by a queue, and its session ends with the leader. It lasts for as
-//! long as nobody else can lead: what it had read would be old then.
+//! Leases for the mount that runs inside the leader's process.
+//!
+//! Messages pass through an in-memory queue. The session is valid only while no other machine can become the
+//! leader, because the mount's caches could be stale after that.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, Weak};
@@ -12,19 +14,19 @@ use kos_types::{Error, Result, SessionId, lock};
 
 use crate::{LeaseClient, LeaseServer, Link, Opened, now};
 
-/// The session of this process: no log has it.
+/// The session of the in-process mount, which is not recorded in the metadata.
 const OWN: SessionId = SessionId(0);
 const EPOCH: Epoch = Epoch(1);
-/// It is renewed unasked.
+/// Disables the client's own renewals, because `deliver` renews the session.
 const LIMITS: Limits = Limits { renew: u64::MAX / 2, ..Limits::DEFAULT };
-/// Between renewals.
+/// The interval between session renewals.
 const RENEW: Duration = Duration::from_millis(500);
 
-/// The way to the server beside it.
+/// The transport to a lease server in the same process.
 struct Queue {
     server: Arc<LeaseServer>,
     term: u64,
-    /// What the server says; it says it under its lock.
+    /// Messages from the server. They are queued because the server sends them while it holds its mutex.
     inbox: Mutex<Sender<(Epoch, ToClient)>>,
 }
 
@@ -36,7 +38,8 @@ impl Link for Queue {
     fn open(&self) -> Result<Opened> {
         let inbox = lock(&self.inbox).clone();
         self.server.resides(OWN, EPOCH);
-        // Its bound is that of what may be asked for and of what is held; nobody listens when it ends.
+        // The number of requested and held leases bounds the queue's length. A send fails only after the
+        // client has stopped.
         self.server.connected(
             OWN,
             Box::new(move |epoch, message| drop(inbox.send((epoch, message)))),
@@ -46,10 +49,10 @@ impl Link for Queue {
     }
 }
 
-/// Hold leases for the mount in the server's process.
+/// Starts a lease client for a mount in the same process as `server`.
 ///
 /// # Errors
-/// `Io` when there are no threads.
+/// `Io` if a thread cannot be started.
 pub fn reside(server: &Arc<LeaseServer>, term: u64, cache: Arc<dyn Cache>) -> Result<Arc<LeaseClient>> {
     let (inbox, messages) = mpsc::channel();
     let queue = Queue { server: Arc::clone(server), term, inbox: Mutex::new(inbox) };
@@ -62,8 +65,8 @@ pub fn reside(server: &Arc<LeaseServer>, term: u64, cache: Arc<dyn Cache>) -> Re
     Ok(client)
 }
 
-/// Hand on what the server says, and renew the session for as long as nobody else can lead: then requests fail as they do
-/// without a connection.
+/// Forwards the server's messages to the client, and renews the session while no other machine can become the
+/// leader. Once leadership is uncertain, the client behaves as if disconnected.
 fn deliver(
     client: &Weak<LeaseClient>,
     server: &LeaseServer,
@@ -91,7 +94,7 @@ fn deliver(
             _ => {}
         }
         led = leads;
-        // As if one had left that lasts for so long.
+        // Simulate a renewal whose send time makes the session expire together with the leader's lease.
         client.receive(EPOCH, ToClient::Renewed { sent: until.saturating_sub(LIMITS.ttl), alone: false });
     }
 }

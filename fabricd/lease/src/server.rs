@@ -1,4 +1,5 @@
-//! The leases that a leader grants: its table under a lock, the sessions' connections, and a thread for deadlines and fences.
+//! The leader's lease server. It guards the lease table with a mutex, sends messages to sessions, and runs a
+//! thread that handles deadlines and fences expired sessions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -12,42 +13,43 @@ use kos_types::{Error, Ino, Kind, Result, SessionId, lock};
 
 use crate::{IDLE, now, rest};
 
-/// Between tries to write to a log that fails.
+/// The delay before retrying a failed write to the session store.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Between looks whether recalls are over.
+/// How often `recall_all` checks whether its recalls have completed.
 const LOOK: Duration = Duration::from_millis(1);
 
-/// Between looks whether a change that waits is still wanted.
+/// How often a change that waits for recalls checks whether it should give up.
 const WANTED: Duration = Duration::from_millis(20);
 
-/// Where a session's messages go: called in order, and never waits.
+/// A callback that sends a message to one session. It must preserve message order and must not block.
 pub type Outbox = Box<dyn FnMut(Epoch, ToClient) + Send>;
 
-/// The durable record of sessions, which survives a leader.
+/// The durable store of sessions, which survives a failover.
 pub trait Log: Send + Sync + 'static {
-    /// Raise a session's epoch, and answer the new one.
+    /// Increments a session's epoch, and returns the new epoch.
     ///
     /// # Errors
-    /// When it is not known whether it is raised; it is tried again.
+    /// If the outcome is unknown. The caller retries.
     fn fence(&self, session: SessionId) -> Result<Epoch>;
 
-    /// A fenced session holds nothing any more.
+    /// Ends a fenced session, which no longer holds any leases.
     ///
     /// # Errors
     /// As [`Self::fence`].
     fn close(&self, session: SessionId) -> Result<()>;
 
-    /// For how long nobody else can lead. While that is zero no session's time passes: it may not reach whoever does.
+    /// Returns the time for which no other machine can become the leader. While this is zero, sessions do not
+    /// age, because their clients may be unable to reach a leader.
     fn leads_for(&self) -> Duration {
         Duration::MAX
     }
 }
 
-/// Microseconds during which this leader ran and led.
+/// A microsecond clock that advances only while this process is running and is certain to be the leader.
 struct Clock {
     time: u64,
-    /// The machine's clock, when it was looked at last.
+    /// The system clock at the last update.
     seen: u64,
 }
 
@@ -56,8 +58,9 @@ impl Clock {
         Self { time: seen, seen }
     }
 
-    /// Look at the machine's clock. It is looked at at least as often as [`IDLE`] says: who comes later stood still, and heard
-    /// no session meanwhile that wanted to go on.
+    /// Advances the clock, given the current system time `seen`. Updates normally occur at least once per
+    /// [`IDLE`]. A longer gap means that the process was paused and could not receive renewals, so the excess
+    /// is not counted.
     fn look(&mut self, seen: u64, leads: bool) -> u64 {
         if leads {
             self.time += (seen - self.seen).min(IDLE.as_micros() as u64);
@@ -70,11 +73,11 @@ impl Clock {
 struct State {
     table: Table,
     outboxes: BTreeMap<SessionId, Outbox>,
-    /// What the log must be told.
+    /// Fence and close actions that still have to be written to the session store.
     duties: VecDeque<Action>,
-    /// When the thread looks at the time again.
+    /// When the background thread wakes next.
     timer_at: u64,
-    /// Changes that wait for keeps.
+    /// The number of metadata changes that are waiting for read leases to be returned.
     changes: usize,
     is_replaced: bool,
     stopping: bool,
@@ -83,13 +86,13 @@ struct State {
 struct Shared {
     state: Mutex<State>,
     wake: Condvar,
-    /// Notified after each step while changes wait.
+    /// Wakes the waiting metadata changes after each update of the lease table.
     stepped: Condvar,
     log: Arc<dyn Log>,
     clock: Mutex<Clock>,
 }
 
-/// The leases of one leader; dropped, it grants nothing more.
+/// Grants and recalls leases during one leader term. Dropping it stops the server.
 pub struct LeaseServer {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -101,7 +104,8 @@ impl fmt::Debug for LeaseServer {
     }
 }
 
-/// A change of inodes: nobody keeps anything of them until this is dropped.
+/// A guard that is held while inodes are modified. No session can hold a read lease on the inodes until the
+/// guard is dropped.
 pub struct Change {
     shared: Arc<Shared>,
     inodes: Vec<Ino>,
@@ -115,7 +119,7 @@ impl fmt::Debug for Change {
 }
 
 impl Change {
-    /// Whether somebody had to be waited for.
+    /// Whether acquiring this guard had to wait for a session to give up its read leases.
     #[must_use]
     pub const fn has_waited(&self) -> bool {
         self.has_waited
@@ -129,10 +133,11 @@ impl Drop for Change {
 }
 
 impl LeaseServer {
-    /// Lead in `term`, which no leader had before. `logged` are the sessions in the log, as for [`Table::new`].
+    /// Starts the lease server for `term`, which no earlier leader may have used. `logged` lists the sessions
+    /// in the session store; see [`Table::new`].
     ///
     /// # Errors
-    /// `Io` when there is no thread.
+    /// `Io` if the thread cannot be started.
     pub fn start(
         term: u64,
         limits: Limits,
@@ -165,44 +170,47 @@ impl LeaseServer {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// From now on sessions of an earlier leader can come back.
+    /// Reports that the leader now accepts connections, so that the previous leader's sessions can reconnect.
     pub fn listening(&self) {
         self.shared.step(&mut lock(&self.shared.state), Event::Listening);
     }
 
-    /// Whether the session of this process still has what a process before it wrote: until it has committed that, nobody else is
-    /// granted anything.
+    /// Sets whether the in-process mount still has buffered writes from its previous process. Other sessions
+    /// are granted no leases until those writes are committed.
     pub fn resumes(&self, resumes: bool) {
         self.shared.step(&mut lock(&self.shared.state), Event::Resumes(resumes));
     }
 
-    /// The log has opened a session.
+    /// Registers a session that was just created in the session store.
     pub fn opened(&self, session: SessionId, epoch: Epoch) {
         self.shared.step(&mut lock(&self.shared.state), Event::Opened { session, epoch });
     }
 
-    /// This process has a session of its own, which ends with it.
+    /// Registers the session of the mount in this process. The session ends with the process.
     pub fn resides(&self, session: SessionId, epoch: Epoch) {
         self.shared.step(&mut lock(&self.shared.state), Event::Resides { session, epoch });
     }
 
-    /// Until when nobody else can lead, by the clock of [`now`].
+    /// Returns the time, on the clock of [`now`], before which no other machine can become the leader.
     pub(crate) fn leads_until(&self) -> u64 {
         let micros = u64::try_from(self.shared.log.leads_for().as_micros()).unwrap_or(u64::MAX);
         now().saturating_add(micros)
     }
 
-    /// Whether there are sessions but that of this process, also such that may come back.
+    /// Whether any session exists other than the in-process mount's, including disconnected sessions that may
+    /// reconnect.
     #[must_use]
     pub fn has_others(&self) -> bool {
         lock(&self.shared.state).table.has_others()
     }
 
-    /// Have everybody commit what is buffered, also sessions that have not said yet what they hold; with `retire` have
-    /// other processes give back everything, and grant them nothing more.
+    /// Makes all sessions commit their buffered writes, including sessions that have not yet reported their
+    /// leases to this leader. With `retire`, mounts in other processes also return all leases and are granted
+    /// no more.
     ///
     /// # Errors
-    /// `TimedOut` when somebody neither answers nor is fenced in time.
+    /// `TimedOut` if a session has neither responded nor been fenced by the deadline, or if another leader
+    /// has taken over.
     pub fn recall_all(&self, retire: bool, patience: Duration) -> Result<()> {
         let until = Instant::now() + patience;
         let mut since = None;
@@ -212,7 +220,8 @@ impl LeaseServer {
                 if state.is_replaced {
                     return Err(Error::new(Kind::TimedOut, "leases: another machine leads"));
                 }
-                // Whoever does not come back keeps what it has for the leader after a retired one.
+                // A retiring leader does not wait for sessions to reconnect. They keep their buffered writes
+                // for the next leader.
                 if since.is_none() && (retire || !state.table.is_learning()) {
                     self.shared.step(&mut state, Event::RecallAll { retire });
                     since = Some(state.table.recalled(None).1);
@@ -231,15 +240,15 @@ impl LeaseServer {
         }
     }
 
-    /// Another leader has the sessions: [`Self::recall_all`] waits for none of them any more.
+    /// Reports that another leader has taken over, which makes [`Self::recall_all`] fail instead of waiting.
     pub fn give_up(&self) {
         lock(&self.shared.state).is_replaced = true;
     }
 
-    /// Recall all keeps of these inodes, and wait until they are back or their sessions over.
+    /// Recalls all read leases on `inodes`, and waits until they are returned or their sessions have expired.
     ///
     /// # Errors
-    /// `TimedOut` after `patience`, or once `goes_on` says no.
+    /// `TimedOut` after `patience`, or as soon as `goes_on` returns false.
     pub fn change(&self, inodes: Vec<Ino>, patience: Duration, goes_on: &dyn Fn() -> bool) -> Result<Change> {
         let until = Instant::now() + patience;
         let mut change = Change { shared: Arc::clone(&self.shared), inodes, has_waited: false };
@@ -265,47 +274,48 @@ impl LeaseServer {
         Ok(change)
     }
 
-    /// Refuse what a session has asked for, in place of [`Self::receive`].
+    /// Refuses a lease request without passing it to the lease table. Call this instead of [`Self::receive`].
     pub fn refuse(&self, session: SessionId, epoch: Epoch, request: RequestId) {
         if let Some(outbox) = lock(&self.shared.state).outboxes.get_mut(&session) {
             outbox(epoch, ToClient::Refused { request });
         }
     }
 
-    /// Grant other processes nothing more: what they ask for waits for the next leader.
+    /// Stops granting leases to mounts in other processes. Their requests wait for the next leader.
     pub fn hold(&self) {
         self.shared.step(&mut lock(&self.shared.state), Event::Hold);
     }
 
-    /// A session has a new connection. What was sent over the last one and not received is lost.
+    /// Registers a session's new connection. Messages still in flight on the previous connection are lost.
     pub fn connected(&self, session: SessionId, outbox: Outbox, site: Site) {
         let mut state = lock(&self.shared.state);
         state.outboxes.insert(session, outbox);
         self.shared.step(&mut state, Event::Connected { session, site });
     }
 
-    /// A session's mount understands [`ToClient::Flush`].
+    /// Records that a session's mount supports [`ToClient::Flush`].
     pub fn flushes(&self, session: SessionId) {
         self.shared.step(&mut lock(&self.shared.state), Event::Flushes(session));
     }
 
-    /// Sessions on this machine that last only for as long as nobody else can lead.
+    /// Returns the sessions of mounts on the leader's machine, which expire before another machine can become
+    /// the leader.
     #[must_use]
     pub fn beside(&self) -> Vec<SessionId> {
         lock(&self.shared.state).table.beside(self.shared.now())
     }
 
-    /// The machine is gone on which these were beside the last leader.
+    /// Reports that these sessions were on the previous leader's machine, and that the machine is down.
     pub fn are_silent(&self, sessions: Vec<SessionId>) {
         self.shared.step(&mut lock(&self.shared.state), Event::Silent(sessions));
     }
 
-    /// A message of a session came over its present connection.
+    /// Handles a message received over a session's current connection.
     pub fn receive(&self, session: SessionId, epoch: Epoch, message: ToLeader) {
         self.shared.step(&mut lock(&self.shared.state), Event::Message { session, epoch, message });
     }
 
-    /// The log has ended a session that gave everything back.
+    /// Removes a session that has returned its leases and was ended in the session store.
     pub fn closed(&self, session: SessionId) {
         let mut state = lock(&self.shared.state);
         state.outboxes.remove(&session);
@@ -318,7 +328,8 @@ impl Shared {
         self.now_for().0
     }
 
-    /// The same, and for how long nobody else can lead.
+    /// Returns the lease clock's current time, and the time for which no other machine can become the leader,
+    /// both in microseconds.
     fn now_for(&self) -> (u64, u64) {
         let leads_for = self.log.leads_for();
         let time = lock(&self.clock).look(now(), !leads_for.is_zero());
@@ -405,7 +416,7 @@ impl Drop for LeaseServer {
 mod tests {
     use super::*;
 
-    /// It was hung, or its machine was: the sessions could not say that they live.
+    /// A paused leader cannot receive renewals, so the pause must not make sessions expire.
     #[test]
     fn time_in_which_a_leader_stood_still_is_not_that_of_its_sessions() {
         let mut clock = Clock::new(0);

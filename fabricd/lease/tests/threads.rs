@@ -1,4 +1,5 @@
-//! Mounts in threads, with real time: counters that each of them caches and adds to.
+//! Tests of the lease client and server with real threads and clocks. Simulated mounts cache and increment
+//! shared counters under leases.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,13 +15,13 @@ use kos_types::lease::{
 };
 use kos_types::{Ino, Result, SessionId};
 
-/// Shorter than in use, so that a lost session is soon over.
+/// Shorter timeouts than in production, so that a disconnected session expires quickly.
 const SHORT: Limits = Limits { ttl: 1_000_000, margin: 200_000, renew: 200_000, ..Limits::DEFAULT };
-/// Far above what anything here takes.
+/// A timeout far longer than any operation in these tests should take.
 const PATIENCE: Duration = Duration::from_secs(30);
 const COUNTERS: u64 = 3;
 
-/// The log, and what the counters are committed as.
+/// A fake backend that stores the sessions and the committed counter values.
 #[derive(Default)]
 struct Fabric {
     epochs: Mutex<BTreeMap<SessionId, Epoch>>,
@@ -51,7 +52,7 @@ impl Log for Fabric {
 #[derive(Default, Clone, Copy)]
 struct Cached {
     value: u64,
-    /// What of it is not committed.
+    /// The number of increments that are not committed yet.
     added: u64,
 }
 
@@ -60,18 +61,18 @@ struct Mount {
     server: Arc<LeaseServer>,
     client: OnceLock<Arc<LeaseClient>>,
     cells: Mutex<HashMap<Ino, Cached>>,
-    /// Nothing goes in or out.
+    /// Simulates a network partition: no messages are sent or received.
     cut: AtomicBool,
     up: Mutex<Sender<(SessionId, Epoch, ToLeader)>>,
     session: Mutex<Option<SessionId>>,
     discarded: AtomicU64,
-    /// Throwing out waits, as the kernel does for a page that is being read.
+    /// Makes invalidations block, as the kernel does for a page that is being read.
     stuck: AtomicBool,
-    /// For what it throws out.
+    /// The recall that caused the latest invalidation.
     recall: Mutex<Option<GrantId>>,
 }
 
-/// What the client sees of a mount.
+/// Adapts a simulated mount to the cache and transport traits of the lease client.
 struct Side(Arc<Mount>);
 
 impl Mount {
@@ -104,7 +105,7 @@ impl Mount {
 
     fn client(&self) -> Arc<LeaseClient> {
         loop {
-            // The first session may be opened before the mount knows its client.
+            // The lease client may open its first session before `Mount::start` has stored the client.
             match self.client.get() {
                 Some(client) => return Arc::clone(client),
                 None => thread::sleep(Duration::from_millis(1)),
@@ -112,7 +113,8 @@ impl Mount {
         }
     }
 
-    /// Wait for `work` done under a lease on a counter. Answers what it did, if the lease was kept.
+    /// Runs `work` under a lease on a counter, and waits for the result. Returns `None` if the lease was lost
+    /// meanwhile.
     fn under<R: Send + 'static>(
         self: &Arc<Self>,
         ino: Ino,
@@ -150,9 +152,10 @@ impl Mount {
         self.cells.lock().expect("cells").get(&ino).copied().filter(|cell| cell.added > 0)
     }
 
-    /// Commit a counter, unless the log has fenced the session.
+    /// Commits a counter, unless the session has been fenced.
     fn commit(&self, ino: Ino) {
-        // Taken before the value: that of a lost session is not for the next one.
+        // Read the session before the value, so that a lost session's value is never committed in the next
+        // session.
         let Some(session) = *self.session.lock().expect("session") else { return };
         while self.cut.load(Ordering::SeqCst) {
             thread::sleep(Duration::from_millis(5));
@@ -167,7 +170,7 @@ impl Mount {
         }
     }
 
-    /// The network is back, and with it a new connection.
+    /// Ends the simulated partition and reconnects.
     fn heal(self: &Arc<Self>) {
         self.client().disconnected();
         self.cut.store(false, Ordering::SeqCst);
@@ -184,7 +187,7 @@ impl Mount {
         thread::spawn(move || {
             for (epoch, message) in arrives {
                 let Some(mount) = own.upgrade().filter(|mount| !mount.cut.load(Ordering::SeqCst)) else {
-                    // A connection that lost a message is over.
+                    // Like a TCP connection, deliver nothing after a lost message.
                     return;
                 };
                 mount.client().receive(epoch, message);
@@ -193,7 +196,7 @@ impl Mount {
         self.server.connected(
             session,
             Box::new(move |epoch, message| {
-                // A connection that is over loses what is sent.
+                // Messages sent on a closed connection are dropped.
                 let _ = down.send((epoch, message));
             }),
             Site::Here,
@@ -217,7 +220,7 @@ impl Cache for Side {
             thread::sleep(Duration::from_millis(1));
         }
         if mode == Mode::Exclusive {
-            // What was let in meanwhile.
+            // Commit the writes of requests that were admitted during the recall.
             self.flush(ino, lane, span);
         }
         self.0.cells.lock().expect("cells").retain(|&one, cell| cell.added > 0 || ino != TREE && one != ino);
@@ -270,7 +273,8 @@ fn cluster(mounts: usize, limits: Limits) -> (Arc<Fabric>, Vec<Arc<Mount>>) {
     (fabric, mounts)
 }
 
-/// Have everything committed, by reading it elsewhere.
+/// Forces all increments to be committed by reading every counter on every mount. Returns the sum of the
+/// counters.
 fn settled(fabric: &Fabric, mounts: &[Arc<Mount>]) -> u64 {
     for mount in mounts {
         for ino in (1..=COUNTERS).map(Ino) {
@@ -317,14 +321,15 @@ fn a_mount_that_is_cut_off_is_fenced_and_comes_back() {
     let mut added = 0;
     let mut add = |mount: &Arc<Mount>, times: u64| {
         for _ in 0..times {
-            // On a busy machine a session may end also by itself; then the addition is discarded.
+            // On a busy machine a session may expire even without a partition. The increment is then
+            // discarded.
             mount.under(Ino(1), Mode::Exclusive, |mount| mount.add(Ino(1)));
             added += 1;
         }
     };
     add(&mounts[1], 3);
     add(&mounts[0], 5);
-    // What it has buffered now is not committed, and nobody hears of it any more.
+    // Partition mount 0 while it has uncommitted increments.
     mounts[0].cut.store(true, Ordering::SeqCst);
     add(&mounts[1], 10);
     assert!(fabric.fences.load(Ordering::SeqCst) > 0);
@@ -341,13 +346,14 @@ fn what_is_let_in_during_a_recall_is_seen_by_who_recalled() {
     const INO: Ino = Ino(1);
     let (_fabric, mounts) = cluster(2, Limits::DEFAULT);
     let add = |mount: &Mount| mount.add(INO);
-    // Whoever was first may have had the whole tree, whose recall is another one.
+    // The first mount to connect may hold a lease on the whole filesystem. Trigger that recall now, so that
+    // it does not interfere below.
     assert_eq!(mounts[1].under(Ino(2), Mode::Exclusive, |mount| mount.add(Ino(2))), Some(1));
     assert_eq!(mounts[0].under(INO, Mode::Exclusive, add), Some(1));
     mounts[0].stuck.store(true, Ordering::SeqCst);
     thread::scope(|scope| {
         let recaller = scope.spawn(|| mounts[1].under(INO, Mode::Exclusive, add));
-        // Its first one is committed, and out of the cache as soon as the kernel lets it go.
+        // Wait until the recall has flushed mount 0's increment. The invalidation that follows stays blocked.
         let committed = || mounts[0].dirty(INO).is_none();
         while !committed() {
             thread::sleep(Duration::from_millis(1));
@@ -374,13 +380,13 @@ fn a_recall_of_all_commits_what_each_has_buffered() {
     }
     mounts[0].server.recall_all(false, PATIENCE).expect("they answer");
     assert_eq!(fabric.values.lock().expect("values").values().sum::<u64>(), 3);
-    // They go on.
+    // The mounts can still acquire leases after the recall.
     assert_eq!(mounts[0].under(Ino(1), Mode::Exclusive, |mount| mount.add(Ino(1))), Some(2));
     mounts[1].server.recall_all(true, PATIENCE).expect("they answer");
     assert_eq!(fabric.values.lock().expect("values").values().sum::<u64>(), 4);
 }
 
-/// A leader that has just begun does not know what the sessions of the one before have buffered.
+/// A new leader does not know which writes the previous leader's sessions have buffered.
 #[test]
 fn a_recall_of_all_waits_for_sessions_that_have_not_come_back() {
     let fabric = Arc::new(Fabric::default());
@@ -407,14 +413,14 @@ fn a_recall_of_all_waits_for_sessions_that_have_not_come_back() {
         say(ToLeader::Ack { recall: recall.expect("a recall"), seq: 0 });
         all.join().expect("no panic").expect("over");
     });
-    // One that does not come back has lost what it had.
+    // A session that never reconnects is fenced.
     let log = Arc::clone(&fabric) as Arc<dyn Log>;
     let server = LeaseServer::start(3, SHORT, [(SessionId(7), Epoch(1))], log).expect("a thread");
     server.recall_all(false, PATIENCE).expect("over");
     assert!(fabric.fences.load(Ordering::SeqCst) > 0);
 }
 
-/// Its machine could not follow the next leader meanwhile.
+/// Waiting for recalls would delay the old leader's machine in becoming a follower of the new leader.
 #[test]
 fn a_leader_that_was_replaced_waits_for_nobody() {
     let fabric = Arc::new(Fabric::default());
@@ -428,7 +434,7 @@ fn a_leader_that_was_replaced_waits_for_nobody() {
     });
 }
 
-/// Its mounts may have been told by nobody that it is still there.
+/// A partitioned leader must not expire sessions, because their mounts may be unable to reach it.
 #[test]
 fn a_leader_that_is_cut_off_fences_nobody() {
     let fabric = Arc::new(Fabric::default());

@@ -1,4 +1,4 @@
-//! What stat(2), readdir(3) and statfs(2) show.
+//! The results of stat(2), readdir(3) and statfs(2).
 
 use crate::{Access, Cred, Error, Ino, Kind, Result};
 
@@ -13,8 +13,9 @@ pub struct Time {
 }
 
 impl Time {
-    /// A file's time after a write at another. Several mounts hand in what they wrote to different ranges, in any order: an
-    /// older write does not take the time back, but where somebody had set it beyond `now`.
+    /// Returns a file's new timestamp after a write made at time `at`. Mounts commit their writes in any
+    /// order, so an older write does not move the timestamp back, unless the timestamp had been set to a time
+    /// after `now`.
     #[must_use]
     pub fn after_write(self, at: Self, now: Self) -> Self {
         if self > now { at } else { self.max(at) }
@@ -25,63 +26,55 @@ impl Time {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum FileKind {
-    /// Regular file.
     File,
-    /// Directory.
     Dir,
-    /// Symbolic link.
     Symlink,
     /// Named pipe.
     Fifo,
     /// Unix socket.
     Socket,
-    /// Character device.
     CharDev,
-    /// Block device.
     BlockDev,
 }
 
-/// In [`Attr::mode`]: nothing of it may be changed (`chattr +i`).
+/// Flag in [`Attr::mode`]: the inode cannot be modified (`chattr +i`).
 pub const IMMUTABLE: u32 = 1 << 16;
-/// In [`Attr::mode`]: it may only be added to (`chattr +a`).
+/// Flag in [`Attr::mode`]: the inode can only be appended to (`chattr +a`).
 pub const APPEND_ONLY: u32 = 1 << 17;
 
 /// The attributes of one inode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Attr {
-    /// Inode number.
     pub ino: Ino,
-    /// Type.
     pub kind: FileKind,
-    /// Permission, setuid, setgid and sticky bits (07777); above them [`IMMUTABLE`] and [`APPEND_ONLY`].
+    /// The permission, setuid, setgid and sticky bits (07777), plus the flags [`IMMUTABLE`] and
+    /// [`APPEND_ONLY`].
     pub mode: u32,
-    /// Number of links; 2 and more for a directory.
+    /// The hard link count, which starts at 2 for a directory.
     pub nlink: u32,
-    /// Owner.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
     /// Device number of a device node.
     pub rdev: u32,
     /// Size in bytes.
     pub size: u64,
-    /// Bytes of data mapped, holes not counted.
+    /// The number of bytes that hold data, excluding holes.
     pub bytes: u64,
-    /// Last access.
     pub atime: Time,
     /// Last change of the data.
     pub mtime: Time,
     /// Last change of the inode.
     pub ctime: Time,
-    /// Birth.
+    /// Creation time.
     pub btime: Time,
-    /// Nobody may change the bytes or the size.
+    /// True if the file's contents and size are immutable.
     pub sealed: bool,
 }
 
 impl Attr {
-    /// Those of an inode that is made at `time`: empty, with the one link that a new file has, or the two of a directory.
+    /// Returns the attributes of an empty inode created at `time`. The link count is 2 for a directory and 1
+    /// otherwise.
     #[must_use]
     pub const fn new(ino: Ino, kind: FileKind, mode: u32, Cred { uid, gid }: Cred, time: Time) -> Self {
         let nlink = if matches!(kind, FileKind::Dir) { 2 } else { 1 };
@@ -104,7 +97,7 @@ impl Attr {
         }
     }
 
-    /// These, if the inode may be opened so.
+    /// Checks that the inode may be opened with `access`, and returns the attributes unchanged.
     ///
     /// # Errors
     /// `NotPermitted` for writing to a sealed or immutable file.
@@ -120,35 +113,34 @@ impl Attr {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Dirent {
-    /// Position: entries are listed in its order and it never changes while the entry lives.
+    /// The entry's position in the listing. Entries are listed in cookie order, and an entry's cookie never
+    /// changes.
     pub cookie: u64,
     /// Name, 1 to 255 bytes, without `/` and NUL.
     pub name: Vec<u8>,
-    /// Attributes of the inode it names.
+    /// The attributes of the inode that the entry refers to.
     pub attr: Attr,
 }
 
-/// Space of the pool, in bytes of user data and in inodes.
+/// The capacity and usage of the storage pool. Byte counts refer to user data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SpaceUsage {
-    /// Size of the pool.
     pub bytes_total: u64,
-    /// What can still be written.
+    /// How many more bytes of user data can be written.
     pub bytes_free: u64,
-    /// Inodes in use.
     pub inodes_used: u64,
 }
 
-/// A read-only tree of the past.
+/// A read-only view of the file tree at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Snapshot {
-    /// Its name under `snap/`.
+    /// The snapshot's directory name under `snap/`.
     pub name: Vec<u8>,
-    /// The view its inodes are seen in.
+    /// The value that identifies this snapshot within an inode number; see `Ino::view`.
     pub view: u64,
-    /// When it was taken.
+    /// When the snapshot was taken.
     pub taken: Time,
 }
 

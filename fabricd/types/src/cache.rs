@@ -1,4 +1,4 @@
-//! Bounded maps that forget what was not asked for lately.
+//! Bounded caches that evict entries that were not used recently.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -8,8 +8,9 @@ use std::sync::Mutex;
 
 use crate::lock;
 
-/// Two generations: a full young one becomes the old one, and what the old one held and nobody
-/// asked for since is forgotten. Holds at most `2 * generation` values.
+/// An approximate LRU cache made of two maps, holding at most `2 * generation` values. New and recently read
+/// entries go into the young map. When the young map is full, it replaces the old map, whose entries are
+/// evicted.
 #[derive(Debug)]
 pub struct Generations<K, V> {
     generation: usize,
@@ -18,13 +19,13 @@ pub struct Generations<K, V> {
 }
 
 impl<K: Hash + Eq, V: Clone> Generations<K, V> {
-    /// One that holds at least the last `generation` values.
+    /// Creates a cache that retains at least the `generation` most recent values.
     #[must_use]
     pub fn new(generation: usize) -> Self {
         Self { generation, young: HashMap::new(), old: HashMap::new() }
     }
 
-    /// What a key stands for, if that is known.
+    /// Returns the cached value, and moves the entry into the young generation.
     pub fn get<Q: Hash + Eq + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
@@ -37,17 +38,15 @@ impl<K: Hash + Eq, V: Clone> Generations<K, V> {
         Some(value)
     }
 
-    /// A key stands for this now.
     pub fn insert(&mut self, key: K, value: V) {
         if self.young.len() >= self.generation {
-            // Its room is used again.
+            // Reuse the old map's allocation.
             self.old.clear();
             std::mem::swap(&mut self.young, &mut self.old);
         }
         self.young.insert(key, value);
     }
 
-    /// Forget it.
     pub fn remove<Q: Hash + Eq + ?Sized>(&mut self, key: &Q)
     where
         K: Borrow<Q>,
@@ -56,14 +55,13 @@ impl<K: Hash + Eq, V: Clone> Generations<K, V> {
         self.old.remove(key);
     }
 
-    /// Forget all.
     pub fn clear(&mut self) {
         self.young.clear();
         self.old.clear();
     }
 }
 
-/// [`Generations`] for several threads.
+/// A thread-safe wrapper around [`Generations`].
 pub struct Cache<K, V>(Mutex<Generations<K, V>>);
 
 impl<K, V> fmt::Debug for Cache<K, V> {
@@ -73,23 +71,20 @@ impl<K, V> fmt::Debug for Cache<K, V> {
 }
 
 impl<K: Hash + Eq + Copy, V: Clone> Cache<K, V> {
-    /// One that holds at least the last `generation` values.
+    /// Creates a cache that retains at least the `generation` most recent values.
     #[must_use]
     pub fn new(generation: usize) -> Self {
         Self(Mutex::new(Generations::new(generation)))
     }
 
-    /// What a key stands for, if that is known.
     pub fn get(&self, key: K) -> Option<V> {
         lock(&self.0).get(&key)
     }
 
-    /// A key stands for this now.
     pub fn insert(&self, key: K, value: V) {
         lock(&self.0).insert(key, value);
     }
 
-    /// Forget it.
     pub fn remove(&self, key: K) {
         lock(&self.0).remove(&key);
     }

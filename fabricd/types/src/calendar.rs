@@ -1,10 +1,11 @@
-//! Seconds since 1970 and the calendar's dates, in UTC. Years begin in March here, so that the leap day is the last.
+//! Conversions between Unix time and UTC dates. The calculations start each year in March, so that the leap
+//! day is the year's last day.
 
 const DAYS_400_YEARS: i64 = 146_097;
-/// From the first of March of the year 0.
+/// The number of days from 1 March of year 0 to the Unix epoch.
 const DAYS_TO_1970: i64 = 719_468;
 
-/// A time as RFC 3339 writes it, but for what follows the seconds: `2026-12-24T08:00:00`.
+/// Formats a Unix time as RFC 3339, without fractional seconds or time zone: `2026-12-24T08:00:00`.
 #[must_use]
 pub fn utc(secs: i64) -> String {
     let (days, secs) = (secs.div_euclid(86_400) + DAYS_TO_1970, secs.rem_euclid(86_400));
@@ -18,7 +19,7 @@ pub fn utc(secs: i64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}", secs / 3600, secs / 60 % 60, secs % 60)
 }
 
-/// The seconds of a year, month, day, hour, minute and second.
+/// Converts a UTC date and time to seconds since the Unix epoch.
 #[must_use]
 pub const fn utc_secs([year, month, day, hour, minute, second]: [i64; 6]) -> i64 {
     let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };

@@ -1,18 +1,19 @@
-//! The program on whose behalf a thread of a mount works.
+//! Tracks the application thread whose system call a mount thread is serving.
 //!
-//! A request waits many minutes for an unreachable leader. Each such wait asks [`is_abandoned`], so that a killed program does not
-//! stay in the kernel for that long.
+//! A request can wait many minutes for an unreachable leader. Such waits poll [`is_abandoned`], so that a
+//! killed program does not stay blocked in the kernel for that long.
 
 use std::cell::Cell;
 use std::fs;
 use std::time::Duration;
 
-/// A killed program still waits this long, which is longer than a failover: giving up leaves the result of a change unknown.
+/// How long the request of a killed program keeps waiting for the leader. This exceeds the duration of a
+/// failover, because giving up leaves the outcome of a change unknown.
 pub const KILLED_WAIT: Duration = Duration::from_secs(5);
 const SIGKILL: u32 = 9;
 /// The position of `exit_code` among the fields after the name in `/proc/TID/stat`.
 const EXIT_CODE_FIELD: usize = 49;
-/// The same for the kernel's flags.
+/// The position of `flags` among the fields after the name in `/proc/TID/stat`.
 const FLAGS_FIELD: usize = 6;
 /// `PF_EXITING`. Without this flag, `exit_code` holds the signal that last stopped the thread.
 const EXITING: u32 = 4;
@@ -21,12 +22,12 @@ thread_local! {
     static CURRENT: Cell<u32> = const { Cell::new(0) };
 }
 
-/// From now on the calling thread works for this thread of a program, or for none if it is 0.
+/// Records the ID of the application thread whose request the current thread is serving. 0 means no request.
 pub fn set(thread: u32) {
     CURRENT.set(thread);
 }
 
-/// The value of the last [`set`].
+/// Returns the ID of the application thread whose request the current thread is serving, or 0.
 #[must_use]
 pub fn current() -> u32 {
     CURRENT.get()
@@ -38,8 +39,8 @@ pub fn is_abandoned(waited: Duration) -> bool {
     waited > KILLED_WAIT && is_killed(current())
 }
 
-/// Whether a thread is ending because of a signal. Other signals do not concern a filesystem: no local filesystem returns EINTR
-/// from `read` or `stat`.
+/// Whether a thread is being terminated by a signal. Non-fatal signals are ignored, because no local
+/// filesystem returns EINTR from `read` or `stat`.
 #[must_use]
 pub fn is_killed(thread: u32) -> bool {
     // The kernel turns every fatal signal into a pending SIGKILL for all threads of the process.

@@ -1,22 +1,24 @@
-//! What programs asked of a mount, and how long they waited for it.
+//! Metrics of the filesystem calls that a mount serves: counts, latencies and the slowest calls.
 
 use std::cmp::Reverse;
 use std::time::Duration;
 
 use crate::Histogram;
 
-/// No control file: what a mount writes there are its [`Calls`], as JSON. Earlier daemons answer that there is none.
+/// The path to which a mount writes its [`Calls`], as JSON, to report them to the leader. The path is not
+/// listed as a control file. Older daemons return `NotFound`.
 pub const REPORT: &str = "calls";
 /// The control file with the throughput, latency and busy cores of the last hour.
 pub const HISTORY: &str = "sys/history";
-/// Not a control file: a mount writes an earlier leader's [`HISTORY`] to this path. Release 0.1.0 returns `NotFound`.
+/// The path to which a mount writes the previous leader's [`HISTORY`], so that the metrics survive a
+/// failover. The path is not listed as a control file. Release 0.1.0 returns `NotFound`.
 pub const RESTORE_HISTORY: &str = "history";
-/// Calls are told one by one from so long on.
+/// Calls that take at least this long are reported individually.
 pub const SLOW: Duration = Duration::from_millis(10);
-/// So many of them, the slowest.
+/// The maximum number of individually reported calls. The slowest are kept.
 pub const SLOW_MAX: usize = 50;
 
-/// A kind of call.
+/// The categories of filesystem calls for which latency is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Call {
@@ -37,51 +39,47 @@ pub enum Call {
 }
 
 impl Call {
-    /// Their names, in their order.
+    /// The display name of each variant, in declaration order.
     pub const NAMES: [&str; 14] = [
         "lookup", "getattr", "setattr", "open", "create", "remove", "rename", "list", "read", "write",
         "close", "fsync", "xattr", "other",
     ];
 }
 
-/// One call that was slow.
+/// A filesystem call that took at least `SLOW`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SlowCall {
-    /// Of which kind.
     pub call: Call,
-    /// How long it took.
     pub took: Duration,
-    /// Whose it was.
+    /// The user who made the call.
     pub uid: u32,
-    /// Its file, or the directory of its name.
+    /// The file that the call accessed, or the parent directory for a call that takes a name.
     pub inode: u64,
 }
 
-/// The calls of some time.
+/// Metrics of the filesystem calls in one time interval.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(default))]
 pub struct Calls {
-    /// The name of their machine.
+    /// The host name of the machine that served the calls.
     pub host: String,
-    /// For each kind.
+    /// One latency histogram for each kind of call, indexed by `Call`.
     pub times: [Histogram; Call::NAMES.len()],
-    /// What reads answered.
     pub read_bytes: u64,
-    /// What writes brought.
     pub written_bytes: u64,
-    /// At most [`SLOW_MAX`].
+    /// The slowest calls, at most [`SLOW_MAX`].
     pub slow: Vec<SlowCall>,
 }
 
 impl Calls {
-    /// How many there were.
+    /// Returns the total number of calls of all kinds.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.times.iter().fold(0, |sum, times| sum.saturating_add(times.count()))
     }
 
-    /// Add the times and bytes of others.
+    /// Adds the latency histograms and byte counts of `other`. Slow calls are not merged.
     pub fn add(&mut self, other: &Self) {
         self.times.iter_mut().zip(&other.times).for_each(|(times, more)| times.add(more));
         self.read_bytes = self.read_bytes.saturating_add(other.read_bytes);
@@ -89,7 +87,7 @@ impl Calls {
     }
 }
 
-/// Leave the [`SLOW_MAX`] slowest, and these first.
+/// Sorts the calls from slowest to fastest, and keeps the first [`SLOW_MAX`].
 pub fn keep_slowest<T>(all: &mut Vec<T>, took: impl Fn(&T) -> Duration) {
     all.sort_by_key(|one| Reverse(took(one)));
     all.truncate(SLOW_MAX);

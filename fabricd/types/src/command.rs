@@ -1,4 +1,10 @@
-//! Commands: everything that changes metadata, as it goes through the log.
+//! Commands: every change to the metadata is one `Command`.
+//!
+//! An `Op` describes the change, and its `Origin` identifies the request, so that a retry is not applied
+//! twice. The leader applies each command atomically and returns a `Reply`. `Op::touches` describes an
+//! operation's effects before it is applied.
+//!
+//! Operations are sent over the network in a positional encoding, so new variants must be added at the end.
 
 mod reply;
 mod touches;
@@ -8,66 +14,65 @@ use crate::{FileKind, Ino, JobOp, NodeId, Placement, Policy, Seq, SessionId, Str
 pub use reply::Reply;
 pub use touches::{JobChange, PolicyChange, Touches};
 
-/// Who asks.
+/// The user and group ID of the caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Cred {
-    /// User.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
 }
 
-/// On whose behalf a command is proposed. The default is the fabric itself, which never repeats one.
+/// Identifies the sender of a command, for fencing and for detecting retries. The default value means the
+/// leader itself, which does not retry commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Origin {
-    /// The session, or 0 for the fabric itself.
+    /// The client's session, or 0 for a command from the leader's own process.
     pub session: SessionId,
-    /// The session's epoch as its client knows it: an older one is refused.
+    /// The session epoch that the client knows. A command with an outdated epoch is refused.
     pub epoch: u64,
-    /// The client's number for this command, from 1: one that was applied is answered again and
-    /// not applied again. 0 is never repeated.
+    /// The client's sequence number for this command, starting at 1. A retry of an applied command gets the
+    /// stored reply and is not applied again. 0 disables duplicate detection.
     pub seq: u64,
-    /// The client has the answers of all numbers up to this one.
+    /// The client has received the replies to all of its commands up to this sequence number.
     pub answered: u64,
-    /// For the fabric itself, where a process may be killed and the next one asked again.
+    /// Detects duplicates among requests from the daemon's own mount, which may be retried after the daemon
+    /// is killed and restarted.
     pub once: Option<Once>,
 }
 
-/// Names a request, so that its command is applied once although the process that proposed it was killed before it
-/// could answer.
+/// Identifies a request, so that its command is applied only once even if the process is killed before it can
+/// reply and the request is retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Once {
-    /// Where its answer is kept, over that of the request before. No other request has this number until it is answered.
+    /// The slot in which the reply is stored, overwriting the previous reply there. The slot is not reused
+    /// until this request has been answered.
     pub slot: u32,
-    /// Whose request it is: a number that no other mount has or had.
+    /// The ID of the requesting mount, which is never reused.
     pub mount: u64,
-    /// The mount's number of the request.
+    /// The request's ID within the mount.
     pub request: u64,
 }
 
-/// One entry of the log.
+/// A metadata operation, together with the context needed to apply it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Command {
-    /// The committer's clock.
+    /// The leader's wall-clock time when it applies the command.
     pub now: Time,
-    /// Who proposed it.
     pub origin: Origin,
-    /// The change.
     pub op: Op,
-    /// Where the stripes are that it brings, of those that are not on the first node alone.
+    /// The shard placement of the stripes that this command introduces. Stripes stored entirely on node 1 are
+    /// omitted.
     pub placed: Vec<(StripeId, Placement)>,
 }
 
-/// A requested time.
+/// The new value of a timestamp in a setattr call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum TimeChange {
-    /// The command's own time.
+    /// Use the time at which the command is applied.
     Now,
-    /// This time.
     Set(Time),
 }
 
@@ -79,24 +84,19 @@ pub struct SetSize {
     pub size: u64,
 }
 
-/// What setattr changes; `None` keeps.
+/// The attributes that a setattr call changes. A field that is `None` stays unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SetAttr {
     /// Permission bits (07777).
     pub mode: Option<u32>,
-    /// Owner.
     pub uid: Option<u32>,
-    /// Group.
     pub gid: Option<u32>,
-    /// Size.
     pub size: Option<SetSize>,
-    /// Access time.
     pub atime: Option<TimeChange>,
-    /// Modification time.
     pub mtime: Option<TimeChange>,
-    /// Clear setuid, and setgid where group-executable: a write, truncation or chown by an
-    /// unprivileged caller.
+    /// Clears the setuid bit, and also the setgid bit if the file is group-executable. Set when an
+    /// unprivileged caller writes, truncates or chowns the file.
     pub kill_suidgid: bool,
 }
 
@@ -110,7 +110,8 @@ pub enum RenameMode {
     NoReplace,
     /// `RENAME_EXCHANGE`.
     Exchange,
-    /// `RENAME_WHITEOUT`: leave a character device 0:0 under the old name, which says in an overlay that there is nothing.
+    /// `RENAME_WHITEOUT`: leaves a character device 0:0 under the old name, which overlayfs treats as a
+    /// deleted entry.
     Whiteout,
 }
 
@@ -126,17 +127,16 @@ pub enum XattrMode {
     Replace,
 }
 
-/// One range of a file that a commit points at a stripe.
+/// Maps a byte range of a file to a range of a stripe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ExtentPut {
-    /// First byte in the file.
+    /// The offset of the range in the file.
     pub off: u64,
-    /// Bytes, at least 1.
+    /// The length in bytes, at least 1.
     pub len: u64,
-    /// The stripe that holds them.
     pub stripe: StripeId,
-    /// Where they begin in the stripe's user bytes.
+    /// The offset of the range in the stripe's user data.
     pub at: u64,
 }
 
@@ -146,15 +146,12 @@ pub struct ExtentPut {
 pub enum Op {
     /// Create an inode and its first name. Replies `Attr`; `Exists` when the name is taken.
     Create {
-        /// The directory.
         parent: Ino,
-        /// The name.
         name: Vec<u8>,
-        /// The type.
         kind: FileKind,
-        /// Permission bits as asked for.
+        /// The requested permission bits, before the umask is applied.
         mode: u32,
-        /// Bits the caller never gives; a parent's default access list stands in its place.
+        /// The caller's umask. Ignored if the parent directory has a default ACL.
         umask: u32,
         /// Owner; a setgid parent overrides the group.
         cred: Cred,
@@ -163,227 +160,196 @@ pub enum Op {
         /// Target of a symbolic link, else empty.
         target: Vec<u8>,
     },
-    /// Create a file without a name, which [`Op::Link`] can give it later. It is dropped as an unlinked one is; until it
-    /// has a name, what it says nothing about itself is what the directory says. The directory does not change. Replies
-    /// `Attr` with no links; `NotFound` when the directory was removed.
+    /// Creates a file without a name (`O_TMPFILE`), which [`Op::Link`] can name later. Until then the file
+    /// inherits its settings from `parent`, and is deleted like an unlinked file. The directory is not
+    /// modified. Replies `Attr` with a link count of 0; fails with `NotFound` if the directory was removed.
     CreateUnnamed {
-        /// The directory.
         parent: Ino,
-        /// Permission bits as asked for.
+        /// The requested permission bits, before the umask is applied.
         mode: u32,
-        /// Bits the caller never gives; the directory's default access list stands in its place.
+        /// The caller's umask. Ignored if the directory has a default ACL.
         umask: u32,
         /// Owner; a setgid directory overrides the group.
         cred: Cred,
     },
-    /// Give an inode another name, or a first one. Replies `Attr`; `NotFound` when its last name was removed.
+    /// Adds a hard link, or gives an unnamed file its first name. Replies `Attr`; fails with `NotFound` if
+    /// the inode's last name was removed.
     Link {
-        /// The inode, not a directory.
+        /// The inode to link, which must not be a directory.
         ino: Ino,
-        /// The directory.
         parent: Ino,
-        /// The name.
         name: Vec<u8>,
     },
     /// Remove a name of something that is not a directory. Replies `Unlinked`.
     Unlink {
-        /// The directory.
         parent: Ino,
-        /// The name.
         name: Vec<u8>,
     },
     /// Remove an empty directory. Replies `Unlinked`.
     Rmdir {
-        /// The directory that holds it.
         parent: Ino,
-        /// Its name.
         name: Vec<u8>,
     },
     /// rename(2). Replies `Renamed`.
     Rename {
-        /// From this directory.
         parent: Ino,
-        /// This name.
         name: Vec<u8>,
-        /// To this directory.
         new_parent: Ino,
-        /// This name.
         new_name: Vec<u8>,
-        /// Flags.
         mode: RenameMode,
     },
     /// Change attributes. Replies `Attr`.
     SetAttr {
-        /// The inode.
         ino: Ino,
-        /// The changes.
         set: SetAttr,
     },
     /// Set an extended attribute. Replies `Done`.
     SetXattr {
-        /// The inode.
         ino: Ino,
-        /// Its name with namespace.
+        /// The attribute's name, including its namespace prefix.
         name: Vec<u8>,
-        /// Its value.
         value: Vec<u8>,
-        /// Flags.
         mode: XattrMode,
     },
     /// Remove an extended attribute. Replies `Done`; `NoAttr` when it was not set.
     RemoveXattr {
-        /// The inode.
         ino: Ino,
-        /// Its name with namespace.
+        /// The attribute's name, including its namespace prefix.
         name: Vec<u8>,
     },
-    /// Make written stripes and inline bytes visible, all or none. Replies `Attr`.
+    /// Atomically makes newly written stripes and inline data part of a file. Replies `Attr`.
     Commit {
-        /// The file.
         ino: Ino,
-        /// Stripes that this command introduces: id, policy, user bytes.
+        /// The new stripes, each as (ID, storage policy, length of user data).
         stripes: Vec<(StripeId, Policy, u64)>,
-        /// Ranges of the file that become holes, before the extents: offset and bytes.
+        /// The ranges that become holes, each as (offset, length). Applied before `extents`.
         holes: Vec<(u64, u64)>,
-        /// Ranges of the file and where their bytes now are.
+        /// The file ranges to map to stripes.
         extents: Vec<ExtentPut>,
-        /// Bytes that are kept with the metadata, put last: offset and bytes, together at most
-        /// [`crate::limits::INLINE_COMMIT_MAX`].
+        /// Data to store inline in the metadata, each as (offset, data). Applied last. The total is at most
+        /// [`crate::limits::INLINE_COMMIT_MAX`] bytes.
         inline: Vec<(u64, Vec<u8>)>,
         /// The file is at least this long afterwards.
         size_min: u64,
-        /// When the bytes were written, which both times of the file say afterwards, or keep them.
+        /// The time of the write, used to update the file's mtime and ctime. `None` leaves both unchanged.
         mtime: Option<Time>,
-        /// The bytes were taken from a program that is not there to be refused any more: they count against quotas, and are
-        /// kept beyond them.
+        /// True if the write was already accepted from the application and can no longer fail. The data
+        /// counts against quotas, but is committed even if it exceeds them.
         promised: bool,
     },
-    /// Put a new stripe in the place of extents that are still exactly these. Neither the bytes of
-    /// the file nor a time of it change. Replies `Done`; `Busy` when an extent has changed.
+    /// Replaces several extents with one new stripe that holds the same data. The file's contents and
+    /// timestamps do not change. Replies `Done`; fails with `Busy` if any of the extents has changed since it
+    /// was read.
     Compact {
-        /// The file.
         ino: Ino,
-        /// The stripe that this command introduces: id, policy, user bytes.
+        /// The new stripe, as (ID, storage policy, length of user data).
         stripe: (StripeId, Policy, u64),
-        /// What it replaces: in order, without gaps, together as long as the stripe.
+        /// The extents to replace. They must be sorted and contiguous, and their total length must equal the
+        /// stripe's.
         extents: Vec<ExtentPut>,
     },
     /// Make a range a hole, without changing the size. Replies `Attr`.
     Punch {
-        /// The file.
         ino: Ino,
-        /// First byte.
         off: u64,
-        /// Bytes.
         len: u64,
     },
-    /// Share the extents of one range with another: copy_file_range. Replies `Attr` of `to`.
+    /// Implements copy_file_range(2) by sharing the source range's extents with the destination. Replies with
+    /// the `Attr` of `to`.
     Clone {
-        /// Source file.
         from: Ino,
-        /// First byte in it.
         from_off: u64,
-        /// Destination file.
         to: Ino,
-        /// First byte in it.
         to_off: u64,
-        /// Bytes.
         len: u64,
     },
-    /// The last user of an unlinked inode let go: drop it. Replies `Done`; harmless when it has
-    /// a name or is gone.
+    /// Deletes an unlinked inode after its last close. Replies `Done`. Does nothing if the inode has a name
+    /// or is already deleted.
     Reap {
-        /// The inode.
         ino: Ino,
     },
     /// Open a session. Replies `Session`.
     OpenSession,
-    /// End a session. Its answers are kept: a client that lost it may still ask. Replies `Done`.
+    /// Ends a session. Its stored replies are retained, because the client may still ask for the outcome of a
+    /// command. Replies `Done`.
     EndSession {
-        /// The session.
         session: SessionId,
     },
-    /// Drop what is kept of an ended session. Replies `Done`; harmless when it is gone.
+    /// Deletes the records of an ended session, if they still exist. Replies `Done`.
     ForgetSession {
-        /// The session.
         session: SessionId,
     },
-    /// Take everything granted to a session away: raise its epoch. Replies `Session`.
+    /// Increments a session's epoch, which revokes everything granted to the session. Replies `Session`.
     FenceSession {
-        /// The session.
         session: SessionId,
     },
     /// Retired, and kept only for the wire format. No release has sent it. Replies `Unsupported`.
     Fence {
-        /// Unused.
         ino: Ino,
-        /// Unused.
         grant: u64,
     },
-    /// Keep the regions' tree as it is now, read-only, under this name. Replies `Snapshot`;
-    /// `Exists` when the name is taken, `Busy` when there are too many.
+    /// Takes a snapshot of the file tree. Replies `Snapshot`; fails with `Exists` if the name is taken, or
+    /// with `Busy` if there are too many snapshots.
     TakeSnapshot {
-        /// The name.
         name: Vec<u8>,
     },
-    /// Drop a snapshot. Replies `Done`; `NotFound`.
+    /// Deletes a snapshot. Replies `Done`; fails with `NotFound` if no snapshot has this name.
     DropSnapshot {
-        /// Its name.
         name: Vec<u8>,
     },
-    /// Drop what no snapshot holds any more among the next `max` old records. Replies `Pruned`.
+    /// Scans up to `max` old record versions, and deletes those that no snapshot needs. Replies `Pruned`.
     Prune {
-        /// The key that the last step answered, or nothing.
+        /// The key at which to resume, from the previous `Pruned` reply. Empty to start a new scan.
         from: Vec<u8>,
-        /// Records to look at.
+        /// The maximum number of records to scan.
         max: u32,
     },
-    /// Open a batch of stripe ids; the one before stays open, all earlier ones close. Replies
-    /// `Batch`.
+    /// Opens a new batch of stripe IDs for allocation. The previous batch stays open, and all earlier batches
+    /// are closed. Replies `Batch`.
     OpenBatch,
-    /// The bytes of these dead stripes are gone. Replies `Done`.
+    /// Records that garbage collection has freed the shards of these unreferenced stripes. Replies `Done`.
     Collected {
-        /// The stripes, each with the second it died.
+        /// The stripes, each with the time in seconds at which it became unreferenced.
         stripes: Vec<(u64, StripeId)>,
     },
-    /// These shards are on other nodes now: each its stripe, its number there, and the node. Replies `Done`; harmless
-    /// where a stripe is gone.
+    /// Records that shards have moved to other nodes. Deleted stripes are skipped. Replies `Done`.
     Move {
-        /// The shards.
+        /// The moved shards, each as (stripe, shard index, new node).
         shards: Vec<(StripeId, u8, NodeId)>,
     },
-    /// A change of a job. Replies `Job`.
+    /// Changes a job or the scheduler's settings.
     Job(JobOp),
-    /// Put a new stripe in the place of bytes that were kept with the metadata. What has changed since it was read
-    /// stays as it is. Neither the bytes of a file nor a time of it change. Replies `Done`; `Busy` when all has changed.
+    /// Replaces data stored inline in the metadata with a new stripe that holds the same data. Extents that
+    /// have changed since they were read are skipped. File contents and timestamps do not change. Replies
+    /// `Done`; fails with `Busy` if every extent has changed.
     Destage {
-        /// The stripe that this command introduces: id, policy, user bytes.
+        /// The new stripe, as (ID, storage policy, length of user data).
         stripe: (StripeId, Policy, u64),
-        /// What goes there, in the order of files and offsets.
+        /// The inline extents that were copied into the stripe, sorted by inode and offset.
         extents: Vec<Staged>,
     },
-    /// Take the snapshot that the rules want now, and drop those that they do not keep. Replies `Snapshot`, or `Done` when
-    /// none is due.
+    /// Takes a scheduled snapshot if one is due, and deletes the snapshots that the schedule no longer
+    /// retains. Replies `Snapshot`, or `Done` if none is due.
     TakeDueSnapshot,
-    /// Have snapshots taken by themselves. Replies `Done`; `Invalid`, with the line and what is wrong with it.
+    /// Sets the schedule for automatic snapshots. Replies `Done`; fails with `Invalid`, naming the faulty
+    /// line.
     ScheduleSnapshots {
-        /// A line for each rule, as `daily 14`; without any none is taken.
+        /// One rule per line, such as `daily 14`. An empty text disables automatic snapshots.
         rules: String,
     },
 }
 
-/// An extent whose bytes are kept with the metadata, and where they are in a new stripe.
+/// An extent stored inline in the metadata, and the position of its data in the stripe that replaces it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Staged {
-    /// The file.
     pub ino: Ino,
-    /// First byte of the file.
+    /// The extent's offset in the file.
     pub off: u64,
-    /// Bytes.
     pub len: u64,
-    /// The commit that brought them: another one has changed them.
+    /// The sequence number of the commit that wrote the extent. Used to detect that the extent was
+    /// overwritten in the meantime.
     pub birth: Seq,
-    /// First byte in the stripe.
+    /// The offset of the extent's data in the stripe.
     pub at: u64,
 }

@@ -1,4 +1,4 @@
-//! Directories that stay.
+//! Crash-safe creation of directories.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -7,17 +7,18 @@ use std::path::Path;
 
 use rustix::fs::syncfs;
 
-/// Make a directory for its owner alone, with those above it, so that a power cut leaves it: what is synced in one whose own
-/// name is lost is lost, too. One that is there may have been made just before a crash, and gets the same.
+/// Creates a directory and its missing parents with mode 0700, and syncs the new directory entries. Without
+/// the sync, a power failure could lose the directory together with the files synced inside it. The entry of
+/// an existing directory is also synced, because it may have been created just before a crash.
 ///
 /// # Errors
-/// What the filesystem says.
+/// If a directory cannot be created or synced.
 pub fn make_dir(dir: &Path) -> io::Result<()> {
     let whole = std::path::absolute(dir)?;
     let made = whole.ancestors().take_while(|path| !path.exists()).count();
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     whole.ancestors().skip(1).take(made.max(1)).try_for_each(|parent| match File::open(parent) {
-        // Whoever may not list it syncs all that lies beside what was made.
+        // The parent cannot be opened for fsync, so sync the whole filesystem instead.
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => Ok(syncfs(File::open(dir)?)?),
         parent => parent?.sync_all(),
     })

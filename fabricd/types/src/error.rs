@@ -1,8 +1,8 @@
-//! One error for every crate: what happened, and at which step. The errno is decided here once.
+//! The error type that all crates share, and its mapping to errno values.
 
 use std::fmt;
 
-/// What went wrong.
+/// The category of an error, which determines its errno.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Kind {
@@ -16,7 +16,7 @@ pub enum Kind {
     IsDir,
     /// The directory is not empty.
     NotEmpty,
-    /// The caller may not.
+    /// The caller is not permitted to perform the operation.
     NotPermitted,
     /// A bad argument.
     Invalid,
@@ -24,7 +24,7 @@ pub enum Kind {
     NameTooLong,
     /// A file of more than 2^63-1 bytes.
     TooLarge,
-    /// More links than an inode can count.
+    /// The inode has reached the maximum number of hard links.
     TooManyLinks,
     /// The pool is full.
     NoSpace,
@@ -32,54 +32,55 @@ pub enum Kind {
     QuotaExceeded,
     /// No such extended attribute.
     NoAttr,
-    /// The value does not fit.
+    /// A value exceeds its size limit or buffer (ERANGE).
     Range,
-    /// The inode is gone.
+    /// The inode no longer exists.
     Stale,
     /// The session was fenced, so the leader refuses its commands.
     Fenced,
-    /// The other directory has another quota: to copy and remove does what is meant.
+    /// The target directory is under a different quota. The caller should copy the file and remove the
+    /// original instead.
     CrossDevice,
-    /// The tree is a snapshot.
+    /// The inode belongs to a snapshot, which cannot be modified.
     ReadOnly,
-    /// A bound is reached; try again later.
+    /// A resource limit was reached. The caller may retry later.
     Busy,
-    /// Somebody uses it in a way that stands against the change.
+    /// The object is in use in a way that conflicts with the operation.
     InUse,
     /// The deadline passed.
     TimedOut,
     /// A signal came while the caller waited.
     Interrupted,
-    /// The operation is not offered.
     Unsupported,
     /// Bytes are lost or the device failed.
     Io,
-    /// A file that is no job: EINVAL, which rename(2) has for other reasons, would mislead.
+    /// The file is not a valid job specification. Maps to ENOEXEC, because EINVAL from rename(2) would
+    /// suggest a different cause.
     NoJob,
 }
 
-/// An error with the step it happened in.
+/// An error category, and a message that says what failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error {
     kind: Kind,
     step: String,
 }
 
-/// The result of everything that can fail.
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
-    /// `step` names what was being done.
+    /// Creates an error. `step` names the failed operation or describes the problem.
     #[must_use]
     pub fn new(kind: Kind, step: impl Into<String>) -> Self {
         Self { kind, step: step.into() }
     }
 
-    /// An operating system's error met in `step`.
+    /// Wraps an operating system error that occurred during the operation `step`.
     #[must_use]
     pub fn io(step: &str, source: &std::io::Error) -> Self {
         let kind = match source.raw_os_error() {
-            // A quota of the machine's own bounds the pool, and is nobody's of ours.
+            // EDQUOT from the underlying filesystem is not a kosfs quota. It limits the pool, so report the
+            // pool as full.
             Some(libc::ENOSPC | libc::EDQUOT) => Kind::NoSpace,
             Some(libc::ENOENT) => Kind::NotFound,
             _ => Kind::Io,
@@ -87,13 +88,12 @@ impl Error {
         Self::new(kind, format!("{step}: {source}"))
     }
 
-    /// What went wrong.
     #[must_use]
     pub const fn kind(&self) -> Kind {
         self.kind
     }
 
-    /// What was being done, or what was wrong with it.
+    /// Returns the name of the failed operation, or the description of the problem.
     #[must_use]
     pub fn step(&self) -> &str {
         &self.step
@@ -134,7 +134,8 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Several words say enough.
+        // A message of several words explains itself. A single word only names the operation, so append the
+        // error kind.
         if self.step.contains(' ') {
             f.write_str(&self.step)
         } else {

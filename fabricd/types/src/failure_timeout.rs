@@ -1,7 +1,7 @@
-//! The `failure-timeout` setting: how long a machine waits before it treats a silent machine as failed.
+//! The `failure-timeout` setting: how long a machine waits before it treats an unreachable machine as failed.
 //!
-//! The setting lengthens only waits, never a lease on which another machine relies. Machines with different values are therefore
-//! safe together.
+//! The setting lengthens only timeouts, never a lease on which another machine relies. Machines with
+//! different values can therefore safely run in one cluster.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -11,12 +11,12 @@ use std::{fmt, fs, io};
 
 use crate::{Error, Result, whole_file};
 
-/// In the data directory.
+/// The file in the data directory that stores the setting.
 const FILE: &str = "failure-timeout";
 
 static OF_PROCESS: OnceLock<FailureTimeout> = OnceLock::new();
 
-/// The setting, in seconds.
+/// How many seconds a machine may be unreachable before it is treated as failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FailureTimeout(u32);
 
@@ -27,9 +27,10 @@ impl Default for FailureTimeout {
 }
 
 impl FailureTimeout {
-    /// All detection times in the code are written for this value.
+    /// The minimum and default, in seconds. The failure-detection timeouts in the code assume this value, and
+    /// are scaled up for larger settings.
     const LEAST: u32 = 3;
-    /// Half of the time after which a silent machine's data is rebuilt.
+    /// The maximum, in seconds: half of the delay after which an unreachable machine's data is rebuilt.
     const MOST: u32 = 30;
 
     /// The value that this process has loaded, or the default.
@@ -70,7 +71,7 @@ impl FailureTimeout {
         whole_file::write(state, FILE, format!("{self}\n"))
     }
 
-    /// Lengthens a detection time, in any unit.
+    /// Scales a default failure-detection timeout, given in any unit, in proportion to this setting.
     #[must_use]
     pub const fn scale(self, time: u64) -> u64 {
         time * self.0 as u64 / Self::LEAST as u64
@@ -83,7 +84,7 @@ impl FailureTimeout {
     }
 }
 
-/// Lengthens a detection time by this process's [`FailureTimeout`].
+/// Scales a default failure-detection timeout in proportion to this process's [`FailureTimeout`].
 #[must_use]
 pub fn detection_time(default: Duration) -> Duration {
     default * FailureTimeout::current().0 / FailureTimeout::LEAST

@@ -1,43 +1,43 @@
-//! How long things took, in buckets that double.
+//! Latency histograms whose bucket bounds double from one bucket to the next.
 
 use std::time::Duration;
 
-/// The bound of the first bucket, in microseconds.
+/// The upper bound of the first bucket, in microseconds.
 const FIRST_US: u64 = 16;
-/// The last one has all that took more than 16.8 s.
+/// The number of buckets. The last bucket counts all samples above 16.8 s.
 pub const BUCKETS: usize = 22;
 
-/// Counts of times.
+/// A latency histogram with exponentially growing buckets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Histogram {
-    /// Of those above the bound before, up to each one's own.
+    /// The number of samples in each bucket. The counts are not cumulative.
     pub counts: [u64; BUCKETS],
-    /// All of them together.
+    /// The sum of all samples, in nanoseconds.
     pub sum_ns: u64,
 }
 
 impl Histogram {
-    /// The bucket that a time belongs to.
+    /// Returns the index of the bucket for a latency.
     #[must_use]
     pub fn bucket(took: Duration) -> usize {
         let steps = took.as_nanos().div_ceil(u128::from(FIRST_US) * 1000);
         (steps.next_power_of_two().trailing_zeros() as usize).min(BUCKETS - 1)
     }
 
-    /// The longest time in a bucket; the last one has none.
+    /// Returns a bucket's inclusive upper bound, or `None` for the last bucket, which is unbounded.
     #[must_use]
     pub fn bound(bucket: usize) -> Option<Duration> {
         (bucket < BUCKETS - 1).then(|| Duration::from_micros(FIRST_US << bucket))
     }
 
-    /// Count one.
+    /// Records one latency sample.
     pub fn note(&mut self, took: Duration) {
         self.counts[Self::bucket(took)] += 1;
         self.sum_ns = self.sum_ns.saturating_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
     }
 
-    /// Count those of another one, too.
+    /// Adds all samples of `other` to this histogram.
     pub fn add(&mut self, other: &Self) {
         for (count, more) in self.counts.iter_mut().zip(other.counts) {
             *count = count.saturating_add(more);
@@ -45,13 +45,14 @@ impl Histogram {
         self.sum_ns = self.sum_ns.saturating_add(other.sum_ns);
     }
 
-    /// How many there were.
+    /// Returns the total number of samples.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().fold(0, |sum, &count| sum.saturating_add(count))
     }
 
-    /// The first bound that 99 of 100 stayed within, or else the highest one; none without any.
+    /// Returns the upper bound of the bucket that contains the 99th percentile, capped at the highest finite
+    /// bound. Returns `None` if there are no samples.
     #[must_use]
     pub fn p99(&self) -> Option<Duration> {
         let count = self.count();

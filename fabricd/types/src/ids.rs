@@ -1,35 +1,37 @@
-//! Identifiers. None is ever reused.
+//! Identifiers of inodes, stripes, sessions and commits. Identifiers are never reused.
 
-/// Inode number: 10 bits reserved for a metadata group, 10 for a view (0 is the live tree, any
-/// other a snapshot), then 44 bits of number: 33 would be used up in ten days on a busy machine.
+/// An inode number. The top 10 bits are reserved for a metadata group. The next 10 bits are the *view*: 0 for
+/// the live tree, or the number of a snapshot. The low 44 bits identify the inode; 33 bits would run out in
+/// ten days on a busy machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Ino(pub u64);
 
 /// Bits of an [`Ino`] that number the inode within its group.
 const INO_BITS: u32 = 44;
-/// Views a mount can tell apart, the live tree among them.
+/// The number of views that an inode number can encode: the live tree plus the snapshots.
 pub const VIEWS: u64 = 1 << 10;
 
 impl Ino {
-    /// The view it is seen in.
+    /// Returns 0 for an inode of the live tree, or else the number that identifies the inode's snapshot.
     #[must_use]
     pub const fn view(self) -> u64 {
         self.0 >> INO_BITS & (VIEWS - 1)
     }
 
-    /// The same inode in another view, below [`VIEWS`].
+    /// Returns this inode's number in the given snapshot, or in the live tree if `view` is 0. `view` must be
+    /// less than [`VIEWS`].
     #[must_use]
     pub const fn in_view(self, view: u64) -> Self {
         Self(self.0 & !((VIEWS - 1) << INO_BITS) | view << INO_BITS)
     }
 }
 
-/// The root directory of the regions' tree. 1 is FUSE's own root, where the control tree lives.
+/// The root directory of the users' files. Inode 1 is the FUSE root, which holds the control files.
 pub const ROOT: Ino = Ino(2);
 
-/// Stripe number: the top 16 bits are reserved for a metadata group, then 28 bits of id batch
-/// and 20 bits of counter within the batch.
+/// A stripe's ID. IDs are allocated in batches: the low 20 bits count within a batch, and the next 28 bits
+/// are the batch number. The top 16 bits are reserved for a metadata group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct StripeId(pub u64);
@@ -38,7 +40,7 @@ pub struct StripeId(pub u64);
 const COUNTER_BITS: u32 = 20;
 
 impl StripeId {
-    /// The id number `counter` of `batch`, or `None` when the batch is used up.
+    /// Builds an ID from a batch number and a counter. Returns `None` if either is out of range.
     #[must_use]
     pub const fn in_batch(batch: u64, counter: u64) -> Option<Self> {
         if counter >> COUNTER_BITS != 0 || batch >> 28 != 0 {
@@ -54,8 +56,8 @@ impl StripeId {
     }
 }
 
-/// One client's time with the fabric: what it holds ends with it. Never reused; 0 is the fabric
-/// itself.
+/// Identifies a client's session with the leader. The client's leases and locks end with the session. IDs are
+/// never reused, and 0 means the leader's own process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SessionId(pub u64);
@@ -65,12 +67,12 @@ pub struct SessionId(pub u64);
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Seq(pub u64);
 
-/// One seal of a file: as long as it lasts the file's bytes are the same. The next one of the same file is another.
+/// Identifies one immutable version of a sealed file. Unsealing the file and sealing it again yields a
+/// different value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Seal {
-    /// The file.
     pub ino: Ino,
-    /// The commit that sealed it.
+    /// The sequence number of the commit that sealed the file.
     pub since: Seq,
 }

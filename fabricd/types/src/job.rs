@@ -1,4 +1,4 @@
-//! Jobs: what is known of each, and what changes it.
+//! The records of jobs and tasks, and the operations that change them.
 
 use std::fmt;
 
@@ -6,19 +6,20 @@ use crate::{Ino, Time};
 
 /// The directory of the jobs' tree, `/kos/jobs`.
 pub const JOBS: Ino = Ino(8);
-/// `/kos/jobs/by-name`: a symbolic link to the newest job dropped under each name.
+/// `/kos/jobs/by-name`: for each job file name, a symbolic link to the newest job submitted under that name.
 pub const JOBS_BY_NAME: Ino = Ino(9);
-/// `/kos/jobs/rejected`: what was refused, and why.
+/// `/kos/jobs/rejected`: the rejected job files, with the reason for each rejection.
 pub const JOBS_REJECTED: Ino = Ino(10);
 
-/// `/kos/jobs/queued`, `running`, `done` and `failed`: a symbolic link to each job that is so.
+/// `/kos/jobs/queued`, `running`, `done` and `failed`: each holds symbolic links to the jobs in that state.
 pub const JOBS_VIEWS: [(&str, Ino); 4] =
     [("queued", Ino(11)), ("running", Ino(12)), ("done", Ino(13)), ("failed", Ino(14))];
 
-/// `/kos/kernels`: a directory for each kernel that jobs may name.
+/// `/kos/kernels`: one directory for each compute kernel that jobs can run.
 pub const KERNELS: Ino = Ino(15);
 
-/// `/kos/home`: a directory for each user whose job has begun, by his number. Jobs cannot write his own home.
+/// `/kos/home`: one directory, named by uid, for each user who has run a job. It exists because jobs cannot
+/// write to the user's real home directory.
 pub const HOMES: Ino = Ino(16);
 
 /// Number of a job, counted from 1 and never reused.
@@ -26,49 +27,48 @@ pub const HOMES: Ino = Ino(16);
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct JobId(pub u64);
 
-/// As whom a job runs: the process that created its name.
+/// The credentials and environment of the process that created the job file. The job runs with these
+/// credentials.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Submitter {
-    /// User.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
     /// Supplementary groups.
     pub groups: Vec<u32>,
-    /// The directory that it was dropped from; empty where that is not known.
+    /// The submitter's working directory, or empty if unknown.
     pub cwd: Vec<u8>,
-    /// The environment of who dropped it, `NAME=VALUE` with a NUL behind each; empty where that is not known. No job's record has it:
-    /// others read those.
+    /// The submitter's environment as NUL-terminated `NAME=VALUE` entries, or empty if unknown. It is omitted
+    /// from the job's record, which other users can read.
     pub env: Vec<u8>,
 }
 
-/// Where a job, or one of its tasks, is in its life.
+/// The lifecycle state of a job or task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum JobState {
-    /// Accepted, and its file is still open for writing.
+    /// The job was accepted, but its job file is still open for writing.
     New,
-    /// To be started.
+    /// Waiting for the scheduler to start it.
     Ready,
     /// An attempt is under way.
     Running,
     /// Ended with exit status 0.
     Done,
-    /// Ended otherwise.
+    /// Ended unsuccessfully.
     Failed,
-    /// Ended because somebody asked for it, or because a job that it follows ended otherwise than it wants.
+    /// Cancelled on request, or because a dependency did not end with the required result.
     Cancelled,
-    /// Its worker was lost, and it is not started again.
+    /// The worker that ran the task was lost, and the task will not be retried.
     Lost,
-    /// Other jobs must end before it begins.
+    /// Waiting for the jobs that this job depends on.
     Waiting,
-    /// Somebody asked for a pause: what runs of it stands still, and nothing of it begins.
+    /// Paused on request: running tasks are suspended, and no new tasks start.
     Suspended,
 }
 
 impl JobState {
-    /// Every state, in the order of their numbers in records.
+    /// All states, in the order of their numeric codes in stored records.
     pub const ALL: [Self; 9] = [
         Self::New,
         Self::Ready,
@@ -81,7 +81,7 @@ impl JobState {
         Self::Suspended,
     ];
 
-    /// Whether nothing happens to it any more.
+    /// Whether this is a terminal state.
     #[must_use]
     pub const fn is_ended(self) -> bool {
         matches!(self, Self::Done | Self::Failed | Self::Cancelled | Self::Lost)
@@ -104,48 +104,48 @@ impl fmt::Display for JobState {
     }
 }
 
-/// How many tasks of a job there are, and how many of them are where. A job that is no array has one.
+/// A job's task counts, by state. A job that is not an array job has one task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Tasks {
-    /// All of them.
     pub total: u32,
-    /// Started at least once: they begin in order.
+    /// The number of tasks that have started at least once. Tasks start in index order.
     pub begun: u32,
-    /// Of those, to be started again.
+    /// The number of tasks that are waiting to be restarted.
     pub again: u32,
-    /// Of those, running.
     pub running: u32,
-    /// Of those, ended with exit status 0.
+    /// The number of tasks that exited with status 0.
     pub done: u32,
 }
 
-/// How far a job is kept apart from the rest of the machine.
+/// How strongly a job is isolated from the rest of the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Sandbox {
-    /// What it may open and call is narrowed; it sees the machine's processes and its /tmp. For short work of people who are trusted.
+    /// Restricts file access and system calls, but shares the machine's process list and /tmp. Intended for
+    /// short jobs of trusted users.
     Light,
-    /// Also its own processes, /tmp, network and limits. Where a machine refuses that, it is a light one.
+    /// Like `Light`, and adds a private process list, /tmp, network and resource limits. Falls back to
+    /// `Light` on a machine that does not permit these.
     Full,
 }
 
-/// What attempts used.
+/// The resources consumed by one or more task attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Usage {
-    /// Milliseconds of processors.
+    /// CPU time in milliseconds.
     pub cpu_ms: u64,
-    /// Bytes of memory at the most, of one attempt.
+    /// The peak memory usage of any single attempt.
     pub mem_bytes: u64,
     /// Bytes read from files and devices.
     pub read_bytes: u64,
-    /// Bytes written to them.
+    /// Bytes written to files and devices.
     pub written_bytes: u64,
 }
 
 impl Usage {
-    /// Both one after the other.
+    /// Combines the usage of two attempts: sums the CPU time and I/O, and takes the higher memory peak.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self {
@@ -161,52 +161,48 @@ impl Usage {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Job {
-    /// Its number.
     pub id: JobId,
-    /// Where it is in its life.
     pub state: JobState,
-    /// Somebody asked for its end.
+    /// True if cancellation was requested.
     pub cancel: bool,
-    /// Somebody asked for a pause.
+    /// True if a pause was requested.
     pub pause: bool,
-    /// The name under which it was dropped.
+    /// The name of the submitted job file.
     pub dropped: Vec<u8>,
-    /// The name it gives itself, else the dropped one.
+    /// The name given in the job's specification, or else the name of the job file.
     pub name: Vec<u8>,
-    /// As whom it runs.
     pub submitter: Submitter,
-    /// Its directory.
+    /// The job's directory under `/kos/jobs`.
     pub dir: Ino,
-    /// Its tasks.
     pub tasks: Tasks,
-    /// Jobs that must end before it begins.
+    /// The jobs that must end before this job can start.
     pub after: Vec<JobId>,
-    /// Which attempt of a task began last.
+    /// The attempt number of the most recently started task.
     pub attempt: u32,
-    /// The highest exit status of a task, or 128 and the signal; once it ended.
+    /// The highest exit status of any task, where a signal counts as 128 plus its number. `None` until the
+    /// job ends.
     pub exit: Option<i32>,
-    /// What else is to be said of its end.
+    /// A human-readable explanation of why the job ended, or empty.
     pub reason: String,
-    /// The node that ran a task last.
+    /// The node that most recently ran a task of this job.
     pub node: String,
-    /// What that had of the job's data when the task began, for people; empty for a job without any.
+    /// A human-readable summary of how much of the job's data was on `node` when the task started. Empty if
+    /// the job names no data.
     pub data: String,
-    /// When it was accepted.
     pub submitted: Time,
     /// When the first attempt began.
     pub started: Option<Time>,
-    /// When it ended.
     pub ended: Option<Time>,
-    /// What its attempts used.
+    /// The combined resource usage of all attempts.
     pub usage: Usage,
-    /// Attempts that failed by themselves, of all tasks.
+    /// The number of failed attempts across all tasks, excluding lost and preempted attempts.
     pub failures: u32,
-    /// So many numbers behind its own are those of its tasks.
+    /// How many job IDs directly after `id` are reserved for the tasks of a Slurm array job.
     pub numbers: u32,
 }
 
 impl Job {
-    /// The number of a task: its own in an array of Slurm's, else the job's.
+    /// Returns a task's job ID. Each task of a Slurm array job has its own ID; other tasks use the job's ID.
     #[must_use]
     pub const fn number_of(&self, task: u32) -> JobId {
         if task < self.numbers { JobId(self.id.0 + 1 + task as u64) } else { self.id }
@@ -217,111 +213,109 @@ impl Job {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct JobTask {
-    /// Its position among the tasks, from 0.
+    /// The task's index within the job, starting at 0.
     pub index: u32,
-    /// Ready to be started again, running, or ended.
     pub state: JobState,
-    /// Attempts started.
+    /// The number of attempts started so far.
     pub attempt: u32,
-    /// Of those, how many failed by themselves.
+    /// The number of attempts in which the task itself failed.
     pub failures: u32,
-    /// Of those, how many ended with who ran them.
+    /// The number of attempts that ended because their worker was lost.
     pub losses: u32,
-    /// Exit status of the last one that ended.
+    /// The exit status of the last finished attempt.
     pub exit: Option<i32>,
-    /// What else is to be said of that one.
+    /// A human-readable explanation of why the last attempt ended, or empty.
     pub reason: String,
-    /// The node of the last one.
+    /// The node that ran the latest attempt.
     pub node: String,
-    /// When the last one began.
+    /// When the latest attempt started.
     pub started: Time,
-    /// When it may be started again.
+    /// The earliest time at which the task may be retried.
     pub not_before: Time,
-    /// Somebody asked for its end.
+    /// True if cancellation of this task was requested.
     pub cancel: bool,
 }
 
-/// How an attempt came to its end.
+/// Why a task attempt ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Cause {
-    /// By itself: one that failed may be tried again.
+    /// The program ended on its own. A failed attempt may be retried.
     Itself,
-    /// Its time was over.
+    /// The attempt exceeded its time limit.
     Time,
-    /// Who ran it is gone, and it with him.
+    /// The worker that ran the attempt was lost.
     Lost,
-    /// Others went first: it is started again.
+    /// The attempt was stopped in favour of other jobs, and the task will be restarted.
     Preempted,
 }
 
-/// A change of a job, or of all. Each replies `Job`, but for `Open`, `Policy` and `Quotas`.
+/// A change to a job or to the scheduler's settings. `Open`, `Policy` and `Quotas` reply `Done`; all other
+/// operations reply `Job`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum JobOp {
-    /// Make the jobs' tree where it is missing, and settle which files were being dropped when the node ended.
-    /// Replies `Done`.
+    /// Runs at node startup. Creates the job directories if they are missing, and resolves the submissions
+    /// that were in progress when the node stopped. Replies `Done`.
     Open {
-        /// Its mount goes on: files that are being dropped are, still.
+        /// True if a mount survived the restart, so that job files that were being written may still be open.
         resumes: bool,
     },
-    /// Accept a specification; `Invalid` says why not.
+    /// Creates a job from a specification. Fails with `Invalid` and the reason if the specification is
+    /// rejected.
     Submit {
-        /// The name under which it was dropped.
+        /// The name of the submitted job file.
         dropped: Vec<u8>,
-        /// As whom it runs.
         submitter: Submitter,
-        /// Mode bits of the dropped file: who may read it may look at the job.
+        /// The permission bits of the job file. Users who may read the file may inspect the job.
         mode: u32,
-        /// The specification.
+        /// The job specification, as written to the job file.
         text: Vec<u8>,
-        /// The job that an earlier version of the same file made.
+        /// The job to update, if an earlier version of the same job file has already created one.
         again: Option<JobId>,
     },
-    /// The last version of the file was refused, or it was removed: the job never was.
+    /// Deletes a job whose submission did not complete, because its job file was removed or the file's final
+    /// version was rejected.
     Withdraw(JobId),
-    /// The last writer closed the file.
+    /// Completes a submission after the last writer has closed the job file.
     Ready(JobId),
-    /// It has so many tasks, if none of them has begun.
+    /// Sets the job's number of tasks, unless a task has already started.
     Divide(JobId, u32),
     /// An attempt of a task is about to begin.
     Start {
-        /// The job.
         id: JobId,
-        /// Which of its tasks: the next one, or one that is to be started again.
+        /// The index of the task: either the next unstarted task, or a task that is waiting for a retry.
         task: u32,
-        /// Who runs it.
+        /// The name of the node that runs the attempt.
         node: String,
-        /// What is there of its data, for people; empty for one without any.
+        /// A human-readable summary of how much of the job's data is on that node. Empty if the job names no
+        /// data.
         data: String,
     },
     /// An attempt ended.
     End {
-        /// The job.
         id: JobId,
-        /// Which of its tasks.
         task: u32,
-        /// Which attempt.
         attempt: u32,
-        /// Exit status, or 128 and the signal.
+        /// The exit status, or 128 plus the signal number.
         exit: i32,
-        /// What else is to be said; an attempt with a reason has failed.
+        /// A human-readable cause of failure. A non-empty reason marks the attempt as failed.
         reason: String,
-        /// How it came to that.
         cause: Cause,
-        /// What it used.
         usage: Usage,
     },
-    /// Somebody asks for a pause, or for the end of one. Harmless when the job ended.
+    /// Pauses (true) or resumes (false) a job. Does nothing if the job has ended.
     Pause(JobId, bool),
-    /// Somebody asks for its end. Harmless when it ended.
+    /// Requests cancellation of a job. Does nothing if the job has ended.
     Cancel(JobId),
-    /// Schedule by another policy; `Invalid` says what is wrong with the text. Replies `Done`.
+    /// Sets the scheduling policy from its text form. Replies `Done`; fails with `Invalid` if the text is
+    /// malformed.
     Policy(String),
-    /// Have others hold how much at once; `Invalid` says what is wrong with the text. Replies `Done`.
+    /// Sets the limits on how many resources jobs may hold at once. Replies `Done`; fails with `Invalid` if
+    /// the text is malformed.
     Quotas(String),
-    /// Somebody asks for the end of one task. Harmless when it ended.
+    /// Requests cancellation of one task. Does nothing if the task has ended.
     CancelTask(JobId, u32),
-    /// Somebody asks for a running task to begin again, or without one for all that run.
+    /// Requests a restart of one running task, or of all running tasks if no index is given.
     Requeue(JobId, Option<u32>),
 }

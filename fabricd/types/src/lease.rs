@@ -1,22 +1,24 @@
-//! Who may cache and buffer what: the words of leases, and the seam between a mount and whoever holds its
-//! leases. `kos_core::lease` decides, `kos-lease` waits and sends.
+//! The types and messages of the lease protocol, which decides what each mount may cache and buffer, and the
+//! traits that connect a mount to its lease client. `kos_core::lease` implements the rules, and `kos-lease`
+//! adds clocks and threads.
 
 use std::time::Duration;
 
 use crate::limits::STRIPE_BYTES_MAX;
 use crate::{Ino, Result, SessionId};
 
-/// How often the log has opened or fenced a session. What carries an older one is refused.
+/// A session's fencing token, which increases when the session is fenced. Messages with an outdated epoch are
+/// refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Epoch(pub u64);
 
-/// A request of one session, as it numbers them; never used twice within an epoch.
+/// Identifies a lease request. The client chooses the ID, which is unique within the session's epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RequestId(pub u64);
 
-/// The order of a leader's grants and recalls, over changes of the leader too.
+/// Identifies a grant or a recall. IDs increase monotonically, even across failovers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct GrantId {
@@ -26,25 +28,26 @@ pub struct GrantId {
     pub counter: u64,
 }
 
-/// What of an inode a lease is about. Leases of different lanes never conflict.
+/// The aspect of an inode that a lease covers. Leases on different aspects never conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Lane {
-    /// Bytes, by range.
+    /// A byte range of a file's contents.
     Data,
-    /// All that the leader stores of it: see [`Want::keep`].
+    /// The inode's metadata as stored by the leader. Used for read leases; see [`Want::keep`].
     Attr,
-    /// A directory's entries, also those that are not there.
+    /// A directory's entries, including the absence of a name.
     Names,
 }
 
-/// Shared leases go together; an exclusive one goes with nothing of another session.
+/// The mode of a lease. Many sessions can hold shared leases at once, while an exclusive lease conflicts with
+/// every overlapping lease of another session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Mode {
-    /// May cache.
+    /// The holder may cache what the lease covers.
     Shared,
-    /// May cache and buffer changes.
+    /// The holder may cache what the lease covers, and may buffer writes.
     Exclusive,
 }
 
@@ -52,17 +55,16 @@ pub enum Mode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Span {
-    /// First byte.
     pub start: u64,
-    /// The first byte behind it.
+    /// The end offset, exclusive.
     pub end: u64,
 }
 
 impl Span {
-    /// Everything.
+    /// The range that covers every possible offset.
     pub const ALL: Self = Self { start: 0, end: u64::MAX };
 
-    /// The whole stripes that `len` bytes from `off` on touch.
+    /// Expands the range `off..off + len` to stripe boundaries.
     #[must_use]
     pub const fn of_stripes(off: u64, len: u64) -> Self {
         const STRIPE: u64 = STRIPE_BYTES_MAX as u64;
@@ -71,25 +73,23 @@ impl Span {
         Self { start: off / STRIPE * STRIPE, end }
     }
 
-    /// Whether no part of it can be a lease of its own.
+    /// Whether the range is at most one stripe long, which is the smallest unit that can be leased.
     #[must_use]
     pub const fn is_one_stripe(self) -> bool {
         self.end - self.start <= STRIPE_BYTES_MAX as u64
     }
 
-    /// Whether they share a byte.
     #[must_use]
     pub const fn overlaps(self, other: Self) -> bool {
         self.start < other.end && other.start < self.end
     }
 
-    /// What both have.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self { start: self.start.max(other.start), end: self.end.min(other.end) }
     }
 
-    /// What of it lies before and behind `other`.
+    /// Returns the non-empty parts of this range before and after `other`.
     pub fn minus(self, other: Self) -> impl Iterator<Item = Self> {
         let before = Self { start: self.start, end: self.end.min(other.start) };
         let behind = Self { start: self.start.max(other.end), end: self.end };
@@ -97,68 +97,72 @@ impl Span {
     }
 }
 
-/// Stands for every inode: one exclusive lease on it covers all. Only a session that is alone gets it.
+/// A pseudo-inode that represents the whole filesystem. An exclusive lease on it covers every inode, and is
+/// granted only while a single session exists.
 pub const TREE: Ino = Ino(0);
 
-/// Keeps of one mount: the inodes of a large source tree, or of a Python environment's hot part.
+/// The maximum number of read leases per mount: enough for a large source tree, or for the frequently used
+/// part of a Python environment.
 pub const KEEPS_MAX: usize = 16_384;
 
-/// Stands for what inodes inherit from the directories above them, and for quotas. No stored inode has its number.
+/// A pseudo-inode whose read lease covers all quotas and all settings that inodes inherit from their
+/// directories. No stored inode has this number.
 pub const POLICIES: Ino = Ino(1);
 
-/// Hears that the keep of an inode ends.
+/// A callback that is invoked when an inode's read lease ends.
 pub type Unkept = Box<dyn Fn(Ino) + Send>;
 
-/// A lease somebody wants or has.
+/// Describes a lease that is requested or held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Want {
-    /// On which inode.
     pub ino: Ino,
-    /// On what of it.
     pub lane: Lane,
-    /// On which bytes; all in lanes other than data.
+    /// The leased byte range. Leases on attributes or names use `Span::ALL`.
     pub span: Span,
-    /// For what.
     pub mode: Mode,
 }
 
 impl Want {
-    /// The whole stripes around a range of bytes.
+    /// A lease on a range of a file's contents, expanded to stripe boundaries.
     #[must_use]
     pub const fn data(ino: Ino, off: u64, len: u64, mode: Mode) -> Self {
         Self { ino, lane: Lane::Data, span: Span::of_stripes(off, len), mode }
     }
 
-    /// Size and times.
+    /// A lease on an inode's attributes, such as its size and timestamps.
     #[must_use]
     pub const fn attr(ino: Ino, mode: Mode) -> Self {
         Self { ino, lane: Lane::Attr, span: Span::ALL, mode }
     }
 
-    /// A keep, asked for alone: to answer from memory what the leader has said of an inode. A leader that recalls keeps before
-    /// it changes anything grants [`Self::attr`] for it. An earlier one grants just this, which is good for nothing.
+    /// A request for a read lease, which lets a mount cache the leader's responses about an inode. It must be
+    /// the only lease in its request.
+    ///
+    /// The one-byte range detects older leaders. A leader that recalls read leases before each change grants
+    /// the full [`Self::attr`] lease. An older leader grants just the one byte, and the mount must then cache
+    /// nothing.
     #[must_use]
     pub const fn keep(ino: Ino) -> Self {
         Self { ino, lane: Lane::Attr, span: Span { start: 0, end: 1 }, mode: Mode::Shared }
     }
 
-    /// The inode, if these are a [keep](Self::keep).
+    /// Returns the inode if `wants` is a request for a [read lease](Self::keep).
     #[must_use]
     pub fn kept_by(wants: &[Self]) -> Option<Ino> {
         wants.first().map(|want| want.ino).filter(|&ino| wants == [Self::keep(ino)])
     }
 
-    /// A directory's entries.
+    /// A lease on a directory's entries.
     #[must_use]
     pub const fn names(dir: Ino, mode: Mode) -> Self {
         Self { ino: dir, lane: Lane::Names, span: Span::ALL, mode }
     }
 
-    /// Everything there is.
+    /// An exclusive lease on the whole filesystem.
     pub const TREE: Self = Self { ino: TREE, lane: Lane::Names, span: Span::ALL, mode: Mode::Exclusive };
 
-    /// Whether two sessions may not have both.
+    /// Whether the two leases cannot be held by different sessions at the same time.
     #[must_use]
     pub fn conflicts(&self, other: &Self) -> bool {
         let meets = self.ino == other.ino && self.lane == other.lane && self.span.overlaps(other.span);
@@ -167,70 +171,68 @@ impl Want {
     }
 }
 
-/// A session and its leases, as one process of a mount leaves them to the next.
+/// The session and leases that a mount process hands over to its successor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Holdings {
-    /// Which.
     pub session: SessionId,
-    /// Its epoch.
     pub epoch: Epoch,
     /// The leader's term.
     pub term: u64,
-    /// The machine's clock when the last renewal that was answered left.
+    /// When the last acknowledged renewal was sent, in microseconds of `CLOCK_BOOTTIME`.
     pub renewed: u64,
-    /// Also what is under a recall: the leader says that again.
+    /// All held leases, including those being recalled. The leader resends the recalls to the new process.
     pub held: Vec<Want>,
 }
 
-/// From a session to the leader.
+/// A lease message from a client to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum ToLeader {
-    /// First on every connection, and a renewal: what the session holds, for a leader that does not know.
+    /// The first message on every connection. It renews the session and lists its leases, which a new leader
+    /// does not know yet.
     Hello {
-        /// The session's clock.
+        /// The send time on the client's clock.
         sent: u64,
-        /// All it holds.
+        /// All leases that the session holds.
         held: Vec<Want>,
     },
-    /// The session lives.
+    /// A heartbeat that extends the session's lifetime.
     Renew {
-        /// The session's clock; comes back in the answer.
+        /// The send time on the client's clock, which the leader echoes in its response.
         sent: u64,
     },
-    /// Grant all of these at once. Asking again with the same id changes nothing.
+    /// Requests a set of leases, to be granted atomically. Repeating a request with the same ID has no
+    /// effect.
     Ask {
-        /// Names the answer.
         request: RequestId,
-        /// What it needs, also what it has.
+        /// All leases that the operation needs, including those that the session already holds.
         wants: Vec<Want>,
     },
-    /// The answer to a request is no longer needed.
+    /// Withdraws a pending lease request.
     Cancel {
-        /// Which.
         request: RequestId,
     },
-    /// A keep is given back.
+    /// Releases a read lease.
     Release {
-        /// The inode; [`TREE`] for all.
+        /// The leased inode, or [`TREE`] to release all read leases.
         ino: Ino,
-        /// That of keeps.
+        /// Always `Lane::Attr`, which read leases use.
         lane: Lane,
-        /// Zero: version 1 of the messages has room for it.
+        /// Always zero. The field remains for compatibility with version 1 of the wire format.
         stamp: GrantId,
     },
-    /// A recall is done: everything of it is committed and out of every cache.
+    /// Acknowledges a recall: the client has committed the affected writes and invalidated the affected cache
+    /// entries.
     Ack {
-        /// Which recall.
         recall: GrantId,
-        /// Zero: version 1 of the messages has room for it.
+        /// Always zero. The field remains for compatibility with version 1 of the wire format.
         seq: u64,
     },
 }
 
 impl ToLeader {
-    /// The session's clock, if the message carries it.
+    /// Returns the send time on the client's clock, if the message carries one.
     #[must_use]
     pub const fn sent(&self) -> Option<u64> {
         match self {
@@ -244,79 +246,79 @@ impl ToLeader {
 /// leadership before it answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientClock {
-    /// Identifies the clock.
+    /// Identifies the client whose clock was read.
     pub client: u64,
     /// Microseconds of `CLOCK_BOOTTIME`.
     pub sent: u64,
 }
 
-/// From the leader to a session.
+/// A lease message from the leader to a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum ToClient {
-    /// A hello or a renewal is in force.
+    /// Confirms that a `Hello` or `Renew` has extended the session.
     Renewed {
-        /// As it was sent.
+        /// The client's send time, echoed from the message being confirmed.
         sent: u64,
-        /// There is no other session.
+        /// True if no other session exists.
         alone: bool,
     },
-    /// A request is granted, whole.
+    /// Grants all leases of a request.
     Granted {
-        /// Which.
         request: RequestId,
-        /// Its place among the grants and recalls.
+        /// Orders this grant relative to other grants and recalls.
         id: GrantId,
-        /// What was asked, or more.
+        /// The granted leases, which may cover more than was requested.
         grants: Vec<Want>,
     },
-    /// Give this back.
+    /// Asks the client to give up its leases on a range of an inode.
     Recall {
-        /// Names the acknowledgement. What was granted since is meant too: who gives that back asks again.
+        /// The ID to acknowledge. The recall also covers overlapping leases with a later grant ID, which the
+        /// client must then request again.
         id: GrantId,
-        /// The inode.
         ino: Ino,
-        /// The lane.
         lane: Lane,
-        /// The bytes.
         span: Span,
     },
-    /// A request is over a bound and not queued.
+    /// The request exceeded a limit and was not queued.
     Refused {
-        /// Which.
         request: RequestId,
     },
-    /// The session's epoch is over.
+    /// The session has ended or was fenced, so its leases are no longer valid.
     Gone,
-    /// Commit everything that is buffered or stored in mappings, and keep the leases. Only mounts of version 2 are sent this.
+    /// Asks the client to commit all buffered writes and dirty mapped pages, without giving up its leases.
+    /// Sent only to mounts that support protocol version 2.
     Flush {
-        /// Names the acknowledgement.
+        /// The ID that the client acknowledges after the flush.
         id: GrantId,
     },
 }
 
-/// What a request that waits for its leases has of the kernel's meanwhile.
+/// The page-cache pages that the kernel holds for a FUSE request while the request waits for its leases. A
+/// recall cannot invalidate these pages until the request is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Holds {
-    /// Nothing that a recall waits for.
+    /// The request holds no pages that could block a recall.
     Nothing,
-    /// The pages of these bytes, all of one lease: the kernel cannot throw them out until there is an answer.
+    /// The request holds the pages of this range, which a single lease covers. The kernel cannot evict them
+    /// until the request is answered.
     Pages(Span),
-    /// The same of a write: most of them can be read meanwhile.
+    /// Like `Pages`, but for a write request. Most of the pages remain readable while the request waits.
     Written(Span),
-    /// Pages of several leases. It rather fails than have a recall wait for it: two mounts, each with a part of what both want,
-    /// would wait for each other.
+    /// The request holds pages that span several leases. It fails rather than block a recall, because two
+    /// mounts that each held some of the leases would deadlock.
     Several(Span),
 }
 
 impl Holds {
-    /// Whether it has pages of these bytes.
+    /// Whether the request holds any page in `span`.
     #[must_use]
     pub const fn has(self, span: Span) -> bool {
         matches!(self, Self::Pages(own) | Self::Written(own) | Self::Several(own) if own.overlaps(span))
     }
 
-    /// The pages that nobody can read. Who changes the size of a file has none: he holds back what is written to it.
+    /// Returns the range whose pages cannot be read until the request is answered. A size change, which uses
+    /// `Span::ALL`, has no such range because it blocks only writes.
     #[must_use]
     pub fn unread(self) -> Option<Span> {
         match self {
@@ -326,68 +328,76 @@ impl Holds {
     }
 }
 
-/// What runs when its leases are here, or when they will not be.
+/// A callback that runs once its leases are granted, or with an error if they cannot be obtained.
 pub type Run = Box<dyn FnOnce(Result<Box<dyn Held>>) + Send>;
 
-/// The leases of a request that runs; given up with it.
+/// Keeps a running request's leases in use. Dropping the guard allows them to be recalled.
 pub trait Held: Send {
-    /// The inode for which it was let in by [`Leases::admit`]: what it brings into the kernel's caches must go
-    /// again before that is given back.
+    /// Returns the inode under recall, if [`Leases::admit`] let this request run during that recall. Anything
+    /// that the request adds to the kernel's caches must be invalidated before the lease is returned.
     fn admitted(&self) -> Option<Ino>;
 
-    /// The request is done, and the kernel has its reply. Answers whether the leases were held to the end; if
-    /// not, what it did is discarded.
+    /// Ends the request, after the kernel has received its reply. Returns false if the leases were lost while
+    /// the request ran, in which case its effects are discarded.
     fn end(self: Box<Self>) -> bool;
 }
 
-/// The leases of one mount.
+/// The interface through which a mount acquires leases.
 pub trait Leases: Send + Sync {
-    /// Run something under leases: at once and in this thread if they are here, else later in another. It
-    /// must not wait for other leases.
+    /// Calls `run` once the leases are held: immediately on this thread if they already are, or else later on
+    /// another thread. `run` must not wait for further leases.
     fn when(&self, wants: &[Want], holds: Holds, patience: Duration, run: Run);
 
-    /// Let what holds pages of these bytes, which these recalls wait for, run before the leases are given back, if all that it
-    /// wants is still here; [`Holds::Several`] fails where it is not. After the session's end all of it fails. Answers how
-    /// many run.
+    /// Unblocks the given recalls by running the waiting requests that hold pages in `span`, before the
+    /// leases are returned. A request runs only if the mount still holds all leases that it needs; otherwise
+    /// a [`Holds::Several`] request fails. If the session has ended, all these requests fail. Returns the
+    /// number of requests admitted.
     fn admit(&self, recalls: &[GrantId], ino: Ino, span: Span) -> usize;
 
-    /// Pages of a file that the kernel cannot throw out before requests are answered, and that nobody can read before.
+    /// Returns the ranges of a file whose pages can be neither read nor evicted until waiting requests are
+    /// answered.
     fn pages_held(&self, ino: Ino) -> Vec<Span>;
 }
 
-/// What a mount keeps in memory. [`TREE`] stands for every inode. No method is called from a thread that serves
-/// requests; each may wait for requests that run.
+/// The interface through which the lease client flushes and invalidates a mount's caches. [`TREE`] means all
+/// inodes. The methods are never called on a thread that serves requests, so they may wait for running
+/// requests.
 pub trait Cache: Send + Sync {
-    /// Whether a lease on a part of a file is of no use here: all that is held of its bytes is given back together.
+    /// Whether the mount cannot use a lease on only part of this file. If so, any recall returns all leases
+    /// on the file's contents.
     fn is_undivided(&self, ino: Ino) -> bool;
 
-    /// Commit what is buffered here; what cannot be is discarded, and its files told.
+    /// Commits the buffered writes in the range. Writes that cannot be committed are discarded, and the error
+    /// is reported through the affected files.
     fn flush(&self, ino: Ino, lane: Lane, span: Span);
 
-    /// Take this out of every cache, the kernel's too, and commit what that brings to light. `mode` is what is
-    /// given back, for which recall.
+    /// Removes the range from all caches, including the kernel's, and commits any dirty pages that the kernel
+    /// writes back as a result. `mode` is the mode of the lease being returned.
     fn invalidate(&self, recall: GrantId, ino: Ino, lane: Lane, span: Span, mode: Mode);
 
-    /// Empty every cache, and keep what is buffered: nobody knows whether the session lives.
+    /// Empties all caches but retains buffered writes. Called when the session was not renewed in time and
+    /// may have expired.
     fn freeze(&self);
 
-    /// The session is lost: empty every cache, and commit nothing that is buffered until it has been reclaimed.
+    /// Empties all caches after the session was lost. Buffered writes must not be committed until they have
+    /// been reclaimed.
     fn abandon(&self);
 
-    /// A session is open, and no request has run in it yet: reclaim what a lost session held.
+    /// Reclaims the locks and buffered writes of a lost session. Called after a new session opens, before any
+    /// request runs in it.
     ///
     /// # Errors
-    /// When the leader does not answer. Another session is opened then.
+    /// If the leader does not respond. The caller then opens another session.
     fn resume(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Commit everything that is buffered or stored in mappings. What cannot be committed stays buffered.
+    /// Commits all buffered writes and dirty mapped pages. Data that cannot be committed stays buffered.
     fn flush_all(&self) {
         self.flush(TREE, Lane::Data, Span::ALL);
     }
 
-    /// When the session is over, unless it is renewed by then: microseconds of CLOCK_BOOTTIME, 0 without a session. For who
-    /// watches this process: then everything must be out of every cache, whether it runs or not.
+    /// Publishes the session's expiry time, in microseconds of CLOCK_BOOTTIME, or 0 if there is no session.
+    /// The watchdog uses this time to empty the kernel's caches even if the mount process is stalled.
     fn valid_until(&self, _micros: u64) {}
 }

@@ -1,6 +1,13 @@
-//! The vocabulary every kosfs crate shares: ids, attributes, commands, errors, limits and the
-//! [`Fabric`] seam between front ends and the fabric; and the few functions that nearly all of them need. It decides
-//! nothing and does no I/O but [`log!`], [`linux_since`], [`make_dir`], [`caller`], [`FailureTimeout`] and [`whole_file`].
+//! The types that all kosfs crates share.
+//!
+//! The main parts are identifiers, file attributes, metadata commands (`Op`), job records, lease messages,
+//! errors, limits and the [`Fabric`] trait, through which a mount calls the filesystem backend. Many of the
+//! types are sent over the network in a positional encoding, so the order of their fields and variants must
+//! not change.
+//!
+//! The crate depends on no other kosfs crate and contains no filesystem logic. Only a few small helpers
+//! perform I/O, such as [`log!`], [`linux_since`], [`make_dir`], [`caller`], [`FailureTimeout`] and
+//! [`whole_file`].
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod attr;

@@ -1,64 +1,72 @@
-//! Every bound of the vocabulary, with its reason.
+//! The filesystem's and scheduler's limits, with the reasons for their values.
 
-/// Bytes of a file name: what POSIX programs and the kernel's VFS expect.
+/// The maximum length of a file name, as POSIX programs and the kernel's VFS expect.
 pub const NAME_BYTES_MAX: usize = 255;
-/// Bytes of a symbolic link's target: PATH_MAX less the NUL.
+/// The maximum length of a symbolic link's target: PATH_MAX minus the terminating NUL.
 pub const SYMLINK_BYTES_MAX: usize = 4095;
-/// Bytes of an extended attribute's name, as in the VFS.
+/// The maximum length of an extended attribute's name, as in the VFS.
 pub const XATTR_NAME_BYTES_MAX: usize = 255;
-/// Bytes of an extended attribute's value, as in the VFS.
+/// The maximum length of an extended attribute's value, as in the VFS.
 pub const XATTR_VALUE_BYTES_MAX: usize = 65_536;
-/// The largest file: off_t is signed.
+/// The maximum file size, which is the largest value of the signed type off_t.
 pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
-/// Links to one inode, as ext4 and xfs within an order: the count is a u32 with room.
+/// The maximum number of hard links to an inode. It is far below the limit of the u32 link count.
 pub const LINKS_MAX: u32 = 1_000_000;
-/// User bytes of one stripe: large enough that coding and commits are cheap, small enough to
-/// buffer several per open file.
+/// The maximum user data per stripe: large enough to amortize erasure coding and commits, and small enough to
+/// buffer several stripes per open file.
 pub const STRIPE_BYTES_MAX: usize = 4 << 20;
-/// Bytes of one extent that are kept with the metadata, and the largest file that stays there: most files of source
-/// trees and mail are below it, and records stay small enough for the log and the database.
+/// The maximum size of an extent stored inline in the metadata, and of a file that stays inline permanently.
+/// Most source files and mail messages fit, and records stay small enough for the database and its log.
 pub const INLINE_BYTES_MAX: usize = 4096;
-/// Bytes that one commit may leave with the metadata: few enough that its log is not held up for others.
+/// The maximum inline data per commit, so that writing one commit to the log does not delay others.
 pub const INLINE_COMMIT_MAX: usize = 128 << 10;
-/// Inline bytes answered in one map of extents: it must fit a message.
+/// The maximum inline data per `ExtentMap`, so that the response fits in one message.
 pub const INLINE_ANSWER_MAX: usize = 128 << 10;
-/// The least file of which copies are made near its readers: smaller ones gain nothing over the page cache.
+/// The minimum file size for the sealed cache. For smaller files it gains nothing over the page cache.
 pub const COPY_BYTES_MIN: u64 = 64 << 10;
-/// Directories with shards of one node: far above the disks of one machine, and a place fits a bit of a u32.
+/// The maximum number of shard directories per node. It exceeds the disks of a machine, and lets a set of
+/// directories fit in a u32 bitmask.
 pub const PLACES_MAX: usize = 32;
-/// Bytes of one checksum block.
+/// The size of the block that one checksum covers.
 pub const BLOCK_BYTES: usize = 4096;
 /// Bytes a mount buffers before writers wait for the flush.
 pub const DIRTY_BYTES_MAX: usize = 256 << 20;
-/// Seconds a dirty byte may wait before it is flushed: sync(2) may not reach a FUSE daemon.
+/// The maximum time for which a write stays buffered. The limit is needed because sync(2) may not reach a
+/// FUSE daemon.
 pub const DIRTY_AGE_SECS_MAX: u64 = 5;
-/// Changes applied together: the first waits for the last, and others for all of them.
+/// The maximum number of changes in a group commit. It bounds latency, because each change waits for the
+/// whole group.
 pub const GROUP_MAX: usize = 64;
-/// Entries of one listing request.
+/// The maximum number of entries returned by one directory listing request.
 pub const LIST_ENTRIES_MAX: usize = 1024;
-/// Bytes of a job's specification: scripts of any sane size, and a record that a database takes.
+/// The maximum size of a job specification: enough for any reasonable script, and small enough for one
+/// database record.
 pub const JOB_SPEC_BYTES_MAX: usize = 1 << 20;
-/// Bytes of a submitter's environment: a cluster's modules and their functions take some tens of thousands.
+/// The maximum size of a submitter's environment. HPC environment modules and their shell functions take tens
+/// of kilobytes.
 pub const JOB_ENV_BYTES_MAX: usize = 256 << 10;
-/// Jobs kept, ended ones too: records and directories stay small beside everything else.
+/// The maximum number of stored jobs, including finished jobs. It keeps job records and directories a small
+/// part of the metadata.
 pub const JOBS_MAX: u64 = 100_000;
-/// Attempts of a job whose workers are lost: one that takes its worker down each time must end.
+/// The maximum number of attempts that may end with a lost worker, so that a job that crashes its worker is
+/// not retried forever.
 pub const JOB_ATTEMPTS_MAX: u32 = 8;
-/// Times that a task that failed may ask to be started again.
+/// The maximum number of retries that a job may request for a failed task.
 pub const JOB_RETRIES_MAX: u32 = 100;
-/// Seconds between two attempts, however often it failed.
+/// The maximum delay before a failed task is retried.
 pub const JOB_BACKOFF_SECS_MAX: u64 = 3600;
-/// Tasks of one job: each has a record while it runs, and when it failed.
+/// The maximum number of tasks per job. Each running or failed task needs its own record.
 pub const JOB_TASKS_MAX: u32 = 100_000;
-/// Jobs that one waits for.
+/// The maximum number of jobs that one job may depend on.
 pub const JOB_AFTER_MAX: usize = 1024;
-/// Extents answered at once.
+/// The maximum number of extents in one response.
 pub const EXTENTS_MAX: usize = 4096;
-/// Extended attributes of one inode: far above what programs set, and a listing stays below the
-/// VFS's 64 KiB with common names.
+/// The maximum number of extended attributes per inode. Programs set far fewer, and a listing of typical
+/// names stays below the VFS's limit of 64 KiB.
 pub const XATTRS_MAX: usize = 1024;
-/// Answers kept for one session that its client has not said it has: its requests in flight are
-/// far fewer.
+/// The maximum number of unacknowledged replies that the leader stores per session to answer retries. A
+/// client has far fewer requests in flight.
 pub const ANSWERS_MAX: u64 = 4096;
-/// Sequence numbers stay below it, so that the first byte of one as a key is 0.
+/// The exclusive upper bound of sequence numbers. It ensures that a sequence number encoded as a key starts
+/// with a zero byte.
 pub const SEQ_MAX: u64 = 1 << 56;

@@ -1,9 +1,9 @@
-//! Which Linux this is, where nothing else tells what it can.
+//! Checks of the Linux version, for kernel features that cannot be probed directly.
 
 use std::fs;
 use std::thread;
 
-/// Whether it is of that version, as `(6, 18)`, or newer.
+/// Whether the running kernel is at least the given version, such as `(6, 18)`.
 #[must_use]
 pub fn linux_since(version: (u32, u32)) -> bool {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
@@ -11,7 +11,8 @@ pub fn linux_since(version: (u32, u32)) -> bool {
     numbers.next().zip(numbers.next()).is_some_and(|found| found >= version)
 }
 
-/// Whether a test is to be left out, for it needs a newer Linux than this; then it says so.
+/// Returns true, and logs a notice, if a test must be skipped because the running kernel is older than
+/// `version`.
 #[must_use]
 pub fn lacks_linux(version: (u32, u32)) -> bool {
     let lacks = !linux_since(version);

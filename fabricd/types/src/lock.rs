@@ -1,45 +1,42 @@
-//! POSIX locks on byte ranges (fcntl), as a fabric keeps them between mounts.
+//! Types for the fcntl(2) and flock(2) locks that apply across mounts.
 
-/// What a lock allows others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum LockKind {
-    /// Read locks.
+    /// A shared lock, compatible with other read locks.
     Read,
-    /// No lock.
+    /// An exclusive lock.
     Write,
 }
 
-/// A lock on a range of a file, or its end.
+/// A lock on a byte range of a file, or a request to unlock the range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct FileLock {
-    /// The kernel's name of the process or open file, unique in its mount.
+    /// The kernel's ID for the owning process or open file. Unique within one mount.
     pub owner: u64,
-    /// `None` gives the range back.
+    /// The lock type, or `None` to unlock the range.
     pub kind: Option<LockKind>,
-    /// First byte.
     pub start: u64,
-    /// The first byte behind it.
+    /// The end offset, exclusive.
     pub end: u64,
-    /// What F_GETLK answers.
+    /// The process ID that F_GETLK reports as the holder.
     pub pid: u32,
-    /// One of flock(2), which those of fcntl(2) neither see nor conflict with.
+    /// True for a flock(2) lock. These are independent of fcntl(2) locks and never conflict with them.
     pub flock: bool,
 }
 
-/// What became of a request.
+/// The outcome of a lock request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum LockAnswer {
-    /// It has the lock.
     Granted,
-    /// Somebody else has it: EAGAIN.
+    /// Another owner holds a conflicting lock (EAGAIN).
     Denied,
-    /// It waits.
+    /// The request is still pending, and the caller must ask again.
     Waiting,
-    /// It would wait for itself: EDEADLK.
+    /// Waiting for the lock would deadlock (EDEADLK).
     Deadlock,
-    /// A bound is reached: ENOLCK.
+    /// A limit on locks was reached (ENOLCK).
     Full,
 }

@@ -10,17 +10,17 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crate::utc;
 
-/// Lines that wait to be written. Further lines are dropped and counted.
+/// The maximum number of queued log lines. Further lines are dropped and counted.
 const WAITING_MAX: usize = 1024;
 
-/// Where lines go once there is a thread for them.
+/// The queue of the writer thread, once that thread has been started.
 static WRITER: OnceLock<SyncSender<Item>> = OnceLock::new();
 /// Lines that were dropped since the last one was written.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
 enum Item {
     Line(String),
-    /// Everything before is written.
+    /// A flush marker. The writer signals the channel after it has written all earlier lines.
     Written(Sender<()>),
 }
 
@@ -89,7 +89,7 @@ fn send(text: String) {
 }
 
 fn write(line: &str) {
-    // There is nobody left to tell.
+    // A failure to write the log cannot be reported anywhere.
     let _ = io::stderr().write_all(line.as_bytes());
 }
 
@@ -101,8 +101,8 @@ fn report_dropped() {
     }
 }
 
-/// From now on lines are written by a thread, so that nobody waits for the log's disk. Whoever ends the process calls
-/// [`log_written`] first.
+/// Starts a background thread that writes the log, so that callers never block on the log's disk. Call
+/// [`log_written`] before the process exits.
 pub fn log_in_thread() {
     let (writer, items) = mpsc::sync_channel(WAITING_MAX);
     let run = move || {
@@ -110,7 +110,7 @@ pub fn log_in_thread() {
             report_dropped();
             match item {
                 Item::Line(line) => write(&line),
-                // It may have waited long enough.
+                // The receiver may already have timed out.
                 Item::Written(done) => drop(done.send(())),
             }
         }
@@ -121,12 +121,12 @@ pub fn log_in_thread() {
     }
 }
 
-/// Wait until all lines so far are written, for a second at most.
+/// Waits up to one second for all queued lines to be written.
 pub fn log_written() {
     let Some(writer) = WRITER.get() else { return };
     let (done, written) = mpsc::channel();
     if writer.try_send(Item::Written(done)).is_ok() {
-        // There is nobody left to tell.
+        // A timeout cannot be reported, because the log itself is stalled.
         let _ = written.recv_timeout(Duration::from_secs(1));
     }
 }

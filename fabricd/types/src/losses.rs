@@ -17,7 +17,7 @@ pub struct Loss {
     pub path: String,
 }
 
-/// The losses of one mount.
+/// The files whose buffered writes one mount has discarded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Losses {
     /// How many losses the latest sync of the mount has reported, plus those that came after it.

@@ -1,8 +1,8 @@
-//! How all crates take mutexes under which something may panic.
+//! Mutex locking that ignores poisoning.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The guard of a mutex, also when a thread has panicked with it: its request has failed, and the others go on.
+/// Locks a mutex even if it is poisoned, so that a panic fails only the request that caused it.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,47 +1,47 @@
-//! Which node keeps which shard of a stripe.
+//! Node IDs, and the assignment of a stripe's shards to nodes.
 
-/// A node of the cluster. No number is used again: a node that lost what it kept gets another.
+/// Identifies a node of the cluster. IDs are never reused: a node that has lost its data gets a new ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NodeId(pub u16);
 
 impl NodeId {
-    /// The one that a filesystem began on.
+    /// The node on which the filesystem was created. It is not necessarily the leader.
     pub const FIRST: Self = Self(1);
-    /// In a [`Placement`]: the shard is missing.
+    /// Marks a missing shard in a [`Placement`].
     pub const NOBODY: Self = Self(0);
 
-    /// What its directory in /kos/nodes is called, and who runs jobs there.
+    /// Returns the node's name, such as `node-2`, as used in /kos/nodes and by the scheduler.
     #[must_use]
     pub fn name(self) -> String {
         format!("node-{}", self.0)
     }
 
-    /// Which one is called so.
+    /// Parses a node name such as `node-2`.
     #[must_use]
     pub fn of_name(name: &str) -> Option<Self> {
         name.strip_prefix("node-")?.parse().ok().map(Self)
     }
 }
 
-/// Shards of a stripe at most: as many as a geometry has.
+/// The maximum number of shards per stripe: 16 data shards plus 4 parity shards.
 const SHARDS_MAX: usize = 20;
 
-/// The node of each shard, by the shard's number.
+/// The node that stores each shard of a stripe, indexed by shard number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Placement([NodeId; SHARDS_MAX]);
 
 impl Placement {
-    /// All of them on the first node: so it is where there is one alone.
+    /// The placement with every shard on node 1, as on a standalone node.
     pub const FIRST: Self = Self([NodeId::FIRST; SHARDS_MAX]);
 
-    /// The node of a shard.
+    /// Returns the node that stores a shard.
     #[must_use]
     pub fn node(&self, shard: u8) -> NodeId {
         self.0.get(usize::from(shard)).copied().unwrap_or(NodeId::FIRST)
     }
 
-    /// Another node keeps a shard now.
+    /// Assigns a shard to a node.
     pub fn set(&mut self, shard: u8, node: NodeId) {
         if let Some(place) = self.0.get_mut(usize::from(shard)) {
             *place = node;

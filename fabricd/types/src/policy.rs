@@ -1,19 +1,21 @@
-//! How the bytes of a file are kept: durability class and erasure-code geometry.
+//! Per-file settings for storage and sharing, such as the durability class, erasure code and consistency
+//! mode.
 
 use std::fmt;
 
 use crate::{Error, Kind, Result};
 
-/// What an acked write survives; docs/SEMANTICS.md has the table.
+/// The durability class, which determines the failures that an acknowledged write survives. See
+/// docs/SEMANTICS.md.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Class {
-    /// On stable storage of all shards' places before the commit.
+    /// All shards are on stable storage before the write is committed.
     #[default]
     Disk,
-    /// In named memory of all shards' places: survives kill -9, not a reboot.
+    /// The shards are stored in memory-backed files, which survive kill -9 but not a reboot.
     Memory,
-    /// Memory without parity.
+    /// Like `Memory`, but without parity shards.
     Scratch,
 }
 
@@ -37,9 +39,8 @@ pub struct Geometry {
 }
 
 impl Geometry {
-    /// 4+2.
     pub const DEFAULT: Self = Self { k: 4, m: 2 };
-    /// 2+2: for two places, each of which may be lost.
+    /// The erasure code for two shard directories, which tolerates the loss of either directory.
     pub const OF_TWO: Self = Self { k: 2, m: 2 };
 
     /// # Errors
@@ -64,7 +65,7 @@ impl Geometry {
         self.m as usize
     }
 
-    /// All shards.
+    /// The total number of shards, `k + m`.
     #[must_use]
     pub const fn n(self) -> usize {
         self.k as usize + self.m as usize
@@ -91,16 +92,15 @@ impl fmt::Display for Geometry {
     }
 }
 
-/// Whether user bytes are compressed before they are coded.
+/// Whether user data is compressed before erasure coding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Compress {
-    /// With LZ4 where a sample looks as if it paid.
+    /// Compress with LZ4 if a sample of the data looks compressible.
     #[default]
     Auto,
-    /// With LZ4 wherever it saves space.
+    /// Compress with LZ4 whenever that saves space.
     Lz4,
-    /// Never.
     None,
 }
 
@@ -114,14 +114,14 @@ impl fmt::Display for Compress {
     }
 }
 
-/// Whether bytes may leave memory.
+/// Whether data in the memory tier may spill to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Pin {
-    /// When memory is short.
+    /// The data may spill to disk when memory is low.
     #[default]
     None,
-    /// Not while the node runs.
+    /// The data stays in memory while the node runs.
     Ram,
 }
 
@@ -134,26 +134,26 @@ impl fmt::Display for Pin {
     }
 }
 
-/// A share of the memory tier, by its number. Names and numbers belong together for good.
+/// Identifies a named share of the memory tier's capacity. The mapping from names to IDs never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Share(pub u8);
 
 impl Share {
-    /// Bounded by the tier alone.
+    /// No share: only the size of the memory tier limits the data.
     pub const NONE: Self = Self(0);
 }
 
-/// What a mount may keep of a file while other mounts are about.
+/// The consistency mode, which determines when a mount sees changes that other mounts make to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Consistency {
     /// Every call sees what calls in other mounts have done.
     #[default]
     Strong,
-    /// Open and lock see what close, fsync and unlock in other mounts have written.
+    /// Opening or locking a file shows the writes that other mounts have flushed by close, fsync or unlock.
     Release,
-    /// Others' changes are seen within a second or so.
+    /// Changes that other mounts have flushed become visible within about a second.
     Eventual,
 }
 
@@ -167,31 +167,29 @@ impl fmt::Display for Consistency {
     }
 }
 
-/// How an inode is shared by its users.
+/// An inode's settings for sealing and for consistency between mounts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Sharing {
     /// A file is sealed when the last of its writers closes it.
     pub seal_on_close: bool,
-    /// Once it is sealed, it is to lie in GPU memory where it was.
+    /// True if the file should also be cached in GPU memory once it is sealed.
     pub on_gpu: bool,
-    /// What mounts may keep of it.
     pub consistency: Consistency,
 }
 
-/// What new stripes of an inode are written with.
+/// The storage settings with which a file's new stripes are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Policy {
     /// Durability class.
     pub class: Class,
-    /// Geometry; m is 0 for scratch.
+    /// The erasure code. It has no parity shards for `Class::Scratch`.
     pub geometry: Geometry,
-    /// Compression.
     pub compress: Compress,
-    /// Pinning; `None` for class disk.
+    /// Whether the data must stay in memory. Always `None` for `Class::Disk`.
     pub pin: Pin,
-    /// The share of memory that they count for; `NONE` for class disk.
+    /// The share of the memory tier that the stripes are charged to. Always `NONE` for `Class::Disk`.
     pub share: Share,
 }
 

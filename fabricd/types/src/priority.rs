@@ -1,6 +1,7 @@
 //! Scheduling priority for the threads whose delay would look like a failure: heartbeats, session renewals and Raft.
 
-/// The niceness of such a thread. The kernel gives it about nine times the CPU share of an ordinary thread.
+/// The niceness of latency-critical threads. It gives them about nine times the CPU share of an ordinary
+/// thread.
 const NICENESS: i32 = -10;
 
 /// Raises the priority of the calling thread. Threads and processes that it starts afterwards inherit the priority.

@@ -1,15 +1,18 @@
-//! Names of the files by which the parts of one machine know of its metadata.
+//! The names of the metadata-related files that several components of a machine access.
 
-/// The tables, in a state directory or in that of a copy.
+/// The directory of the metadata store, inside a data directory or a replica directory.
 pub const TABLES: &str = "meta";
-/// What all machines agree on, in the directory of a copy.
+/// The file in the replica directory that stores the cluster state agreed through Raft.
 pub const RECORD: &str = "raft.json";
-/// There: what a leader needs beside the tables, as the last one said it.
+/// The file in the replica directory that stores the packed cluster files (membership and certificates), as
+/// last received from a leader.
 pub const SITE: &str = "site";
-/// Says there that this machine leads.
+/// A marker file in the replica directory, which indicates that this machine is the leader.
 pub const LEADS: &str = "leads";
-/// Has it go on without the others at its next start, whatever those say.
+/// A marker file that forces this machine to take over at its next start, without the agreement of the other
+/// machines.
 pub const WANTED: &str = "wanted";
-/// In the state directory of a standalone node at its first join: the cluster starts at the newest version. Any other cluster
-/// may have older machines, and starts at version 1.
+/// A marker file, created in a standalone node's data directory when it first forms a cluster, that makes the
+/// cluster start at the newest protocol version. Without it the cluster starts at version 1, because it may
+/// include older machines.
 pub const NEW_CLUSTER: &str = "new-cluster";

@@ -1,18 +1,18 @@
-//! Text as several of our formats write it, and as people save it.
+//! Decoding of text files saved by different editors, and string quoting for TOML and JSON.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// What a text file says, however it was saved: without a byte-order mark, out of UTF-16, and with Unix line ends if its
-/// first line has those of Windows. What is no UTF-8 stays as it is.
+/// Normalizes a text file: strips the byte-order mark, converts UTF-16 to UTF-8, and converts CRLF to LF if
+/// the first line ends in CRLF. Invalid UTF-8 is passed through unchanged.
 ///
 /// # Errors
-/// The line where UTF-16 is broken, and what to do.
+/// For invalid UTF-16, returns the line number and a message for the user.
 pub fn plain_text(bytes: &[u8]) -> Result<Cow<'_, [u8]>, (usize, &'static str)> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => Cow::Owned(of_utf16(rest, u16::from_le_bytes)?),
         [0xfe, 0xff, rest @ ..] => Cow::Owned(of_utf16(rest, u16::from_be_bytes)?),
-        // Some editors leave the mark out.
+        // Some editors write UTF-16 without a byte-order mark.
         [1..=255, 0, 1..=255, 0, ..] => Cow::Owned(of_utf16(bytes, u16::from_le_bytes)?),
         [0, 1..=255, 0, 1..=255, ..] => Cow::Owned(of_utf16(bytes, u16::from_be_bytes)?),
         _ => Cow::Borrowed(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)),
@@ -24,10 +24,10 @@ pub fn plain_text(bytes: &[u8]) -> Result<Cow<'_, [u8]>, (usize, &'static str)> 
     Ok((0..text.len()).filter(|&at| !is_end(at)).map(|at| text[at]).collect())
 }
 
-/// The same, of a file that is text to its end.
+/// Like `plain_text`, but requires the whole result to be valid UTF-8.
 ///
 /// # Errors
-/// The first line that is none, and what to do.
+/// Returns the number of the first invalid line and a message for the user.
 pub fn utf8_text(bytes: &[u8]) -> Result<String, (usize, &'static str)> {
     String::from_utf8(plain_text(bytes)?.into_owned()).map_err(|e| {
         let before = &e.as_bytes()[..e.utf8_error().valid_up_to()];
@@ -47,7 +47,7 @@ fn of_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>, (usize, &
     if rest.is_empty() { Ok(text.into_bytes()) } else { Err(broken(&text)) }
 }
 
-/// A string as TOML and JSON have it.
+/// Quotes and escapes `text` as a string literal that is valid in both TOML and JSON.
 #[must_use]
 pub fn quoted(text: &str) -> String {
     let mut out = String::from('"');
@@ -55,7 +55,7 @@ pub fn quoted(text: &str) -> String {
         match c {
             '"' | '\\' => out.extend(['\\', c]),
             c if c.is_control() => {
-                // Text takes all that is written.
+                // Writing to a `String` cannot fail.
                 let _ = write!(out, "\\u{:04X}", u32::from(c));
             }
             c => out.push(c),

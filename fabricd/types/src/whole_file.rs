@@ -1,4 +1,4 @@
-//! Small files that only their owner reads, there whole or not at all.
+//! Atomic, durable replacement of small files that only their owner can read.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -9,30 +9,31 @@ use rustix::thread::gettid;
 
 use crate::make_dir;
 
-/// Write one, in a directory that is made where it is missing. It is on stable storage when this returns.
+/// Atomically creates or replaces the file `name` in `dir`, creating the directory if necessary. The file is
+/// on stable storage when this returns.
 ///
 /// # Errors
-/// When it cannot be written; then what was there before still is.
+/// If the file cannot be written or synced. A partially written file never replaces the previous contents.
 pub fn write(dir: &Path, name: &str, bytes: impl AsRef<[u8]>) -> io::Result<()> {
     if !dir.exists() {
         make_dir(dir)?;
     }
-    // Several processes of a machine write some of them, and none is to meet another one's draft.
+    // Several processes may write the same file at once, so the temporary name includes the thread ID.
     let draft = dir.join(format!("{name}.{}.new", gettid().as_raw_nonzero()));
     let mut file = File::options().create(true).truncate(true).write(true).mode(0o600).open(&draft)?;
     let written = file.write_all(bytes.as_ref()).and_then(|()| file.sync_all());
     if let Err(e) = written.and_then(|()| fs::rename(&draft, dir.join(name))) {
-        // The first error is the one to tell.
+        // Ignore a failed cleanup, and report the original error.
         drop(fs::remove_file(draft));
         return Err(e);
     }
     File::open(dir)?.sync_all()
 }
 
-/// What was to be removed is gone: also where it was before.
+/// Treats the removal of a file that does not exist as a success.
 ///
 /// # Errors
-/// Why it is still there.
+/// Any error other than `NotFound`.
 pub fn gone(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
 }

@@ -1,33 +1,36 @@
-//! The extended attributes that say how files are kept and shared.
+//! The names of the extended attributes that control how files are stored and shared.
 
-/// Names the durability class.
+/// Sets the durability class.
 pub const DURABILITY: &[u8] = b"user.kos.durability";
-/// Names the geometry.
+/// Sets the erasure code, as `k+m`.
 pub const EC: &[u8] = b"user.kos.ec";
-/// Names the compression.
+/// Sets the compression mode.
 pub const COMPRESS: &[u8] = b"user.kos.compress";
-/// Names a type of memory, which sets the share, and the class and the pin where nothing else does.
+/// Selects a named memory type, which sets the file's share of the memory tier and provides defaults for its
+/// durability class and pinning.
 pub const TYPE: &[u8] = b"user.kos.type";
-/// Keeps bytes in memory.
+/// Pins a file's data in the memory tier.
 pub const PIN: &[u8] = b"user.kos.pin";
 /// Seals a file, or the files of a directory when they are closed.
 pub const SEAL: &[u8] = b"user.kos.seal";
-/// Sets what mounts may cache.
+/// Sets the consistency mode, which determines what mounts may cache.
 pub const CONSISTENCY: &[u8] = b"user.kos.consistency";
 
-/// Has sealed files lie in the memory of GPUs, too.
+/// Requests that sealed files are also cached in GPU memory.
 pub const TIER: &[u8] = b"user.kos.tier";
 
-/// Says which nodes have copies of sealed files, whoever reads them.
+/// Selects the nodes that cache a sealed file, regardless of where it is read.
 pub const NEAR: &[u8] = b"user.kos.near";
 
-/// Sets what chattr(1) does, by its letters `i` and `a`; it is never listed.
+/// Sets the chattr(1) flags `i` (immutable) and `a` (append-only). Hidden from listxattr(2).
 pub const FLAGS: &[u8] = b"trusted.kos.flags";
 
-/// Answers what the directories with a quota that a file is in have left, as `bytes=USED/MAX inodes=USED/-`; it is never listed.
+/// Reports the usage of the directory quotas that apply to a file, as `bytes=USED/MAX inodes=USED/-`. Hidden
+/// from listxattr(2).
 pub const USAGE: &[u8] = b"user.kos.usage";
 
-/// Answers how many bytes of a sealed file each node has in memory, as `node-2=BYTES/SIZE`, one after the other; it is never listed.
+/// Reports how much of a sealed file each node has cached, as a list of entries like `node-2=BYTES/SIZE`.
+/// Hidden from listxattr(2).
 pub const COPIES: &[u8] = b"user.kos.copies";
 /// Read-only, on a mount's root: the buffered writes that the mount has discarded. See [`crate::Losses`].
 pub const LOSSES: &[u8] = b"user.kos.losses";
@@ -41,7 +44,8 @@ pub fn is_quota(name: &[u8]) -> bool {
     name.starts_with(b"trusted.kos.")
 }
 
-/// Whether an attribute of this name sets a policy; only those above may.
+/// Whether the name is in the namespace of policy attributes. Only the names defined in this module are valid
+/// there.
 #[must_use]
 pub fn is_policy(name: &[u8]) -> bool {
     name.starts_with(b"user.kos.")

@@ -1,92 +1,81 @@
-//! The answers to commands.
+//! The replies to metadata commands.
 
 use crate::{Attr, Error, Job, Kind, Result, SessionId, Snapshot};
 
-/// The answer to a command.
+/// The result of a successful metadata command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Reply {
-    /// Nothing to say.
+    /// The command succeeded and returns no value.
     Done,
-    /// The inode as it is now.
+    /// The inode's attributes after the command.
     Attr(Attr),
-    /// What the removed name pointed at, with its link count afterwards.
+    /// The attributes of the unlinked inode, with its updated link count.
     Unlinked(Attr),
-    /// What the rename moved, and what it replaced with its link count afterwards.
     Renamed {
-        /// The inode that has the new name.
+        /// The inode that was renamed.
         moved: Attr,
-        /// The inode that lost it.
+        /// The inode that previously had the target name, with its updated link count.
         replaced: Option<Attr>,
     },
-    /// The number of the opened batch.
+    /// The number of the newly opened batch of stripe IDs.
     Batch(u64),
     /// A session and its epoch.
     Session(SessionId, u64),
     /// A new snapshot.
     Snapshot(Snapshot),
-    /// Where the next step begins, or nothing when all was looked at.
+    /// The key at which the next `Op::Prune` resumes, or `None` if the scan is complete.
     Pruned(Option<Vec<u8>>),
-    /// The job as it is now.
+    /// The job's record after the command.
     Job(Job),
 }
 
-/// Each takes the answer that its operation has; another one is an `Io` error.
+/// Each `into_*` method unwraps one variant, and returns an `Io` error for any other variant.
 impl Reply {
     fn unexpected<T>(&self) -> Result<T> {
         Err(Error::new(Kind::Io, format!("fabric: unexpected reply {self:?}")))
     }
 
-    /// # Errors
-    /// `Io` for another reply than [`Reply::Attr`].
     pub fn into_attr(self) -> Result<Attr> {
         if let Self::Attr(attr) = self { Ok(attr) } else { self.unexpected() }
     }
 
-    /// # Errors
-    /// `Io` for another reply than [`Reply::Unlinked`].
     pub fn into_unlinked(self) -> Result<Attr> {
         if let Self::Unlinked(attr) = self { Ok(attr) } else { self.unexpected() }
     }
 
-    /// What was moved, and what it replaced.
+    /// Returns the attributes of the renamed inode, and of the inode that it replaced.
     ///
     /// # Errors
-    /// `Io` for another reply than [`Reply::Renamed`].
+    /// `Io` unless the reply is [`Reply::Renamed`].
     pub fn into_renamed(self) -> Result<(Attr, Option<Attr>)> {
         if let Self::Renamed { moved, replaced } = self { Ok((moved, replaced)) } else { self.unexpected() }
     }
 
-    /// # Errors
-    /// `Io` for another reply than [`Reply::Batch`].
     pub fn into_batch(self) -> Result<u64> {
         if let Self::Batch(batch) = self { Ok(batch) } else { self.unexpected() }
     }
 
-    /// The session and its epoch.
+    /// Returns the session and its epoch.
     ///
     /// # Errors
-    /// `Io` for another reply than [`Reply::Session`].
+    /// `Io` unless the reply is [`Reply::Session`].
     pub fn into_session(self) -> Result<(SessionId, u64)> {
         if let Self::Session(session, epoch) = self { Ok((session, epoch)) } else { self.unexpected() }
     }
 
-    /// # Errors
-    /// `Io` for another reply than [`Reply::Snapshot`].
     pub fn into_snapshot(self) -> Result<Snapshot> {
         if let Self::Snapshot(snapshot) = self { Ok(snapshot) } else { self.unexpected() }
     }
 
-    /// Where the next step begins.
+    /// Returns the key at which pruning resumes, or `None` if the scan is complete.
     ///
     /// # Errors
-    /// `Io` for another reply than [`Reply::Pruned`].
+    /// `Io` unless the reply is [`Reply::Pruned`].
     pub fn into_pruned(self) -> Result<Option<Vec<u8>>> {
         if let Self::Pruned(next) = self { Ok(next) } else { self.unexpected() }
     }
 
-    /// # Errors
-    /// `Io` for another reply than [`Reply::Job`].
     pub fn into_job(self) -> Result<Job> {
         if let Self::Job(job) = self { Ok(job) } else { self.unexpected() }
     }

@@ -1,48 +1,50 @@
-//! What each operation touches, for all who must know it: a new one gets its line here, and nowhere else.
+//! Classifies the effects of each metadata operation. Other code consults this classification, so a new
+//! operation has to be described only here.
 
 use super::{Op, RenameMode};
 use crate::{FileKind, Ino, JOBS, JobOp, xattr};
 
-/// What an operation touches, known before it is applied.
+/// The effects of an operation, as far as they are known before it is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Touches {
-    /// The inodes that it names as changed: none of them may be of a snapshot.
+    /// The inodes that the operation explicitly modifies. They must not belong to a snapshot.
     pub inodes: [Option<Ino>; 2],
-    /// Whose policies may differ afterwards.
+    /// The inodes whose effective storage policy may change.
     pub policies: PolicyChange,
-    /// The file that it may seal or unseal, and whether it seals.
+    /// The file that the operation may seal (true) or unseal (false).
     pub seal: Option<(Ino, bool)>,
-    /// What it changes for jobs.
     pub jobs: JobChange,
-    /// Only the node itself may propose it: from a session it could destroy what others have.
+    /// True if only the leader itself may propose the operation, because a client could use it to destroy
+    /// other clients' data or state.
     pub is_internal: bool,
-    /// Its write may block the thread that proposes it, which then holds no lock that others need for long.
+    /// True if the metadata write may block the proposing thread, because that thread holds no lock that
+    /// would stall other threads for long.
     pub may_block: bool,
 }
 
-/// Inodes whose policies may differ after an operation.
+/// The inodes whose effective storage policy an operation may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PolicyChange {
-    /// None.
+    /// No inode's policy changes.
     Kept,
-    /// That of the file in the reply, which is new and inherits all from this directory.
+    /// The operation creates a file, which inherits its whole policy from this directory.
     New(Ino),
-    /// That of this inode, which has nothing below it.
+    /// Only the policy of this inode may change. The inode has no descendants.
     Of(Ino),
-    /// Those of the inodes in the reply, and of all below a directory that was moved.
+    /// The policies of the inodes in the reply may change, as may those of all descendants of a moved
+    /// directory.
     OfReply,
-    /// Any.
+    /// The policy of any inode may change.
     All,
 }
 
-/// What an operation changes for jobs.
+/// The job state that an operation changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JobChange {
-    /// Nothing.
     Kept,
-    /// Records of some.
+    /// The records of individual jobs change.
     Records,
-    /// The quotas of all, and the shares of memory.
+    /// The job quotas and the shares of the memory tier change.
     Quotas,
 }
 
@@ -61,7 +63,7 @@ impl Touches {
         Self { inodes: [Some(ino), None], ..Self::NOTHING }
     }
 
-    /// A short change: of names, attributes or extents.
+    /// Describes a quick change to names, attributes or extents.
     const fn short(ino: Ino, policies: PolicyChange) -> Self {
         Self { policies, may_block: true, ..Self::inode(ino) }
     }
@@ -94,14 +96,14 @@ impl Touches {
             | JobOp::Policy(_) => (JobChange::Records, true),
             JobOp::Quotas(_) => (JobChange::Quotas, true),
         };
-        // Types of memory are defined beside the quotas.
+        // The quota configuration also defines the memory types, which storage policies refer to.
         let policies = if matches!(jobs, JobChange::Quotas) { PolicyChange::All } else { PolicyChange::Kept };
         Self { policies, jobs, is_internal, ..Self::NOTHING }
     }
 }
 
 impl Op {
-    /// What it touches.
+    /// Returns the effects that applying this operation can have.
     #[must_use]
     pub fn touches(&self) -> Touches {
         match self {
@@ -111,13 +113,13 @@ impl Op {
             Self::Create { parent, .. } | Self::CreateUnnamed { parent, .. } => {
                 Touches::short(*parent, PolicyChange::Kept)
             }
-            // It may inherit by another name now.
+            // The inode may now inherit its policy from a different directory.
             Self::Link { ino, parent, .. } => Touches {
                 inodes: [Some(*ino), Some(*parent)],
                 ..Touches::short(*ino, PolicyChange::Of(*ino))
             },
             Self::Unlink { parent, .. } => Touches::short(*parent, PolicyChange::OfReply),
-            // A job's records go with its directory.
+            // Removing a job's directory also deletes the job's records.
             Self::Rmdir { parent: JOBS, .. } => {
                 Touches { jobs: JobChange::Records, ..Touches::short(JOBS, PolicyChange::OfReply) }
             }
@@ -133,7 +135,7 @@ impl Op {
             Self::SetXattr { ino, name, value, .. } => Touches::xattr(*ino, name, Some(value)),
             Self::RemoveXattr { ino, name } => Touches::xattr(*ino, name, None),
             Self::Clone { to, .. } => Touches::inode(*to),
-            // Inodes made in a directory without a name inherit from it until it is dropped.
+            // An unnamed file inherits its directory's policy until the file is deleted.
             Self::Reap { ino } => Touches { policies: PolicyChange::Of(*ino), ..Touches::inode(*ino) },
             Self::Compact { ino, .. } => Touches { is_internal: true, ..Touches::inode(*ino) },
             Self::OpenBatch

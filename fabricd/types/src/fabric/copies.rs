@@ -1,33 +1,35 @@
-//! Copies of sealed files.
+//! The part of `Fabric` that gives access to cached copies of sealed files.
 
 use std::fs::File;
 
 use crate::{Ino, Seal};
 
-/// Whole copies of sealed files, to be read in place. A fabric without any has these methods as they are.
+/// Access to the sealed cache, which holds complete copies of sealed (immutable) files that a mount can read
+/// directly. The default methods implement a backend without a cache.
 pub trait Copies: Send + Sync {
-    /// Which seal a file has that is open here for reading: it keeps that one until it is closed. None where it has none, or that is
-    /// not known.
+    /// Returns the seal of a file that this mount has open for reading. The seal cannot change until the file
+    /// is closed. Returns `None` if the file is not sealed or its seal is unknown.
     fn seal(&self, _ino: Ino) -> Option<Seal> {
         None
     }
 
-    /// A copy of a sealed file is worth making, if there is room.
+    /// Hints that a sealed file should be prefetched into the cache, if there is space.
     fn want_copy(&self, _ino: Ino) {}
 
-    /// A file with all bytes of a sealed one, to be read in place until [`Self::return_copy`] is called as
-    /// often; none while there is no such copy here, or when too many were lent. It is lent only while the
-    /// inode is open here.
+    /// Opens the cached copy of a sealed file for direct reads. The mount must have the inode open, and must
+    /// match each successful call with [`Self::return_copy`]. Returns `None` if this machine has no complete
+    /// copy, or if too many copies are in use.
     fn lend_copy(&self, _ino: Ino) -> Option<File> {
         None
     }
 
-    /// Fill `out` with the bytes of an open sealed file from `off` on, all of which are inside it, from a copy that is still being
-    /// filled. False where that is not there, or not soon: then stripes have the bytes.
+    /// Fills `out` from offset `off` of an open sealed file, using a cached copy that may still be loading.
+    /// The range must be within the file. Returns false if the range is not cached and will not be soon; the
+    /// caller then reads the stripes.
     fn read_copy(&self, _ino: Ino, _off: u64, _out: &mut [u8]) -> bool {
         false
     }
 
-    /// The end of one [`Self::lend_copy`].
+    /// Releases a cached copy obtained from [`Self::lend_copy`].
     fn return_copy(&self, _ino: Ino) {}
 }

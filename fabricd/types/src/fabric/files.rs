@@ -1,36 +1,37 @@
-//! Names, attributes and extents, read.
+//! The part of `Fabric` that reads names, attributes and extents.
 
 use crate::{Access, Attr, Dirent, ExtentMap, Ino, Policy, Result, Sharing, Snapshot};
 
-/// What a front end reads of files, and which it has open.
+/// Reads file metadata, and tracks which files a mount has open.
 pub trait Files: Send + Sync {
-    /// The inode that `name` in `parent` names.
+    /// Returns the attributes of the entry `name` in the directory `parent`.
     ///
     /// # Errors
     /// `NotFound`, `NotDir`, `NameTooLong`.
     fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Attr>;
 
-    /// Inodes without a name that an earlier process of this mount may have had in use.
+    /// Returns the unlinked inodes that the mount's previous process may have had open.
     ///
     /// # Errors
-    /// As the fabric says.
+    /// If the metadata cannot be read.
     fn unnamed(&self) -> Result<Vec<Ino>> {
         Ok(Vec::new())
     }
 
-    /// All that an earlier process of this mount had open is open again, by this one.
+    /// Signals that this process has reopened every file that the mount's previous process had open.
     fn reopened(&self) {}
 
-    /// Attributes.
+    /// Returns an inode's attributes.
     ///
     /// # Errors
-    /// `Stale` when the inode is gone.
+    /// `Stale` if the inode no longer exists.
     fn attr(&self, ino: Ino) -> Result<Attr>;
 
-    /// The directory that holds an inode, or one of those that do; the root and what was removed hold themselves.
+    /// Returns an inode's parent directory, or any one parent if it has several hard links. The root and
+    /// unlinked inodes are their own parents.
     ///
     /// # Errors
-    /// `Stale`.
+    /// `Stale` if the inode no longer exists.
     fn parent(&self, ino: Ino) -> Result<Ino>;
 
     /// At most `max` entries with a cookie above `after`, in cookie order, without `.` and `..`.
@@ -39,10 +40,10 @@ pub trait Files: Send + Sync {
     /// `Stale`, `NotDir`.
     fn list(&self, dir: Ino, after: u64, max: usize) -> Result<Vec<Dirent>>;
 
-    /// Target of a symbolic link.
+    /// Returns the target of a symbolic link.
     ///
     /// # Errors
-    /// `Invalid` when it is none.
+    /// `Invalid` if the inode is not a symbolic link.
     fn readlink(&self, ino: Ino) -> Result<Vec<u8>>;
 
     /// Value of an extended attribute as it was set on this inode.
@@ -57,43 +58,44 @@ pub trait Files: Send + Sync {
     /// `Stale`.
     fn xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>>;
 
-    /// What new stripes of this inode are written with.
+    /// Returns the storage policy for new stripes of this inode.
     ///
     /// # Errors
-    /// `Stale`.
+    /// `Stale` if the inode no longer exists.
     fn policy(&self, ino: Ino) -> Result<Policy>;
 
-    /// How this inode is shared by its users.
+    /// Returns an inode's consistency mode and sealing settings.
     ///
     /// # Errors
-    /// `Stale`.
+    /// `Stale` if the inode no longer exists.
     fn sharing(&self, _ino: Ino) -> Result<Sharing> {
         Ok(Sharing::default())
     }
 
-    /// How new files in a directory are: as that itself, but no change of its names changes it.
+    /// Returns the sharing settings that new files in `dir` inherit. The result equals `sharing(dir)`, but a
+    /// client can keep it cached while the directory's entries change.
     ///
     /// # Errors
-    /// `Stale`.
+    /// `Stale` if the directory no longer exists.
     fn sharing_in(&self, dir: Ino) -> Result<Sharing> {
         self.sharing(dir)
     }
 
-    /// Where the bytes `off..off+len` are.
+    /// Returns where the file's bytes `off..off+len` are stored.
     ///
     /// # Errors
-    /// `Stale`.
+    /// `Stale` if the inode no longer exists.
     fn extents(&self, ino: Ino, off: u64, len: u64) -> Result<ExtentMap>;
 
-    /// The snapshots, oldest first. Their trees are read as the live one is, by inodes of their
-    /// view; the root of each is [`crate::ROOT`] in it.
+    /// Lists the snapshots, oldest first. A snapshot is read through the same methods as the live tree,
+    /// starting at the inode `ROOT.in_view(snapshot.view)`.
     ///
     /// # Errors
     /// `Io`.
     fn snapshots(&self) -> Result<Vec<Snapshot>>;
 
-    /// Somebody here uses the inode until [`Self::close`] is called as often: it lives so long
-    /// without a name, and while it is open for writing it is not sealed. Answers its attributes.
+    /// Registers an open of the inode and returns its attributes. Until the matching [`Self::close`], the
+    /// inode survives being unlinked, and cannot be sealed if it is open for writing.
     ///
     /// # Errors
     /// `Stale`; `NotPermitted` for writing to a sealed file.
@@ -101,6 +103,6 @@ pub trait Files: Send + Sync {
         self.attr(ino)?.opened(access)
     }
 
-    /// The end of one [`Self::open`].
+    /// Releases one open that was registered with [`Self::open`].
     fn close(&self, _ino: Ino, _access: Access) {}
 }

@@ -1,10 +1,10 @@
-//! What is known of jobs.
+//! The part of `Fabric` that reads the state of jobs.
 
 use std::time::Duration;
 
 use crate::{Error, Ino, Job, JobId, JobTask, Kind, Result};
 
-/// What a front end reads of jobs. A fabric that runs none has these methods as they are.
+/// Read access to jobs and their tasks. The default methods implement a backend that runs no jobs.
 pub trait Jobs: Send + Sync {
     /// A job's record.
     ///
@@ -22,7 +22,8 @@ pub trait Jobs: Send + Sync {
         Err(no_jobs())
     }
 
-    /// At most `max` of a job's tasks from `from` on: those that run, are to be started again, or failed.
+    /// Returns up to `max` task records, starting at index `from`. Only tasks that are running, waiting for a
+    /// retry or failed are listed.
     ///
     /// # Errors
     /// `Io`.
@@ -30,7 +31,7 @@ pub trait Jobs: Send + Sync {
         Err(no_jobs())
     }
 
-    /// Why a job does not run, or what it does: one line.
+    /// Returns one line that explains why a job is not running, or what it is doing.
     ///
     /// # Errors
     /// `NotFound`.
@@ -38,7 +39,7 @@ pub trait Jobs: Send + Sync {
         Err(no_jobs())
     }
 
-    /// The job whose directory this is.
+    /// Returns the job that owns the given directory, or `None` if it is not a job directory.
     ///
     /// # Errors
     /// `Io`.
@@ -46,7 +47,8 @@ pub trait Jobs: Send + Sync {
         Ok(None)
     }
 
-    /// Wait until jobs have changed since the count was `seen`, at most `wait`. Answers the count.
+    /// Waits up to `wait` for the counter of job changes to advance from `seen`, and returns the current
+    /// counter.
     ///
     /// # Errors
     /// `Io`.
@@ -55,7 +57,7 @@ pub trait Jobs: Send + Sync {
     }
 }
 
-/// For fabrics that run no jobs, as a test's.
+/// The error returned by backends that run no jobs, such as test backends.
 fn no_jobs() -> Error {
     Error::new(Kind::Unsupported, "this fabric runs no jobs")
 }

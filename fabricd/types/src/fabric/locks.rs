@@ -1,4 +1,4 @@
-//! Locks between mounts.
+//! The part of `Fabric` that manages file locks across mounts.
 
 use std::time::Duration;
 
@@ -7,9 +7,10 @@ use crate::{Error, FileLock, Ino, Kind, LockAnswer, Result, SessionId};
 /// Receives the locks that a mount could not reclaim.
 pub type LoseLocks<'a> = &'a dyn Fn(&[(Ino, FileLock)]);
 
-/// Locks of fcntl(2) and flock(2) that hold in all mounts. A fabric that keeps none has these methods as they are.
+/// fcntl(2) and flock(2) locks that apply across all mounts. The default methods implement a backend without
+/// lock support.
 pub trait Locks: Send + Sync {
-    /// The first lock in the way of this one, of any mount.
+    /// Returns the first lock, held on any mount, that conflicts with the given lock (`F_GETLK`).
     ///
     /// # Errors
     /// `Invalid`.
@@ -17,10 +18,12 @@ pub trait Locks: Send + Sync {
         Err(no_locks())
     }
 
-    /// Take a lock in place of what its owner has there, or give it back. With the number of a request,
-    /// one that is in the way is waited for: asking again, after [`Self::locks_changed`], answers
-    /// whether it still waits. Asking twice is as good as asking once. Without one it is answered `Waiting` only when it is
-    /// not known yet what others hold.
+    /// Acquires or releases a lock, replacing the owner's existing locks in the range. The call is
+    /// idempotent.
+    ///
+    /// If `wait` holds a request ID, a conflicting request is queued and returns `Waiting`. The caller
+    /// repeats the call after [`Self::locks_changed`] to learn whether the lock was granted. Without `wait`,
+    /// `Waiting` means only that the locks of other mounts are not known yet.
     ///
     /// # Errors
     /// `Invalid`.
@@ -28,7 +31,7 @@ pub trait Locks: Send + Sync {
         Err(no_locks())
     }
 
-    /// Take a lock again that an earlier process of this mount had.
+    /// Reacquires a lock that the mount's previous process held.
     ///
     /// # Errors
     /// As [`Self::set_lock`].
@@ -36,27 +39,27 @@ pub trait Locks: Send + Sync {
         self.set_lock(ino, lock, None)
     }
 
-    /// What an owner holds of a file, for who keeps it over the end of this process.
+    /// Returns an owner's locks on a file, so that the caller can save them for the mount's next process.
     fn locks_held(&self, _ino: Ino, _owner: u64, _flock: bool) -> Vec<FileLock> {
         Vec::new()
     }
 
-    /// The mount's session was lost: nothing that needs its leases or locks is sent any more. Returns the lost session if the
-    /// mount can try to reclaim what it had in it.
+    /// Stops sending requests that depend on leases or locks, because the mount's session was lost. Returns
+    /// the lost session if the mount can try to reclaim its locks and buffered writes.
     fn suspend_session(&self) -> Option<SessionId> {
         None
     }
 
-    /// Takes the locks of the lost session again in the present one, all or none. If they are lost, `lose` is called with them before
-    /// any change can be sent.
+    /// Reacquires either all or none of the lost session's locks in the current session. If they cannot be
+    /// reclaimed, `lose` is called with them before any change can be sent.
     ///
     /// # Errors
-    /// `Io` or `Fenced` if the leader's answer is unknown. The caller opens another session and tries again.
+    /// `Io` or `Fenced` if the outcome is unknown. The caller opens another session and tries again.
     fn reclaim_locks(&self, _lose: LoseLocks<'_>) -> Result<()> {
         Ok(())
     }
 
-    /// The request of that number waits no more.
+    /// Cancels the queued lock request with this ID.
     ///
     /// # Errors
     /// `Io`.
@@ -64,8 +67,8 @@ pub trait Locks: Send + Sync {
         Err(no_locks())
     }
 
-    /// Wait until locks were granted to some who waited since the count was `seen`, at most `wait`.
-    /// Answers the count.
+    /// Waits up to `wait` for a queued lock request to be granted. Returns a counter of such grants, which
+    /// the caller passes as `seen` in the next call.
     ///
     /// # Errors
     /// `Io`.
@@ -74,7 +77,7 @@ pub trait Locks: Send + Sync {
     }
 }
 
-/// For fabrics that keep no locks, as a test's.
+/// The error returned by backends without lock support, such as test backends.
 fn no_locks() -> Error {
     Error::new(Kind::Unsupported, "this backend does not support locks")
 }

@@ -1,4 +1,11 @@
-//! The seam between front ends (a mount, a tool) and the fabric (daemon, peers, model), in parts.
+//! `Fabric`, the interface through which a mount or tool accesses the filesystem.
+//!
+//! The node implements it in process, `kos_rpc::Client` implements it over a socket, and tests implement it
+//! with models. Every metadata change goes through `Fabric::propose`. File data is first written as stripes,
+//! and becomes visible only when a commit refers to those stripes.
+//!
+//! The other methods are grouped into supertraits: `Files` (metadata reads and opens), `Stripes` (file data),
+//! `Locks`, `Jobs` and `Copies` (cached sealed files).
 
 mod copies;
 mod files;
@@ -14,61 +21,58 @@ pub use stripes::Stripes;
 
 use crate::{Attr, Ino, Once, Op, Reply, Result, SessionId, SpaceUsage, StripeId};
 
-/// Where the bytes of a range are.
+/// Where the data of an extent is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Source {
-    /// A hole: zeros.
+    /// No data is stored, and the range reads as zeros.
     Hole,
-    /// In a stripe, from this byte of its user bytes on.
+    /// The data is in this stripe, starting at this offset of the stripe's user data.
     Stripe(StripeId, u64),
-    /// With the metadata: these are the bytes.
+    /// The data is stored inline in the metadata, and is included here.
     Inline(Vec<u8>),
 }
 
-/// One range of a file.
+/// A byte range of a file, and the location of its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Extent {
-    /// First byte in the file.
+    /// The extent's offset in the file.
     pub off: u64,
-    /// Bytes.
     pub len: u64,
-    /// Where they are.
     pub source: Source,
 }
 
-/// The answer to "where are these bytes".
+/// The extents that cover a requested range of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ExtentMap {
     /// The committed size of the file.
     pub size: u64,
-    /// Gap-free from the asked offset, in order, up to the asked end, the end of the file or
-    /// [`crate::limits::EXTENTS_MAX`] ranges, or [`crate::limits::INLINE_ANSWER_MAX`] bytes that are
-    /// inline, whichever comes first.
+    /// Contiguous extents, starting at the requested offset. The list stops at the end of the range or of the
+    /// file, or earlier if it reaches [`crate::limits::EXTENTS_MAX`] extents or
+    /// [`crate::limits::INLINE_ANSWER_MAX`] bytes of inline data.
     pub extents: Vec<Extent>,
 }
 
-/// What an inode is open for.
+/// The access mode with which an inode is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Access {
-    /// Reading alone.
+    /// Read-only.
     Read,
-    /// Writing, whether reading or not.
+    /// Write-only or read-write.
     Write,
 }
 
-/// The answer to a change of a name, and what else a fabric in another process has said with it.
+/// The reply to a directory operation, with extra results that a remote server includes to save round trips.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Changed {
-    /// As of [`Fabric::propose`].
     pub reply: Reply,
-    /// The directory's attributes after it.
+    /// The directory's attributes after the operation.
     pub dir: Option<Attr>,
-    /// What was made is [open](Files::open) now, as it was wanted, with these attributes.
+    /// The attributes of the created file, if the server also [opened](Files::open) the file as requested.
     pub opened: Option<Attr>,
 }
 
@@ -78,17 +82,18 @@ impl From<Reply> for Changed {
     }
 }
 
-/// What a front end can ask of the fabric. All methods may be called from many threads and
-/// return within a deadline; none calls back into the front end.
+/// The filesystem backend that a mount or tool calls. All methods are thread-safe and return within a
+/// deadline. They call back into the mount only through callbacks that are passed explicitly.
 pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
-    /// Apply one change; visible to every later read when it returns, durable after [`Self::sync`].
+    /// Applies one metadata change. The change is visible to all reads once this returns, and durable after
+    /// [`Self::sync`].
     ///
     /// # Errors
-    /// As the operation says; on an error nothing has changed.
+    /// The errors documented for the `Op` variant. A rejected operation changes nothing.
     fn propose(&self, op: Op) -> Result<Reply>;
 
-    /// The same for a request that may be asked again by the next process: it is applied once. A fabric that is another
-    /// process sees to that itself.
+    /// Like `propose`, but applies the change only once even if the mount's next process retries the request.
+    /// A remote backend detects duplicates itself and ignores the key.
     ///
     /// # Errors
     /// As [`Self::propose`].
@@ -96,8 +101,9 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
         self.propose(op)
     }
 
-    /// The same of a name in `dir`. Where that saves round trips, the answer has what the kernel asks for next: the directory's
-    /// attributes, and the new file open for `opens`.
+    /// Like `propose_once`, for an operation on an entry of `dir`. To save round trips, a remote backend also
+    /// returns the directory's attributes and opens a created file with the mode `opens`, because the kernel
+    /// requests both next.
     ///
     /// # Errors
     /// As [`Self::propose`].
@@ -105,28 +111,28 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
         self.propose_once(op, once).map(Changed::from)
     }
 
-    /// The same for several, in order: each is applied or refused by itself. Cheaper than one after the
-    /// other where nobody needs the first one's answer to ask for the next.
+    /// Applies several operations in order. Each succeeds or fails independently. This is cheaper than
+    /// separate calls to `propose`.
     fn propose_all(&self, ops: Vec<Op>) -> Vec<Result<Reply>> {
         ops.into_iter().map(|op| self.propose(op)).collect()
     }
 
-    /// Everything proposed before this call is on stable storage when it returns.
+    /// Makes all previously applied changes durable.
     ///
     /// # Errors
-    /// `Io`; the fabric refuses changes from then on.
+    /// `Io`. After a failed sync, the backend refuses all further changes.
     fn sync(&self) -> Result<()>;
 
-    /// Have all mounts commit what they have buffered, as far as the fabric knows of them.
+    /// Makes every mount known to the backend commit its buffered writes.
     ///
     /// # Errors
-    /// `TimedOut` when one neither does nor is given up in time.
+    /// `TimedOut` if a mount has neither flushed nor been fenced by the deadline.
     fn flush_mounts(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Keep a line about something that the people who run the node should know of; `kind` is one
-    /// word. A fabric without such a list says it on standard error.
+    /// Records an event for administrators. `kind` is a one-word category. The default implementation logs to
+    /// standard error.
     fn report(&self, kind: &'static str, text: &str) {
         crate::log!("kosfs: {kind}: {text}");
     }
@@ -145,13 +151,13 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
         Ok(false)
     }
 
-    /// Space of the pool.
+    /// Returns the capacity and usage of the storage pool.
     ///
     /// # Errors
     /// `Io`.
     fn usage(&self) -> Result<SpaceUsage>;
 
-    /// Of that only what can still be written.
+    /// Returns how many more bytes can be written to the storage pool.
     ///
     /// # Errors
     /// `Io`.
@@ -159,17 +165,19 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
         Ok(self.usage()?.bytes_free)
     }
 
-    /// Whether others change the same tree at the moment: then nothing that was written may
-    /// wait in a buffer here, and nothing that was read may be answered from memory.
+    /// Whether other mounts may currently modify the filesystem. If so, this mount must not buffer writes or
+    /// serve reads from a cache unless it holds a lease.
     fn shared(&self) -> bool {
         false
     }
 
-    /// Have `hear` told of each inode whose [keep](crate::lease::Want::keep) ends, before anybody can change it;
-    /// [`TREE`](crate::lease::TREE) stands for all. It must not ask the fabric, nor wait for anybody who does.
+    /// Registers a callback that runs when an inode's [read lease](crate::lease::Want::keep) ends, before the
+    /// inode can be changed. [`TREE`](crate::lease::TREE) means all inodes. The callback must not call this
+    /// backend, or wait for a thread that does.
     fn on_unkept(&self, _hear: Option<crate::lease::Unkept>) {}
 
-    /// Run `act`, under the same rule, if an inode has these attributes until that is told. It is given the time that the session
-    /// has left.
+    /// Runs `act` only if a read lease guarantees that `attr` stays current until the `on_unkept` callback
+    /// runs. `act` receives the session's remaining lifetime. It must not call this backend, or wait for a
+    /// thread that does.
     fn while_kept(&self, _attr: &Attr, _act: &mut dyn FnMut(std::time::Duration)) {}
 }

@@ -1,34 +1,35 @@
-//! The bytes of files.
+//! The part of `Fabric` that reads and writes file data.
 
 use crate::{Ino, Policy, Result, StripeId};
 
-/// Where a front end writes and reads bytes.
+/// Reserves space for file data, and reads and writes the data as stripes.
 pub trait Stripes: Send + Sync {
-    /// Set room aside for `bytes` that will be written to a file, which grows by `grows` of them:
-    /// what is refused here and not later.
+    /// Reserves space for a write of `bytes` that grows the file by `grows` bytes. A lack of space or quota
+    /// then fails the write itself, rather than a later flush.
     ///
     /// # Errors
     /// `NoSpace`, `QuotaExceeded`.
     fn reserve(&self, ino: Ino, bytes: u64, grows: u64) -> Result<()>;
 
-    /// Of what was set aside for a file, `bytes` are committed or will not be written.
+    /// Releases `bytes` of a file's space reservation, after the data was committed or discarded.
     fn release(&self, ino: Ino, bytes: u64);
 
-    /// Code and store one stripe of 1 to [`crate::limits::STRIPE_BYTES_MAX`] bytes. A commit that
-    /// names it makes it as durable as `policy` says, then visible; without one within ten
-    /// minutes it is dropped.
+    /// Erasure-codes and stores one stripe of 1 to [`crate::limits::STRIPE_BYTES_MAX`] bytes. A commit that
+    /// refers to the stripe makes it as durable as `policy` requires, and then visible. A stripe that is not
+    /// committed within ten minutes is discarded.
     ///
     /// # Errors
     /// `NoSpace`, `Io`.
     fn write_stripe(&self, policy: Policy, data: &[u8]) -> Result<StripeId>;
 
-    /// No commit will name this stripe: its space is wanted back now.
+    /// Discards a stripe that will never be committed, so that its space is freed without waiting for the
+    /// timeout.
     fn drop_stripe(&self, _stripe: StripeId) {}
 
-    /// Fill `out` with the stripe's user bytes from `at` on.
+    /// Fills `out` with the stripe's user data, starting at offset `at`.
     ///
     /// # Errors
-    /// `NotFound` when the stripe is gone (ask for the extents again), `Io` when too many shards
-    /// are lost.
+    /// `NotFound` if the stripe was freed, in which case the caller should fetch the file's extents again.
+    /// `Io` if too many shards are lost.
     fn read_stripe(&self, stripe: StripeId, at: u64, out: &mut [u8]) -> Result<()>;
 }
