@@ -1,4 +1,4 @@
-//! Where a server is, and the way there.
+//! Server addresses, and connecting to them over a Unix socket or TLS.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -16,18 +16,20 @@ use crate::socket;
 use crate::stream::Stream;
 use crate::tls::Identity;
 
-/// Where a server is.
+/// How a client reaches the metadata server.
 #[derive(Debug, Clone)]
 pub enum Address {
-    /// On this machine, at a socket.
+    /// A Unix socket on this machine.
     Socket(PathBuf),
-    /// The same until the machine is one of several: from then on wherever their leader is.
+    /// The Unix socket of a standalone node. Once the node joins a cluster, connections go to the cluster's
+    /// leader instead.
     Beside(PathBuf, Arc<OnceLock<Arc<Machine>>>),
-    /// On another one.
+    /// The leader of a cluster, reached over TLS.
     Machine(Arc<Machine>),
 }
 
-/// Whether an address leads to no other machine: nodes with a network namespace have such that no network uses.
+/// Whether an IP address is reachable only within one machine: a loopback address, or an address in the
+/// reserved range 240.0.0.0/4, which nodes in network namespaces use.
 #[must_use]
 pub fn is_of_one_machine(ip: IpAddr) -> bool {
     ip.is_loopback() || matches!(ip, IpAddr::V4(ip) if ip.octets()[0] >= 240)
@@ -43,29 +45,31 @@ impl fmt::Display for Address {
 }
 
 impl Address {
-    /// The leader of a cluster, to which one of `HOST:PORT,…` leads, asked by a member of it.
+    /// Returns the address of a cluster's leader, which is discovered through the hosts in `name`
+    /// (`HOST:PORT,…`).
     ///
     /// # Errors
-    /// `Invalid` where `identity` is none.
+    /// `Invalid` if `identity` cannot be used for TLS.
     pub fn machine(name: &str, identity: Identity) -> Result<Self> {
         Machine::new(name, identity, PROTOCOL).map(Arc::new).map(Self::Machine)
     }
 
-    /// The node with this socket in its state directory, or the cluster that it belongs to, also if it comes to later.
+    /// Returns the address of the local node that owns `socket`. If the node belongs to a cluster, now or
+    /// later, the address refers to the cluster's leader.
     ///
     /// # Errors
-    /// `Invalid` where it does, and cannot prove it.
+    /// `Invalid` if the node belongs to a cluster but has no valid certificate.
     pub fn beside(socket: PathBuf) -> Result<Self> {
         Ok(cluster_of(&socket)?.map_or_else(|| Self::Beside(socket, Arc::default()), Self::Machine))
     }
 
-    /// Whether somebody there proves to be the leader, whatever else he says.
+    /// Whether a connection to the leader can be established. No request is sent.
     #[must_use]
     pub fn answers(&self) -> bool {
         self.connect().is_ok()
     }
 
-    /// The other machine, if it is one.
+    /// Returns the leader locator, or `None` if the server is reached through a Unix socket.
     pub(crate) fn as_machine(&self) -> Option<&Machine> {
         match self {
             Self::Socket(_) => None,
@@ -90,7 +94,7 @@ impl Address {
     }
 }
 
-/// The leader of the machine whose state directory has this socket, where that is one of several.
+/// Returns a leader locator if the data directory that contains `socket` belongs to a cluster.
 fn cluster_of(socket: &Path) -> Result<Option<Arc<Machine>>> {
     let state = socket.parent().unwrap_or(socket);
     let Some(joined) = Belonging::of(state)? else { return Ok(None) };
@@ -109,7 +113,8 @@ fn connect_here(path: &Path) -> std::result::Result<Stream, Refused> {
     Ok(Stream::Local(Arc::new(stream)))
 }
 
-/// That nobody listens there may be the word of somebody between: it says nothing of the server.
+/// Connects to the leader over TLS. A refused connection never yields `Refused::Nobody`, because the refusal
+/// may come from a router and does not prove that the server is down.
 fn connect_there(machine: &Arc<Machine>) -> std::result::Result<Stream, Refused> {
     machine.connect().map(Stream::Remote).map_err(|e| Refused::by_network(&e))
 }

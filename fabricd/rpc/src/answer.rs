@@ -1,4 +1,4 @@
-//! What a server answers to each request of a mount.
+//! Dispatches a mount's requests to its session on the server.
 
 use std::fs::File;
 
@@ -10,7 +10,8 @@ use crate::host::{Host, Numbered};
 use crate::limits::{DATA_BYTES_MAX, FRAME_DEADLINE};
 use crate::message::{Answer, Request};
 
-/// Answers with bytes in `data`, and with a file in `copy`.
+/// Executes one request. `data` holds the request's payload and receives the response's payload. `copy`
+/// receives a file descriptor to pass to the client, if any.
 pub(crate) fn answer<H: Host>(
     host: &H,
     session: &H::Session,
@@ -129,7 +130,8 @@ fn read_stripe(
     Ok(Answer::Data)
 }
 
-/// Refuses a guest: control files show the whole cluster, and command it.
+/// Returns `host` unless the client is a guest. Guests may not use control files, which expose and control
+/// the whole cluster.
 fn for_members<'a, H: Host>(session: &H::Session, host: &'a H) -> Result<&'a H> {
     if session.is_guest() {
         return Err(Error::new(Kind::NotPermitted, "guests cannot access control files"));
@@ -137,7 +139,8 @@ fn for_members<'a, H: Host>(session: &H::Session, host: &'a H) -> Result<&'a H> 
     Ok(host)
 }
 
-/// The change is made, whatever else fails: that the client asks for by itself, and hears why.
+/// Adds the directory's attributes and the requested open to the reply of an applied operation. Errors in
+/// these extras are ignored: the client then requests them separately and sees the error.
 fn changed(session: &impl Numbered, reply: Reply, dir: Ino, opens: Option<Access>) -> Answer {
     let opened = match (&reply, opens) {
         (Reply::Attr(made), Some(access)) => session.open(made.ino, access).ok(),

@@ -1,4 +1,4 @@
-//! The authority of a cluster: it signs what each member proves itself with. Its key never leaves its directory.
+//! The cluster's certificate authority (CA), which signs the TLS certificate of each machine.
 
 use std::fmt;
 use std::io;
@@ -16,19 +16,20 @@ use crate::members::Member;
 use crate::roster::Roster;
 use crate::tls::{CERTIFICATE, DIR, Identity, KEY, ROOT, Who, key_in, names_of};
 
-/// Its own key.
+/// The file with the CA's private key.
 const ROOT_KEY: &str = "ca.key";
-/// How a certificate begins, which may follow a key.
+/// The PEM header of a certificate. In the CA's key file, certificates may follow the key.
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-/// The number of the node that was signed for last.
+/// The file that stores the most recently allocated node ID.
 const LAST_NODE: &str = "last-node";
 
-/// Signs for the members of one cluster.
+/// The certificate authority that issues certificates to the machines of one cluster.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    /// Its own certificate, and those of earlier keys.
+    /// The CA certificates of the current key and of earlier keys, with the current certificate first.
     pem: String,
-    /// By earlier keys for the present one: whoever knows only one of those believes it, too.
+    /// Cross-signed certificates that chain the current key to earlier CA keys, for machines that trust only
+    /// an earlier key.
     older: String,
 }
 
@@ -42,7 +43,7 @@ fn failed(error: rcgen::Error) -> io::Error {
     io::Error::other(error)
 }
 
-/// What a file says, if it is there.
+/// Reads a text file, or returns `None` if it does not exist.
 fn read(path: &Path) -> io::Result<Option<String>> {
     match std::fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
@@ -52,22 +53,23 @@ fn read(path: &Path) -> io::Result<Option<String>> {
 }
 
 impl Authority {
-    /// Whether this state directory has one.
+    /// Whether this data directory contains the CA's private key.
     #[must_use]
     pub fn is_of(state: &Path) -> bool {
         state.join(DIR).join(ROOT_KEY).exists()
     }
 
-    /// That of the cluster whose leader has this state directory, made where there is none.
+    /// Loads the CA from the leader's data directory, or creates a CA if there is none.
     ///
     /// # Errors
-    /// When it can be neither read nor made.
+    /// If the CA's files cannot be read or written.
     pub fn of(state: &Path) -> io::Result<Self> {
         let dir = state.join(DIR);
         let (known, root) = (read(&dir.join(ROOT_KEY))?, read(&dir.join(ROOT))?);
         let key = known.as_deref().map_or_else(KeyPair::generate, KeyPair::from_pem).map_err(failed)?;
         let pem = match root {
-            // The newest comes first, also where the power was lost just when it was made.
+            // Put the current key's certificate first. The order in the file is not reliable, because a power
+            // failure may have interrupted a key rotation.
             Some(pem) => {
                 let mut known: Vec<_> = certificates(&pem).collect();
                 known.sort_by_key(|known| !is_for(known, &key));
@@ -84,27 +86,29 @@ impl Authority {
         Ok(Self { issuer: Issuer::new(params()?, key), pem, older: older.unwrap_or_default() })
     }
 
-    /// Have another key in the place of this one, which somebody knows who belongs to the cluster no more, and one for the first
-    /// node itself. Members that know only the present one believe what either signs.
+    /// Rotates the CA key, because a removed machine knows it, and issues a new key and certificate to the
+    /// leader. The new CA key is cross-signed, so machines that trust only the old key accept both.
     ///
     /// # Errors
-    /// When it cannot be written: then the present one stays, or [`Identity::of`](crate::Identity::of) makes the rest.
+    /// If a file cannot be written. Either the old key stays in use, or [`Identity::of`](crate::Identity::of)
+    /// completes the rotation.
     pub(crate) fn renew(&self, state: &Path) -> io::Result<()> {
         let node = Identity::of(state).ok().and_then(|own| own.node()).unwrap_or(NodeId::FIRST);
         let (dir, key) = (state.join(DIR), KeyPair::generate().map_err(failed)?);
         let own = params()?.self_signed(&key).map_err(failed)?.pem();
         let by_this = params()?.signed_by(&key, &self.issuer).map_err(failed)?.pem();
-        // What either signs is believed from here on.
+        // Trust both CA keys before switching to the new key.
         write(&dir, ROOT, format!("{}{own}", self.pem))?;
         write(&dir, ROOT_KEY, format!("{}{by_this}{}", key.serialize_pem(), self.older))?;
         std::fs::remove_file(dir.join(CERTIFICATE))?;
         Self::of(state)?.admit(node, state)
     }
 
-    /// A number for another node that none beside these members has had, nor one that was met.
+    /// Allocates a node ID that is higher than every ID allocated before, listed in `members` or recorded in
+    /// the allowlist.
     ///
     /// # Errors
-    /// When it cannot be written down.
+    /// If the allocation cannot be persisted.
     pub fn next_node(state: &Path, members: &[Member]) -> io::Result<NodeId> {
         let dir = state.join(DIR);
         let last = read(&dir.join(LAST_NODE))?.and_then(|text| text.trim().parse().ok());
@@ -115,13 +119,13 @@ impl Authority {
         Ok(NodeId(next))
     }
 
-    /// Give a node what it proves itself with, unless its state directory has it.
+    /// Writes a new key and certificate to a node's data directory, unless it already has a certificate.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// If the files cannot be written.
     pub fn admit(&self, node: NodeId, state: &Path) -> io::Result<()> {
         let dir = state.join(DIR);
-        // The last one that is written.
+        // The certificate is written last, so its presence means that the credentials are complete.
         if dir.join(CERTIFICATE).exists() {
             return Ok(());
         }
@@ -129,27 +133,29 @@ impl Authority {
         keep(&dir, &self.pem, &key, &self.sign(Who::Node(node), &key)?)
     }
 
-    /// Sign anew for the key that a node has: an earlier key of the authority may have signed for it.
+    /// Reissues the certificate for a node's existing key, since the old certificate may be signed by an
+    /// earlier CA key.
     ///
     /// # Errors
-    /// When its key cannot be read, or nothing written.
+    /// If the node's key cannot be read, or the files cannot be written.
     pub fn admit_again(&self, node: NodeId, state: &Path) -> io::Result<()> {
         let dir = state.join(DIR);
         let key = KeyPair::from_pem(&std::fs::read_to_string(dir.join(KEY))?).map_err(failed)?;
         keep(&dir, &self.pem, &key, &self.sign(Who::Node(node), &key)?)
     }
 
-    /// By what others believe it.
+    /// Returns the CA certificates that machines must trust, in PEM format.
     pub(crate) fn certificate(&self) -> &str {
         &self.pem
     }
 
-    /// The certificate of the present key alone.
+    /// Returns only the certificate of the current CA key.
     pub(crate) fn newest(&self) -> &str {
         certificates(&self.pem).next().unwrap_or_default()
     }
 
-    /// A certificate for this key, and those that lead to it from earlier ones.
+    /// Issues a certificate for `key`. Returns it in PEM format, followed by the cross-signed certificates
+    /// that chain it to earlier CA keys.
     pub(crate) fn sign(&self, who: Who, key: &impl PublicKeyData) -> io::Result<String> {
         let names = names_of(who);
         let mut params = CertificateParams::new(&names[..]).map_err(failed)?;
@@ -158,7 +164,7 @@ impl Authority {
     }
 }
 
-/// Of its own certificate.
+/// Returns the parameters of the CA's own certificate.
 fn params() -> io::Result<CertificateParams> {
     let mut params = CertificateParams::new([]).map_err(failed)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -167,7 +173,7 @@ fn params() -> io::Result<CertificateParams> {
     Ok(params)
 }
 
-/// Those in a text, each as it stands there.
+/// Splits PEM text into its individual certificates.
 fn certificates(pem: &str) -> impl Iterator<Item = &str> {
     let begins: Vec<_> = pem.match_indices(BEGIN).map(|(at, _)| at).collect();
     let ends: Vec<_> = begins.iter().skip(1).copied().chain([pem.len()]).collect();
@@ -180,12 +186,12 @@ fn is_for(certificate: &str, key: &KeyPair) -> bool {
     known.and_then(|known| key_in(&known)).is_some_and(|known| known == key.subject_public_key_info())
 }
 
-/// What only the leader of a cluster has, for this purpose.
+/// Derives a secret for `purpose` from the CA's private key.
 pub(crate) fn secret(state: &Path, purpose: &str) -> io::Result<[u8; 32]> {
     std::fs::read(state.join(DIR).join(ROOT_KEY)).map(|key| blake3::derive_key(purpose, &key))
 }
 
-/// Write down what a member proves itself with.
+/// Stores a machine's TLS credentials: the CA certificates, its private key and its own certificate.
 pub(crate) fn keep(dir: &Path, root: &str, key: &KeyPair, certificate: &str) -> io::Result<()> {
     write(dir, ROOT, root)?;
     write(dir, KEY, key.serialize_pem())?;

@@ -1,5 +1,5 @@
-//! Backups of the metadata as a node keeps them: what they are called, how they arrive, and which of them stay. What is in one is
-//! not looked at here.
+//! Storage of metadata backups on a node: file names, receiving a backup in chunks, and retention. This
+//! module does not interpret a backup's contents.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -11,53 +11,52 @@ use kos_types::{Error, Kind, Result, gone, make_dir, utc};
 use rustix::fs::statvfs;
 use serde::{Deserialize, Serialize};
 
-/// Where they are in a state directory.
+/// The subdirectory of the data directory that holds the backups.
 const DIR: &str = "backups";
-/// How their names begin, and that of one that is not whole yet.
+/// The file name prefix of a complete backup. An incomplete backup uses `DRAFT`.
 const WHOLE: &str = "tables-";
 const DRAFT: &str = "draft-";
-/// Between two of them, in seconds.
+/// The interval between backups, in seconds.
 const HOUR: i64 = 3600;
-/// The newest one of each of so many hours stays, and of so many days: six at most.
+/// The retention rules, as (period in seconds, count): keep the newest backup from each of the last three
+/// hours and the last three days that have backups.
 const KEPT: [(i64, usize); 2] = [(HOUR, 3), (24 * HOUR, 3)];
-/// What they leave of a disk: with less the tables themselves may find no room.
+/// The disk space that backups must leave free, so that the metadata store does not run out of space.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
-/// One of them. The greater one has more.
+/// Identifies a metadata backup. Backups are ordered by the last commit that they contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Backup {
-    /// It has all commits up to this one.
+    /// The sequence number of the last commit in the backup.
     pub seq: u64,
-    /// When it was made, in seconds since 1970.
+    /// When the backup was taken, in seconds since the Unix epoch.
     pub taken: i64,
 }
 
-/// Some of its bytes.
+/// Describes one chunk of a backup that is being transferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupPiece {
-    /// Of which.
     pub backup: Backup,
-    /// So many came before.
+    /// The chunk's byte offset in the backup file.
     pub at: u64,
-    /// No more follow.
     pub is_last: bool,
 }
 
 impl Backup {
-    /// The one that a file is by its name.
+    /// Parses the file name of a complete backup.
     #[must_use]
     pub fn of_name(name: &str) -> Option<Self> {
         let (taken, seq) = name.strip_prefix(WHOLE)?.split_once('-')?;
         Some(Self { seq: seq.parse().ok()?, taken: taken.parse().ok()? })
     }
 
-    /// Its file in a state directory.
+    /// Returns the path of this backup in a data directory.
     #[must_use]
     pub fn path(self, state: &Path) -> PathBuf {
         self.named(state, WHOLE)
     }
 
-    /// When it was made, for people.
+    /// Formats the time of the backup as RFC 3339.
     #[must_use]
     pub fn time(self) -> String {
         utc(self.taken) + "Z"
@@ -68,10 +67,10 @@ impl Backup {
     }
 }
 
-/// Those in a state directory, the newest first.
+/// Lists the complete backups in a data directory, newest first.
 ///
 /// # Errors
-/// When they cannot be listed.
+/// If the backup directory cannot be read.
 pub fn list(state: &Path) -> io::Result<Vec<Backup>> {
     let mut all: Vec<_> = names(state)?.iter().filter_map(|name| Backup::of_name(name)).collect();
     all.sort_unstable_by(|one, other| other.cmp(one));
@@ -85,15 +84,16 @@ fn names(state: &Path) -> io::Result<Vec<String>> {
     }
 }
 
-/// Whether this one is to be made beside those: none is of the last hour, and something has changed.
+/// Whether the backup `next` should be taken: no existing backup is less than an hour old, and the metadata
+/// has changed.
 #[must_use]
 pub fn is_due(all: &[Backup], next: Backup) -> bool {
-    // One of the future is of a clock that was wrong.
+    // A backup dated in the future comes from a wrong clock, and does not count as recent.
     let is_recent = |backup: &Backup| (0..HOUR).contains(&next.taken.saturating_sub(backup.taken));
     !all.iter().any(|backup| is_recent(backup) || backup.seq == next.seq)
 }
 
-/// Which of these stay, the newest first, now that one of them has come.
+/// Returns the backups to retain, which always include `new`. `all` must be sorted newest first.
 fn kept(all: &[Backup], new: Backup) -> BTreeSet<Backup> {
     let mut kept = BTreeSet::from([new]);
     for (secs, count) in KEPT {
@@ -104,10 +104,12 @@ fn kept(all: &[Backup], new: Backup) -> BTreeSet<Backup> {
     kept
 }
 
-/// Keep the next bytes of one in a state directory. With the last ones it is on stable storage under its name, and older ones go.
+/// Appends a chunk to a backup. The last chunk makes the backup durable under its final name, and deletes
+/// expired backups.
 ///
 /// # Errors
-/// `Exists` where it is there; `NoSpace` where it would fill the disk; `Io`. What there was of it is gone then.
+/// `Exists` if the backup is already complete. `NoSpace` if it would fill the disk, or `Io`; in these cases
+/// the partial backup is deleted.
 pub fn put(state: &Path, piece: BackupPiece, bytes: &[u8]) -> Result<()> {
     if piece.backup.path(state).exists() {
         return Err(Error::new(Kind::Exists, "backup: this backup already exists"));
@@ -115,7 +117,7 @@ pub fn put(state: &Path, piece: BackupPiece, bytes: &[u8]) -> Result<()> {
     let put = append(state, piece, bytes)
         .and_then(|()| if piece.is_last { end(state, piece.backup) } else { Ok(()) });
     put.map_err(|e| {
-        // Else it goes when the next one begins.
+        // If this removal fails, the next backup deletes the partial file.
         drop(fs::remove_file(piece.backup.named(state, DRAFT)));
         Error::io(&format!("backup: {}", state.join(DIR).display()), &e)
     })
@@ -139,7 +141,7 @@ fn append(state: &Path, piece: BackupPiece, bytes: &[u8]) -> io::Result<()> {
         return Err(io::Error::other("a piece is missing"));
     }
     file.write_all(bytes)?;
-    // Each piece, so that the last one takes no longer than the others.
+    // Sync every chunk, so that the last request does not have to sync the whole backup.
     file.sync_data()
 }
 

@@ -1,4 +1,5 @@
-//! Memory for the bytes of stripes, shared by all connections: many may rest, and few move much at once.
+//! A pool of buffers for stripe data. Connections share the pool because most are idle, and only a few
+//! transfer large payloads at once.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -8,7 +9,7 @@ use kos_types::{Error, Kind, Result, lock};
 
 use crate::limits::{ANSWER_DEADLINE, BUFFERS_IDLE_MAX, BUFFERS_MAX};
 
-/// At most [`BUFFERS_MAX`] of them.
+/// A pool that lends out at most [`BUFFERS_MAX`] buffers at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Buffers {
     pool: Mutex<Pool>,
@@ -17,19 +18,20 @@ pub(crate) struct Buffers {
 
 #[derive(Debug, Default)]
 struct Pool {
-    /// The one that was used last is taken first: its pages are there.
+    /// Unused buffers. The most recently used buffer is reused first, because its pages are likely to be
+    /// resident.
     idle: Vec<Vec<u8>>,
     lent: usize,
 }
 
-/// One in use; dropped, it is for the next.
+/// A borrowed buffer, which returns to the pool when dropped.
 pub(crate) struct Buffer<'a> {
     of: &'a Buffers,
     bytes: Vec<u8>,
 }
 
 impl Buffers {
-    /// One that nobody uses; where all are in use it is waited for.
+    /// Borrows a buffer. If all are in use, waits up to `ANSWER_DEADLINE` and then fails with `Busy`.
     pub(crate) fn lend(&self) -> Result<Buffer<'_>> {
         let until = Instant::now() + ANSWER_DEADLINE;
         let mut pool = lock(&self.pool);

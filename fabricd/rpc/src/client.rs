@@ -1,4 +1,14 @@
-//! The asking end: a fabric whose other half is behind a socket, and may be away for a while.
+//! The RPC client of a mount, which implements `Fabric` by sending requests to the leader.
+//!
+//! Each request borrows a connection from `pool`. If the connection breaks, the client reconnects and retries
+//! requests that are safe to repeat. Metadata changes carry sequence numbers (`proposals`), so a retry is
+//! never applied twice. The client tracks its open files and locks, and restores them on a new leader
+//! (`session`) or after a fence (`reclaim`). A request that depends on leases is sent only in the session
+//! that holds those leases.
+//!
+//! Several parts avoid round trips to the leader: deferred closes (`opens`), advance space reservations
+//! (`room`), direct shard I/O (`scattered`) and reads from the local sealed cache (`copies`). `standing`
+//! hands the session over to the mount's next process.
 
 mod copies;
 mod fabric;
@@ -43,55 +53,58 @@ use crate::loans::Loans;
 use crate::message::{Answer, CLOCK_BYTES, Claim, ClientId, ControlInfo, Outcome, Request, decode, encode};
 use crate::stream::Stream;
 
-/// Whom a client asks, and as whom.
+/// The server that a client connects to, and how the client describes its mount.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The server.
     pub server: Address,
-    /// Where the fabric is shown: for those who look at the server.
+    /// The mount point, which the server shows in its status output.
     pub dir: String,
-    /// What mount(8) shows as the source there.
+    /// The mount's source, as shown by mount(8).
     pub source: String,
-    /// How long a request waits for a server that is away.
+    /// How long a request waits for an unreachable server.
     pub patience: Duration,
 }
 
-/// The fabric behind a server.
+/// A `Fabric` that forwards calls to the leader over a Unix socket or TLS.
 pub struct Client {
     options: Options,
-    /// Another one with each session that it asked for.
+    /// The client's random ID. A new ID is chosen whenever the client requests a new session.
     number: Mutex<ClientId>,
-    /// Birth of the root, as first met.
+    /// The root directory's creation time, from the first connection. Used to detect that the server now
+    /// serves a different filesystem.
     born: OnceLock<Time>,
-    /// The session it has; another one when it was away for too long.
+    /// The current session. The server replaces it if the client was disconnected for too long.
     session: Mutex<Option<Had>>,
-    /// The one whose leases and locks the mount holds. In another one nothing is done that needs them.
+    /// The session in which the mount acquired its leases and locks. Requests that depend on them are not
+    /// sent in any other session.
     leased: Mutex<Option<SessionId>>,
     pool: Mutex<Pool>,
     returned: Condvar,
     outage: Mutex<Outage>,
-    /// Opens that the server knows of, to be told again to one that has forgotten.
+    /// The opens registered with the server, tracked so that they can be restored after a failover or
+    /// restart.
     held: Mutex<HashMap<(Ino, Access), Opens>>,
-    /// Those of them that an earlier process had.
+    /// The opens inherited from the mount's previous process, with their counts.
     inherited: Mutex<Vec<(Ino, Access, u32)>>,
     told: Mutex<Told>,
     was_told: Condvar,
-    /// Locks that the server knows of, likewise.
+    /// The locks granted by the server, tracked so that they can be restored after a failover or restart.
     locks: Mutex<Held>,
-    /// Copies that it was lent, likewise.
+    /// The cached copies of sealed files that this mount has borrowed, tracked so that they can be reported
+    /// to a new server.
     loans: Mutex<Loans>,
-    /// Those of its own machine's node.
+    /// Reads from the sealed cache of this machine's node.
     copies: Copies,
     proposals: Mutex<Proposals>,
-    /// To other machines.
+    /// Connections to storage nodes, for shard I/O that bypasses the leader.
     nodes: Nodes,
-    /// Answers that need not be asked for again.
+    /// The leader's responses, cached under read leases.
     pub(crate) keeping: Keeping,
-    /// Of files with buffered writes.
+    /// The space reservations of files with buffered writes.
     rooms: Mutex<HashMap<Ino, Room>>,
 }
 
-/// Where an answer's bytes go, and the file that came with it.
+/// The destination for a response's payload, and for a file descriptor passed with the response.
 #[derive(Default)]
 struct Gets<'a> {
     bytes: &'a mut [u8],
@@ -100,9 +113,9 @@ struct Gets<'a> {
 
 /// How a connection ended in the middle of a request.
 enum Lost {
-    /// The server never had it whole.
+    /// The request was not sent completely, so the server cannot have executed it.
     Unsent(io::Error),
-    /// It may or may not have been done.
+    /// The request was sent but got no response, so the server may have executed it.
     Unanswered(io::Error),
 }
 
@@ -120,7 +133,7 @@ fn unexpected(answer: &Answer) -> Error {
     Error::new(Kind::Io, format!("rpc: unexpected answer {answer:?}"))
 }
 
-/// What an answer of one kind holds; one of another kind is an error.
+/// Unwraps the expected variant of a response. Any other variant is an error.
 macro_rules! answer {
     ($kind:ident, $asked:expr) => {
         match $asked? {
@@ -132,10 +145,10 @@ macro_rules! answer {
 use answer;
 
 impl Client {
-    /// Connect, waiting for a server for at most `wait`.
+    /// Connects to the server, retrying for up to `wait`.
     ///
     /// # Errors
-    /// `Io` when nobody answers; `NotPermitted`.
+    /// `Io` if the server is unreachable; `NotPermitted` if it rejects this client.
     pub fn connect(options: Options, wait: Duration) -> Result<Self> {
         let client = Self::new(options, new_number()?);
         client.lend(Instant::now() + wait)?.give_back();
@@ -175,7 +188,7 @@ impl Client {
         answer!(ControlFiles, self.ask(&Request::ControlFiles))
     }
 
-    /// Contents of one.
+    /// Reads a control file.
     ///
     /// # Errors
     /// `NotFound`, `Io`.
@@ -183,18 +196,18 @@ impl Client {
         self.bytes(&Request::Control(path.to_owned()))
     }
 
-    /// Write to one.
+    /// Writes to a control file.
     ///
     /// # Errors
-    /// As the file says; `Io`.
+    /// The error from the control file's handler, or `Io`.
     pub fn write_control(&self, path: &str, bytes: &[u8]) -> Result<()> {
         self.ask(&Request::WriteControl(path.to_owned(), bytes.to_vec())).map(drop)
     }
 
-    /// Tell the server of the calls that the mount has answered, if it is there.
+    /// Sends the mount's call metrics to the leader, without waiting for an unreachable leader.
     ///
     /// # Errors
-    /// `NotFound` from one of an earlier build; `NotPermitted` for guests; `Io`.
+    /// `NotFound` from an older leader; `NotPermitted` for guests; `Io`.
     pub fn report_calls(&self, json: Vec<u8>) -> Result<()> {
         self.ask_once(&Request::WriteControl(kos_types::calls::REPORT.to_owned(), json)).map(drop)
     }
@@ -215,22 +228,23 @@ impl Client {
         self.ask_once(&Request::WriteControl(kos_types::calls::RESTORE_HISTORY.to_owned(), table)).map(drop)
     }
 
-    /// The mount is gone: the session ends now, and not only when it is missed for long.
+    /// Ends the session after an unmount, so that the leader need not wait for it to expire.
     ///
     /// # Errors
-    /// `Io` when nobody answers; the session then ends by itself.
+    /// `Io` if the leader is unreachable. The session then expires normally.
     pub fn leave(&self) -> Result<()> {
         let left = self.ask_once(&Request::Leave);
         self.hang_up();
         left.map(drop)
     }
 
-    /// The server's answer, from memory where it is kept.
+    /// Returns the response from the metadata cache if possible, and otherwise sends the request to the
+    /// server.
     fn ask(&self, request: &Request) -> Result<Answer> {
         self.ask_as(request, Question::of(request))
     }
 
-    /// The same, where it is kept as the answer to this question.
+    /// Like `Client::ask`, but with an explicit cache key. `None` bypasses the cache.
     fn ask_as(&self, request: &Request, question: Option<(Ino, Question)>) -> Result<Answer> {
         let ask = || self.exchange(request, b"", &mut Gets::default(), self.options.patience);
         let Some((ino, question)) = question else { return ask() };
@@ -242,7 +256,7 @@ impl Client {
         })
     }
 
-    /// The same, without waiting for a server that is away.
+    /// Sends a request without using the cache, and without waiting for an unreachable server.
     fn ask_once(&self, request: &Request) -> Result<Answer> {
         self.exchange(request, b"", &mut Gets::default(), Duration::ZERO)
     }
@@ -255,7 +269,8 @@ impl Client {
         answer!(Attr, self.ask(request))
     }
 
-    /// Ask until it is answered, as often as that is safe and for as long as is allowed.
+    /// Sends a request and returns its response. After a connection failure, retries until the timeout if the
+    /// request is safe to repeat.
     fn exchange(
         &self,
         request: &Request,
@@ -273,7 +288,8 @@ impl Client {
         }
     }
 
-    /// Sets `asked_in` to the session in which the request was first sent without getting an answer.
+    /// Runs the retry loop for one request. If the request is sent but gets no response, `asked_in` records
+    /// the session in which that first happened.
     fn exchange_in_session(
         &self,
         request: &Request,
@@ -293,7 +309,8 @@ impl Client {
             let Some(Connection { stream, claim, number, takes_clock, .. }) = &lent.connection else {
                 return Err(away("a connection without a socket"));
             };
-            // It was in use while the client got another session.
+            // Discard a connection that belongs to a previous session. It was in use when the session
+            // changed.
             if lock(&self.session).is_none_or(|had| had.claim != *claim)
                 && Instant::now() < until + ANSWER_DEADLINE
             {
@@ -304,11 +321,12 @@ impl Client {
                 lent.give_back();
                 return Err(Error::new(Kind::Fenced, "the session ended during the request"));
             }
-            // A connection may get the next session before the mount hears that its own has ended.
+            // A reconnect can start a new session before the mount learns that the session holding its leases
+            // has ended.
             let is_other = || lock(&self.leased).is_some_and(|leased| leased != claim.session);
             if request.needs_leases() && (is_other() || lock(&self.locks).is_in_doubt()) {
                 lent.give_back();
-                // It is asked for again, in the session that the mount takes next.
+                // `Waiting` makes the mount retry the lock in its next session.
                 if matches!(request, Request::SetLock(..)) {
                     return Ok(Answer::LockSet(LockAnswer::Waiting));
                 }
@@ -328,7 +346,8 @@ impl Client {
                     drop(lent);
                     self.lose(number);
                     let (Lost::Unsent(e) | Lost::Unanswered(e)) = &lost;
-                    // One that is only late may be under way still: not beside itself.
+                    // Do not retry after a timeout: the server may still be executing the request, and the
+                    // retry would run concurrently with it.
                     let over = matches!(&lost, Lost::Unanswered(e) if !frame::is_late(e));
                     let again = matches!(lost, Lost::Unsent(_)) || over && request.repeatable();
                     if !again {
@@ -349,7 +368,7 @@ impl Client {
     }
 }
 
-/// One request and its answer.
+/// Sends one request on `stream` and reads its response.
 fn talk(
     stream: &Stream,
     message: &[u8],

@@ -1,6 +1,8 @@
-//! The state directories of a node, each on a disk of its own if it is to help: which there are, and by what numbers the
-//! places for shards in them are known. The first directory remembers the others; each of these says which that is, and has the
-//! list as well, in case the first one is lost.
+//! The list of a node's data directories, normally one per disk, and the IDs of the shard directories inside
+//! them.
+//!
+//! The first data directory, called the primary, stores the authoritative list. Every other data directory
+//! stores the primary's path and a duplicate of the list, in case the primary is lost.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -14,60 +16,62 @@ use kos_types::{gone, whole_file};
 
 use crate::site::MARKER;
 
-/// Held, in the first directory, by whoever starts or ends its node or changes the list.
+/// The lock file in the primary data directory. It is held while starting or stopping the node, or changing
+/// the disk list.
 pub const LOCK: &str = "up.lock";
-/// The list, in the first directory.
+/// The file in the primary data directory that stores the disk list.
 pub const LIST: &str = "states";
-/// In each of the others: the path of the first, and the list.
+/// The file in each secondary data directory that stores the primary's path and a duplicate of the disk list.
 pub const FIRST: &str = "first-state";
-/// Places in a directory that is the only one: one for each shard of the default geometry.
+/// The number of shard directories on a node with a single data directory: one for each shard of the default
+/// erasure code.
 const ALONE: usize = 6;
-/// How a list begins that was changed since the node began. Before, it has nothing but paths.
+/// The keyword that starts a disk list once it has been modified. An unmodified list contains only paths.
 const CHANGES: &str = "changes";
 const LEAVES: &str = "leaves";
 const GONE: &str = "-";
 
-/// One of them.
+/// One data directory of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disk {
-    /// Its path.
     pub dir: PathBuf,
-    /// Numbers of the places in it, in their order there; none once it has gone.
+    /// The node-wide IDs of this disk's shard directories, in the order `shards/0`, `shards/1` and so on.
+    /// Empty once the disk has been removed.
     pub places: Vec<usize>,
-    /// What it has is to go to the others.
+    /// True while the disk's data is being moved to other disks.
     pub leaves: bool,
 }
 
 impl Disk {
-    /// Whether it belongs to the node no more.
+    /// Whether the disk has been removed from the node.
     #[must_use]
     pub const fn is_gone(&self) -> bool {
         self.places.is_empty()
     }
 
-    /// Whether new shards go there.
+    /// Whether the disk accepts new shards.
     #[must_use]
     pub const fn is_used(&self) -> bool {
         !self.is_gone() && !self.leaves
     }
 
-    /// The number and the directory of each place.
+    /// Returns the ID and path of each shard directory on this disk.
     pub fn places(&self) -> impl Iterator<Item = (usize, PathBuf)> {
         let shards = self.dir.join("shards");
         self.places.iter().enumerate().map(move |(nth, &number)| (number, shards.join(nth.to_string())))
     }
 }
 
-/// All of them, the first one first.
+/// All data directories of a node, starting with the primary.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Disks {
-    /// How often the list was changed.
+    /// The number of times that the list has been modified.
     changes: u64,
     all: Vec<Disk>,
 }
 
 impl Disks {
-    /// Those that a node begins with.
+    /// Builds the initial disk list of a node from its data directories.
     #[must_use]
     pub fn begun(dirs: &[PathBuf]) -> Self {
         let disk = |(nth, dir): (usize, &PathBuf)| {
@@ -77,36 +81,39 @@ impl Disks {
         Self { changes: 0, all: dirs.iter().enumerate().map(disk).collect() }
     }
 
-    /// Those of the node that a daemon is given: the list counts once it was changed.
+    /// Returns the disks of a daemon that was started with the directories `given`. A stored list takes
+    /// precedence once it has been modified.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// If the stored list cannot be read.
     pub fn of(given: &[PathBuf]) -> io::Result<Self> {
         let Some(first) = given.first() else { return Ok(Self::default()) };
         let listed = Self::read(first)?.filter(|list| list.changes > 0);
         Ok(listed.map_or_else(|| Self::begun(given), |list| list.at(first)))
     }
 
-    /// The list in a first directory; none where no node began there.
+    /// Reads the disk list from a primary data directory. Returns `None` if the directory has no list.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// If the list cannot be read.
     pub fn read(first: &Path) -> io::Result<Option<Self>> {
         let Some(text) = read(&first.join(LIST))? else { return Ok(None) };
         Ok(Some(Self::parse(&text)?).filter(|list| !list.all.is_empty()))
     }
 
-    /// The same with the first one here: it may have been moved, or be given by another path.
+    /// Replaces the path of the primary data directory, which may have been moved or be reached through
+    /// another path.
     #[must_use]
     pub fn at(mut self, first: &Path) -> Self {
         first.clone_into(&mut self.all[0].dir);
         self
     }
 
-    /// What another directory says: which the first one is, and the list, where it has that.
+    /// Reads the primary's path from a secondary data directory, together with the duplicate of the disk list
+    /// if there is one.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// If the file cannot be read.
     pub fn told(other: &Path) -> io::Result<Option<(PathBuf, Option<Self>)>> {
         let Some(text) = read(&other.join(FIRST))? else { return Ok(None) };
         let end = text.iter().position(|byte| *byte == b'\n').unwrap_or(text.len());
@@ -131,7 +138,7 @@ impl Disks {
         Ok(Self { changes, all })
     }
 
-    /// What stands in every list: the first directory by its whole path, however it was given.
+    /// Returns the canonical path of the primary data directory, which is the form that stored lists use.
     fn first(&self) -> PathBuf {
         let first = self.all.first().map(|disk| disk.dir.clone()).unwrap_or_default();
         first.canonicalize().unwrap_or(first)
@@ -155,57 +162,58 @@ impl Disks {
         lines.join(&b'\n')
     }
 
-    /// Write the list to the first directory: it is in force.
+    /// Writes the list to the primary data directory, which puts it into effect.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// If the list cannot be written.
     pub fn write(&self) -> io::Result<()> {
         whole_file::write(&self.first(), LIST, self.text())
     }
 
-    /// Tell another directory. One that was not told has an older list, which counts less.
+    /// Writes a duplicate of the list to a secondary data directory. A directory that misses an update keeps
+    /// a list with a lower version, which newer lists override.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// If the list cannot be written.
     pub fn tell(&self, other: &Path) -> io::Result<()> {
-        // Of a disk that is not mounted the directory is not there, or another one.
+        // Skip a disk that is not mounted. Its path is then missing, or refers to a different directory.
         if !other.join(MARKER).exists() {
             return Ok(());
         }
         whole_file::write(other, FIRST, [self.first().as_os_str().as_bytes(), &self.text()].join(&b'\n'))
     }
 
-    /// How often it was changed.
+    /// Returns the number of times that the list has been modified.
     #[must_use]
     pub const fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// Those that have gone among them.
+    /// Returns all disks, including removed disks.
     #[must_use]
     pub fn all(&self) -> &[Disk] {
         &self.all
     }
 
-    /// Their paths, without those that have gone; those that are left come last.
+    /// Returns the paths of the active disks, followed by those of the draining disks.
     #[must_use]
     pub fn dirs(&self) -> Vec<PathBuf> {
         let used = self.all.iter().filter(|disk| disk.is_used());
         used.chain(self.all.iter().filter(|disk| disk.leaves)).map(|disk| disk.dir.clone()).collect()
     }
 
-    /// Those beside the first.
+    /// Returns all disks except the primary and removed disks.
     pub fn others(&self) -> impl Iterator<Item = &Disk> {
         self.all.iter().skip(1).filter(|disk| !disk.is_gone())
     }
 
-    /// That with this path.
     #[must_use]
     pub fn find(&self, dir: &Path) -> Option<&Disk> {
         self.all.iter().find(|disk| disk.dir == dir)
     }
 
-    /// Take one more, or one again that was to go. Answers false where there are as many places as a node may have.
+    /// Adds a disk, or cancels its drain. Returns false if the node already has the maximum number of shard
+    /// directories.
     #[must_use]
     pub fn add(&mut self, dir: &Path) -> bool {
         let free = self.free().next();
@@ -219,22 +227,24 @@ impl Disks {
         has_place || free.is_some()
     }
 
-    /// Have one left by what it has.
+    /// Marks a disk as draining, so that its data moves to the other disks.
     pub fn leave(&mut self, dir: &Path) {
         self.change(dir, |disk| disk.leaves = !disk.is_gone());
         let mut free: Vec<_> = self.free().collect();
         let mut used = self.all.iter_mut().filter(|disk| disk.is_used());
-        // What is damaged in the only one is to be mended from its other places.
+        // If only one active disk remains, give it six shard directories, so that a corrupted shard can still
+        // be repaired from the others.
         if let (Some(only), None) = (used.next(), used.next()) {
             free.truncate(ALONE.saturating_sub(only.places.len()));
             only.places.append(&mut free);
         }
     }
 
-    /// One has nothing any more, and belongs to the node no longer.
+    /// Marks a fully drained disk as removed.
     pub fn forget(&mut self, dir: &Path) {
         self.change(dir, |disk| (disk.leaves, disk.places) = (false, Vec::new()));
-        // Only for people and their scripts.
+        // Removed disks are listed only as information for users and scripts, so the oldest entries can be
+        // dropped.
         while self.all.iter().filter(|disk| disk.is_gone()).count() > PLACES_MAX {
             let oldest = self.all.iter().position(Disk::is_gone);
             oldest.into_iter().for_each(|oldest| drop(self.all.remove(oldest)));
@@ -250,20 +260,21 @@ impl Disks {
         self.changes += 1;
     }
 
-    /// Numbers that no place has.
+    /// Returns the unused shard directory IDs.
     fn free(&self) -> impl Iterator<Item = usize> + use<> {
         let taken: BTreeSet<usize> = self.all.iter().flat_map(|disk| disk.places.iter().copied()).collect();
         (0..PLACES_MAX).filter(move |number| !taken.contains(number))
     }
 }
 
-/// Remove what the node of `first` had in a directory that is to go. What says that it is that node's goes last.
+/// Deletes a node's files from the removed data directory `dir`. `first` is the node's primary data
+/// directory. The ownership markers are deleted last, so that an interrupted call can be repeated.
 ///
 /// # Errors
-/// When something stays.
+/// If a file cannot be deleted.
 pub fn clear(dir: &Path, first: &Path) -> io::Result<()> {
     let is_its = |(told, _): (PathBuf, _)| Some(told.canonicalize().ok()? == first.canonicalize().ok()?);
-    // The disk may have been taken away, or be somebody else's by now.
+    // The disk may have been detached, or may now belong to another node.
     if Disks::told(dir)?.and_then(is_its) != Some(true) {
         return Ok(());
     }
@@ -285,7 +296,7 @@ fn path(line: &[u8]) -> PathBuf {
     OsString::from_vec(line.to_vec()).into()
 }
 
-/// A line of a list that was changed: its numbers, whether it is left, and its path.
+/// Parses one line of a modified disk list: the shard directory IDs, an optional drain flag, and the path.
 fn disk(line: &[u8]) -> Option<Disk> {
     let (words, dir) = line.split_at(line.iter().position(|byte| *byte == b'/')?);
     let mut words = str::from_utf8(words).ok()?.split_whitespace();

@@ -1,4 +1,4 @@
-//! A connection on which both ends speak at any time. It knows nothing of what they say.
+//! Full-duplex messaging over a connection, for any message type.
 
 use std::io;
 use std::sync::mpsc::{self, Receiver, SyncSender};
@@ -11,11 +11,11 @@ use crate::limits::OUTGOING_MAX;
 use crate::message::{decode, encode};
 use crate::stream::Stream;
 
-/// What is sent, until there is nothing.
+/// The receiving end of a send queue. `None` tells the writer thread to stop.
 pub(crate) type Waiting<M> = Receiver<Option<M>>;
 
-/// Messages that wait to be sent, and the connection they go to. When there are too many, it is closed: the next
-/// one begins anew.
+/// The bounded send queue of a connection. If the queue overflows, the connection is closed, and the peers
+/// resync on their next connection.
 pub(crate) struct Outgoing<M> {
     queue: SyncSender<Option<M>>,
     stream: Stream,
@@ -34,14 +34,15 @@ impl<M> Outgoing<M> {
     }
 
     pub(crate) fn close(&self) {
-        // It may be closed already.
+        // The socket may already be closed.
         drop(self.stream.shutdown(std::net::Shutdown::Both));
-        // The queue may be full, but then its writer has nobody to write to, and ends by itself.
+        // If the queue is full, the writer thread stops anyway when its next write to the closed socket
+        // fails.
         drop(self.queue.try_send(None));
     }
 }
 
-/// Send what comes until there is nothing, or nobody.
+/// Sends queued messages until the queue is closed or a write fails.
 pub(crate) fn write_all<M: Serialize>(stream: &Stream, waiting: &Waiting<M>) {
     while let Ok(Some(message)) = waiting.recv() {
         let sent = encode(&message).map_err(io::Error::other).and_then(|m| frame::send(stream, &m, b""));
@@ -55,15 +56,15 @@ pub(crate) fn write_all<M: Serialize>(stream: &Stream, waiting: &Waiting<M>) {
     }
 }
 
-/// Whether the other end may say nothing for as long as the socket waits.
+/// How a reader treats a peer that sends nothing for the socket's read timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Silence {
     Allowed,
-    /// Then it is taken for dead.
+    /// The peer is considered dead, and the read fails.
     Deadly,
 }
 
-/// Give all messages that come to `hear`, until the connection ends.
+/// Passes each received message to `hear` until the connection ends.
 pub(crate) fn read_all<M: DeserializeOwned>(
     stream: &Stream,
     silence: Silence,

@@ -1,5 +1,7 @@
-//! Where the leader is now: it tells the nodes, and each notes it in its state directory for the programs of its machine.
-//! One that only mounts notes whom it may ask.
+//! Stores the leader's last known address in the data directory.
+//!
+//! The leader announces its address to each node, which saves it for the other processes on its machine. A
+//! mount-only machine also saves the addresses of nodes that it can ask for the leader.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,35 +15,36 @@ use kos_types::{NodeId, lock};
 
 use crate::roster;
 
-/// The note's file.
+/// The file in the data directory that stores the leader's address.
 const FILE: &str = "first-at";
 
-/// Note where the leader is.
+/// Saves the leader's address, and triggers a refresh of the allowlist.
 ///
 /// # Errors
-/// When it cannot be written.
+/// If the address cannot be written.
 pub fn follow(state: &Path, first: SocketAddr) -> io::Result<()> {
     if followed(state) != Some(first) {
         write(state, FILE, format!("{first}\n"))?;
     }
-    // It says so when that has changed, too.
+    // The leader also announces its address to signal that the allowlist has changed.
     roster::ask_again(state);
     Ok(())
 }
 
-/// Where it was said to be last.
+/// Returns the leader address that was last saved in this data directory.
 #[must_use]
 pub fn followed(state: &Path) -> Option<SocketAddr> {
     std::fs::read_to_string(state.join(FILE)).ok()?.trim().parse().ok()
 }
 
-/// Nodes that know where the first one is, a line each: a machine that only mounts has no copy of `nodes.toml`.
+/// The file that lists the nodes that can be asked for the leader's address, one per line. Mount-only
+/// machines need it because they have no `nodes.toml`.
 const OTHERS: &str = "nodes-at";
 
-/// Note them.
+/// Saves the addresses of the cluster's nodes, if they have changed.
 ///
 /// # Errors
-/// When they cannot be written.
+/// If the file cannot be written.
 fn note(state: &Path, nodes: &[(NodeId, SocketAddr)]) -> io::Result<()> {
     if noted(state) == nodes {
         return Ok(());
@@ -49,7 +52,7 @@ fn note(state: &Path, nodes: &[(NodeId, SocketAddr)]) -> io::Result<()> {
     write(state, OTHERS, nodes.iter().map(|(node, addr)| format!("{} {addr}\n", node.0)).collect::<String>())
 }
 
-/// Those that were noted last.
+/// Returns the node addresses that were last saved in this data directory.
 pub(crate) fn noted(state: &Path) -> Vec<(NodeId, SocketAddr)> {
     let node = |line: &str| {
         let (node, addr) = line.split_once(' ')?;
@@ -58,10 +61,12 @@ pub(crate) fn noted(state: &Path) -> Vec<(NodeId, SocketAddr)> {
     std::fs::read_to_string(state.join(OTHERS)).unwrap_or_default().lines().filter_map(node).collect()
 }
 
-/// For a note to be written. The next mount can do without, so this one does not wait for a disk that hangs.
+/// How long a mount waits for an address to be saved. The addresses are only hints for later mounts, so a
+/// stalled disk must not block this mount.
 const WRITE_LIMIT: Duration = Duration::from_millis(200);
 
-/// Writes both notes for a mount, in one thread: of each only the latest waits.
+/// Saves the leader and node addresses on a background thread. A newer value replaces a value that has not
+/// been written yet.
 pub(crate) struct Notes {
     state: PathBuf,
     unwritten: Mutex<Unwritten>,
@@ -80,12 +85,12 @@ impl Notes {
         Arc::new(Self { state: state.to_owned(), unwritten: Mutex::default(), written: Condvar::new() })
     }
 
-    /// The leader is there.
+    /// Queues the leader's address for saving.
     pub(crate) fn leader(self: &Arc<Self>, addr: SocketAddr) {
         self.add(|unwritten| unwritten.leader = Some(addr));
     }
 
-    /// These know where it is.
+    /// Queues the addresses of the cluster's nodes for saving.
     pub(crate) fn nodes(self: &Arc<Self>, nodes: Vec<(NodeId, SocketAddr)>) {
         self.add(|unwritten| unwritten.nodes = Some(nodes));
     }
@@ -132,7 +137,7 @@ mod tests {
     #[test]
     fn of_notes_that_a_disk_holds_up_the_last_one_stays() {
         let dir = tempfile::tempdir().expect("a directory");
-        // Who looks at what is noted there waits until somebody has written.
+        // A FIFO simulates a stalled disk: reading the saved address blocks until the test writes to it.
         let hangs = dir.path().join(FILE);
         mknodat(CWD, &hangs, FileType::Fifo, Mode::RWXU, 0).expect("a pipe");
         let (notes, at) = (Notes::new(dir.path()), |port| SocketAddr::from(([10, 0, 0, 1], port)));

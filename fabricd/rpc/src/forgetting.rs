@@ -1,5 +1,5 @@
-//! A machine belongs to the cluster no more: the leader lets it in no more, and has a new signing key where that one had
-//! the old one.
+//! Removes a machine from the cluster (`kos forget`). The leader revokes the machine's access, and rotates
+//! the CA key if the machine could have known it.
 
 use std::fs;
 use std::io;
@@ -22,28 +22,31 @@ use crate::site::DRAINED;
 use crate::tls::{ANYBODY, Caller, Identity, Who, is_a, is_node};
 use crate::tls_stream::TlsStream;
 
-/// For a node to hear that the list is another one: it asks when it is back, too.
+/// The timeout for notifying a node that the allowlist has changed. A node that misses the notification
+/// fetches the list when it reconnects.
 const TOLD_LIMIT: Duration = Duration::from_secs(2);
 
-/// Ask the leader at an address for something, as a member.
+/// Sends a membership request to the leader at the given address, authenticated with this machine's
+/// certificate.
 pub(crate) fn ask(state: &Path, first: SocketAddr, ask: &Ask) -> Result<Told> {
     let caller = Caller::new(&Identity::of(state)?, PROTOCOL, ANYBODY)?;
     let tls = caller.call(first, CONNECT_LIMIT, FRAME_DEADLINE).map_err(|e| Error::io("connect", &e))?;
     talk(&tls, ask)
 }
 
-/// Have the leader, to whom one of `HOST:PORT,…` leads, let a machine in no more. That with this state keeps data for it.
+/// Asks the leader, found through `host` (`HOST:PORT,…`), to revoke a machine's access. `state` must be the
+/// data directory of a storage node.
 ///
 /// # Errors
-/// `NotFound` for a machine that it does not know; `Io`.
+/// `NotFound` if the leader does not know the machine; `Io`.
 pub fn forget(host: &str, state: &Path, leaver: Leaver) -> Result<()> {
     ask_leader(host, state, &Ask::Forget(leaver)).map(drop)
 }
 
-/// Ask the leader who may come in.
+/// Fetches the allowlist from the leader.
 ///
 /// # Errors
-/// `Invalid` where it is an earlier program; `Io`.
+/// `Invalid` from an older leader that has no allowlist; `Io`.
 pub(crate) fn ask_for_keys(state: &Path, first: SocketAddr) -> Result<String> {
     match ask(state, first, &Ask::Keys)? {
         Told::Keys(text) => Ok(text),
@@ -51,7 +54,7 @@ pub(crate) fn ask_for_keys(state: &Path, first: SocketAddr) -> Result<String> {
     }
 }
 
-/// Answer another node that asks so.
+/// Handles a request for the allowlist. Guests and unauthenticated peers are refused.
 pub(crate) fn tell(tls: &TlsStream, state: &Path) -> Result<Told> {
     if tls.peer().is_none() || is_a(tls.peer().as_deref(), Who::Guest) {
         return Err(Error::new(Kind::NotPermitted, "only members of the cluster may make this request"));
@@ -59,7 +62,8 @@ pub(crate) fn tell(tls: &TlsStream, state: &Path) -> Result<Told> {
     Ok(Told::Keys(Roster::of(state)?.text()))
 }
 
-/// Let a machine in no more, as the one that has this state says.
+/// Handles a removal request on the leader: revokes the machine's access, updates the membership and notifies
+/// the nodes.
 pub(crate) fn forget_here(
     tls: &TlsStream,
     state: &Path,
@@ -91,7 +95,8 @@ pub(crate) fn forget_here(
             cluster.members.retain(|member| member.id != node.0);
             cluster.write(state).map_err(failed)?;
         } else if !cluster.members.is_empty() {
-            // Without any other one the list would look lost: it stays there as one that has left.
+            // An empty member list would look as if it had been lost, so keep the last member listed and mark
+            // it as drained.
             let drained = fs::read_to_string(state.join(DRAINED)).unwrap_or_default();
             if drained.lines().all(|line| line != name) {
                 write(state, DRAINED, format!("{drained}{name}\n")).map_err(failed)?;
@@ -103,7 +108,7 @@ pub(crate) fn forget_here(
     Ok(Told::Known)
 }
 
-/// Have the nodes ask for the list.
+/// Notifies all nodes in the background, so that they fetch the new allowlist.
 fn tell_nodes(state: &Path, cluster: &Cluster) -> Result<()> {
     let Some(listen) = cluster.listen else { return Ok(()) };
     let identity = Arc::new(Identity::of(state)?);
@@ -111,7 +116,7 @@ fn tell_nodes(state: &Path, cluster: &Cluster) -> Result<()> {
         let identity = Arc::clone(&identity);
         let tell = move || {
             let node = ShardClient::new(NodeId(member.id), member.addr, &identity);
-            // One that does not hear it asks when it is back.
+            // A node that misses this notification fetches the allowlist when it reconnects.
             _ = node.and_then(|node| node.lead(listen.port(), TOLD_LIMIT));
         };
         thread::Builder::new().name("keys".into()).spawn(tell).map_err(|e| Error::io("thread", &e))?;

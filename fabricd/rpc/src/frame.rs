@@ -1,4 +1,5 @@
-//! Frames: two lengths, a message, and bytes that are not looked at. An open file may go with the first of them.
+//! Message framing. A frame consists of a header with two lengths, an encoded message and a raw payload. On a
+//! Unix socket, a file descriptor can accompany the frame's first byte.
 
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
@@ -14,12 +15,13 @@ use rustix::net::{
 use crate::limits::{DATA_BYTES_MAX, FRAME_DEADLINE, MESSAGE_BYTES_MAX};
 
 const HEADER_BYTES: usize = 8;
-/// A message is believed to be long only as its bytes come in.
+/// The receive buffer grows in steps of this size as data arrives, so that a false length in a header cannot
+/// force a large allocation.
 const GROWTH_BYTES: usize = 64 << 10;
-/// Parts that the data of one frame may be in.
+/// The maximum number of separate buffers that can make up a frame's payload.
 pub(crate) const PARTS_MAX: usize = 3;
 
-/// The lengths of what follows.
+/// A frame's header: the lengths of the message and of the payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Header {
     message: usize,
@@ -38,7 +40,7 @@ impl Header {
     }
 }
 
-/// Fill `out`; what takes too long is an error.
+/// Reads exactly `out.len()` bytes, or fails with `TimedOut` after the deadline `until`.
 pub(crate) fn fill(mut stream: impl Read, mut out: &mut [u8], until: Instant) -> io::Result<()> {
     while !out.is_empty() {
         match stream.read(out) {
@@ -54,21 +56,21 @@ pub(crate) fn fill(mut stream: impl Read, mut out: &mut [u8], until: Instant) ->
     Ok(())
 }
 
-/// Whether a read or write gave up waiting.
+/// Whether the error is a read or write timeout.
 pub(crate) fn is_late(e: &io::Error) -> bool {
     matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }
 
-/// The next frame's message into `message`; its data is still to be read. `None` when the other
-/// end closed between frames. The first byte may take as long as the socket's timeout. Files that come with
-/// it are closed by the kernel.
+/// Reads the next frame's header and message. The caller must then read the payload. Returns `None` if the
+/// peer closed the connection between frames. The wait for the first byte uses the socket's timeout. The
+/// kernel closes any passed file descriptors.
 pub(crate) fn receive(mut stream: impl Read, message: &mut Vec<u8>) -> io::Result<Option<Header>> {
     let mut bytes = [0; HEADER_BYTES];
     let first = read_first(&mut bytes, |bytes| stream.read(bytes))?;
     if first == 0 { Ok(None) } else { receive_rest(stream, (bytes, first), message).map(Some) }
 }
 
-/// The same, with the file that comes with it, if one does.
+/// Like `receive`, but stores a passed file descriptor in `file`.
 pub(crate) fn receive_file(
     stream: &UnixStream,
     message: &mut Vec<u8>,
@@ -79,7 +81,7 @@ pub(crate) fn receive_file(
     if first == 0 { Ok(None) } else { receive_rest(stream, (bytes, first), message).map(Some) }
 }
 
-/// Read what there is, and a file that comes with it; further ones are closed.
+/// Reads the available bytes and at most one passed file descriptor. Additional descriptors are closed.
 fn read_file(stream: &UnixStream, out: &mut [u8], file: &mut Option<OwnedFd>) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -92,7 +94,7 @@ fn read_file(stream: &UnixStream, out: &mut [u8], file: &mut Option<OwnedFd>) ->
     Ok(read.bytes)
 }
 
-/// Read the first bytes of a frame: none when there is none.
+/// Performs the first read of a frame, retrying on EINTR. Returns 0 at the end of the stream.
 fn read_first(bytes: &mut [u8], mut read: impl FnMut(&mut [u8]) -> io::Result<usize>) -> io::Result<usize> {
     loop {
         match read(bytes) {
@@ -102,7 +104,7 @@ fn read_first(bytes: &mut [u8], mut read: impl FnMut(&mut [u8]) -> io::Result<us
     }
 }
 
-/// The rest of a frame of which so many bytes are there.
+/// Reads the rest of the header, of which `first` bytes have arrived, and then the message.
 fn receive_rest(
     mut stream: impl Read,
     (mut bytes, first): ([u8; HEADER_BYTES], usize),
@@ -123,17 +125,18 @@ fn receive_rest(
     Ok(header)
 }
 
-/// Send one frame. After an error it did not arrive whole, so nobody has acted on it.
+/// Sends one frame. An error means that the frame was not sent completely, so the peer cannot have acted on
+/// it.
 pub(crate) fn send(mut stream: impl Write, message: &[u8], data: &[u8]) -> io::Result<()> {
     send_by(message, &[data], |parts| stream.write_vectored(parts))
 }
 
-/// The same, with data that is in several parts.
+/// Like `send`, with a payload made of several buffers.
 pub(crate) fn send_parts(mut stream: impl Write, message: &[u8], data: &[&[u8]]) -> io::Result<()> {
     send_by(message, data, |parts| stream.write_vectored(parts))
 }
 
-/// The same, with a file.
+/// Like `send`, but also passes a file descriptor if one is given.
 pub(crate) fn send_file(
     mut stream: &UnixStream,
     message: &[u8],
@@ -152,7 +155,7 @@ pub(crate) fn send_file(
     })
 }
 
-/// `write` writes a part of what it is given.
+/// Sends a frame by calling `write` repeatedly, because each call may write only part of the data.
 fn send_by(
     message: &[u8],
     data: &[&[u8]],
@@ -164,16 +167,17 @@ fn send_by(
     }
     let until = Instant::now() + FRAME_DEADLINE;
     let mut header = [0; HEADER_BYTES];
-    // Both are below 2^32, as checked.
+    // The check above ensures that both lengths fit in a u32.
     header[..4].copy_from_slice(&(message.len() as u32).to_le_bytes());
     header[4..].copy_from_slice(&(data_len as u32).to_le_bytes());
-    // A shard has three parts.
+    // The payload has up to three parts: a shard's header, data and checksums.
     let mut parts = [IoSlice::new(&[]); 2 + PARTS_MAX];
     parts[..2].copy_from_slice(&[IoSlice::new(&header), IoSlice::new(message)]);
     parts[2..].iter_mut().zip(data).for_each(|(part, data)| *part = IoSlice::new(data));
     let mut rest = &mut parts[..2 + data.len()];
     while rest.iter().any(|part| !part.is_empty()) {
-        // Before each write, so that a frame that went out whole is never an error.
+        // Check the deadline before writing rather than after, so that a completely sent frame is never
+        // reported as an error.
         if Instant::now() > until {
             return Err(ErrorKind::TimedOut.into());
         }
@@ -187,7 +191,7 @@ fn send_by(
     Ok(())
 }
 
-/// Write what fits, and a file with the first byte.
+/// Writes as much as the socket accepts, and passes `file` with the first byte.
 fn write_file(stream: &UnixStream, parts: &[IoSlice<'_>], file: BorrowedFd<'_>) -> io::Result<usize> {
     let files = [file];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -240,7 +244,7 @@ mod tests {
         let mut sent = tempfile::tempfile().expect("a file");
         sent.write_all(b"bytes of the file").expect("writes");
         let mut message = Vec::new();
-        // One after the other: which frame a file belongs to is not mixed up.
+        // Queue several frames, to check that the descriptor arrives with the right frame.
         send(&a, b"without", b"").expect("sends");
         send_file(&a, b"with", b"data", Some(sent.as_fd())).expect("sends");
         send(&a, b"without", b"").expect("sends");
@@ -256,7 +260,7 @@ mod tests {
             }
         }
         let before = open_files();
-        // More than one file, and files that nobody asked for: none stays.
+        // Extra and unexpected descriptors must not leak.
         for _ in 0..100 {
             let files = [sent.as_fd(); 9];
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(9))];
@@ -268,7 +272,7 @@ mod tests {
             send_file(&a, b"", b"", Some(sent.as_fd())).expect("sends");
             receive(&b, &mut message).expect("receives").expect("a frame");
         }
-        // Tests beside this one open some too.
+        // Allow for descriptors opened by tests that run in parallel.
         assert!(open_files() < before + 90, "{} and {before}", open_files());
     }
 

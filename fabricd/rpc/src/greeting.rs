@@ -1,40 +1,42 @@
-//! What each end says before anything else: the protocol's version, and that of the messages. The first line is the same for ever,
-//! so that any two builds understand why they do not understand each other.
+//! The preamble that both peers send first, which names the protocol and the message format. The layout of
+//! its first line never changes, so that incompatible versions can always report why they cannot communicate.
 
 use std::io::{self, Read, Write};
 use std::time::Instant;
 
 use crate::frame;
 
-/// The protocol and its version. Raised when this greeting changes.
+/// The first line of the preamble. Increment its version when the preamble's format changes.
 const MAGIC: [u8; 8] = *b"kosfs/2\n";
-/// What mounts and the leader speak. Messages are only added, so that machines are upgraded one after the other; else this is
-/// raised. Builds before there was a version said a number of their sources.
+/// Identifies the message format between mounts and the leader. Adding messages keeps this version, which
+/// permits rolling upgrades; any other change must increment it. Pre-release builds sent a hash of their
+/// sources instead.
 const FORMAT: &str = "mounts-version-1";
-/// What agents say in its place. Raised when an earlier one could not understand what it is told.
+/// Identifies the message format between job agents and the leader. Increment its version if older agents
+/// could not understand the new messages.
 const WORK: &str = "agents-version-1";
 const FORMAT_BYTES: usize = 16;
 const _: () = assert!(FORMAT.len() == FORMAT_BYTES && WORK.len() == FORMAT_BYTES);
 
-/// What is spoken after it.
+/// The protocol that a connection uses after the preamble.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Speech {
-    /// What mounts and the leader say to each other.
+    /// The protocol between a mount and the leader.
     Mount,
-    /// What agents and those they work for say to each other.
+    /// The protocol between a job agent and the leader.
     Work,
 }
 
-/// How the other end greets.
+/// The result of checking the peer's preamble.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Greeting {
-    /// It speaks what this one understands.
+    /// The peer uses a protocol that this version supports.
     Known(Speech),
-    /// Something else, which is to be told to people.
+    /// The peer is incompatible. The text explains the mismatch to the user.
     Other(String),
 }
 
-/// Say it.
+/// Sends the preamble for the given protocol.
 pub(crate) fn send(mut stream: impl Write, speech: Speech) -> io::Result<()> {
     let format = match speech {
         Speech::Mount => FORMAT,
@@ -43,7 +45,7 @@ pub(crate) fn send(mut stream: impl Write, speech: Speech) -> io::Result<()> {
     stream.write_all(&[&MAGIC[..], format.as_bytes(), b"\n"].concat())
 }
 
-/// Hear what the other end says.
+/// Reads and checks the peer's preamble.
 pub(crate) fn receive(mut stream: impl Read, until: Instant) -> io::Result<Greeting> {
     let mut magic = [0; MAGIC.len()];
     frame::fill(&mut stream, &mut magic, until)?;

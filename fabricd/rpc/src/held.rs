@@ -1,4 +1,5 @@
-//! The locks that a client holds, to be taken again from a server that has forgotten them.
+//! Tracks the file locks that a client holds, so that it can restore them after a failover or reclaim them
+//! after a fence.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +7,11 @@ use kos_types::{FileLock, Ino, SessionId};
 
 use crate::limits::LOCKS_TOLD_MAX;
 
-/// Ranges that are remembered of one owner in one file; more go lost with the daemon.
+/// The maximum number of tracked ranges per owner and file. Beyond it, the oldest ranges are not restored
+/// after a server restart.
 const RANGES_MAX: usize = 1024;
 
-/// The ranges that each owner has of each file, the oldest first.
+/// The client's locked ranges for each file and owner, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
     held: BTreeMap<Owner, Vec<FileLock>>,
@@ -25,23 +27,24 @@ type Owner = (Ino, u64, bool);
 /// Locks, each with its file.
 type Locks = Vec<(Ino, FileLock)>;
 
-/// The time from the loss of a session until its locks are reclaimed or given up.
+/// The state of the locks between the loss of a session and the end of the attempt to reclaim them.
 #[derive(Debug, Default)]
 struct Suspension {
-    /// The session, once the mount has learnt of its loss.
+    /// The lost session, or `None` until the mount has learned of the loss.
     fenced: Option<SessionId>,
-    /// The locks as they were at the loss.
+    /// The locks that were held when the session was lost.
     locks: Locks,
-    /// Ranges that programs have released since, to be released again after the reclaim.
+    /// Ranges that programs unlocked during the suspension. The unlocks are replayed after the reclaim.
     released: Locks,
-    /// The leader's answer is in, and only `released` remains to be sent.
+    /// True once the leader has accepted or refused the reclaim, so that only the unlocks remain to be
+    /// replayed.
     is_decided: bool,
-    /// Whether any lock is at stake, also after the decision.
+    /// True if any lock was suspended. Stays set after the leader's decision has emptied `locks`.
     has_locks: bool,
 }
 
 impl Held {
-    /// A lock was granted or given back.
+    /// Records a granted lock or an unlock, replacing the owner's existing locks in the range.
     pub(crate) fn note(&mut self, ino: Ino, lock: FileLock) {
         let own = self.held.entry((ino, lock.owner, lock.flock)).or_default();
         let left = |old: FileLock| {
@@ -51,7 +54,7 @@ impl Held {
             ]
         };
         *own = own.drain(..).flat_map(left).filter(|part| part.start < part.end).collect();
-        // Who locks one record after the other has one range.
+        // Merge adjacent ranges of the same type, so that locking consecutive records uses one entry.
         let mut new = lock;
         let touches =
             |old: &mut FileLock| old.kind == lock.kind && (old.end == lock.start || old.start == lock.end);
@@ -67,17 +70,18 @@ impl Held {
         }
     }
 
-    /// What one owner has of a file.
+    /// Returns the locks that one owner holds on a file.
     pub(crate) fn of(&self, ino: Ino, owner: u64, flock: bool) -> Vec<FileLock> {
         self.held.get(&(ino, owner, flock)).cloned().unwrap_or_default()
     }
 
-    /// What to ask for.
+    /// Returns all held locks, for restoring them on a new server.
     pub(crate) fn all(&self) -> Vec<(Ino, FileLock)> {
         self.held.iter().flat_map(|((ino, ..), locks)| locks.iter().map(|lock| (*ino, *lock))).collect()
     }
 
-    /// The session is lost, so other clients may take these locks. The first `fenced` session that is named is the one that had them.
+    /// Suspends all locks because the session was lost, so other clients may acquire them. Across repeated
+    /// calls, the first `fenced` session is remembered as their holder.
     pub(crate) fn suspend(&mut self, fenced: Option<SessionId>) {
         let mut released = Vec::new();
         for (owner, (before, ranges)) in std::mem::take(&mut self.unconfirmed) {
@@ -94,7 +98,7 @@ impl Held {
         suspension.fenced = suspension.fenced.or(fenced);
     }
 
-    /// Whether new locks must wait.
+    /// Whether a reclaim is pending, during which new lock requests must wait.
     pub(crate) const fn is_suspended(&self) -> bool {
         self.suspension.is_some()
     }
@@ -104,7 +108,8 @@ impl Held {
         self.suspension.as_ref().is_some_and(|suspension| suspension.has_locks)
     }
 
-    /// The leader has answered a request of this lock's owner, so the session was alive after the owner's earlier releases.
+    /// Marks an owner's earlier unlocks as confirmed. Called when the leader grants a request of that owner,
+    /// which proves that the session outlived those unlocks.
     pub(crate) fn confirm(&mut self, ino: Ino, lock: &FileLock) {
         self.unconfirmed.remove(&(ino, lock.owner, lock.flock));
     }
@@ -137,13 +142,15 @@ impl Held {
             suspension.released.push((ino, range));
         }
         if suspension.released.len() > LOCKS_TOLD_MAX {
-            // Too many to replay: no leader knows this session, so all locks are lost.
+            // There are too many unlocks to replay. Use a session ID that no leader knows, so that the
+            // reclaim fails and all locks are lost.
             (suspension.fenced, suspension.released) = (Some(SessionId(u64::MAX)), Vec::new());
         }
         false
     }
 
-    /// Takes the leader's decision. Returns the locks that are lost, and the ranges that the leader must release.
+    /// Applies the leader's decision on the reclaim. Returns the lost locks, and the unlocks that must be
+    /// replayed on the leader.
     pub(crate) fn resume(&mut self, is_back: bool) -> (Locks, Locks) {
         let Some(Suspension { locks, released, .. }) = self.suspension.take() else {
             return Default::default();
@@ -157,7 +164,7 @@ impl Held {
         (Vec::new(), released)
     }
 
-    /// The leader has released what [`Self::resume`] returned.
+    /// Ends the suspension, after the unlocks returned by [`Self::resume`] have been replayed.
     pub(crate) fn end_suspension(&mut self) {
         self.suspension.take_if(|suspension| suspension.is_decided);
     }

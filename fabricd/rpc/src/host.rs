@@ -1,4 +1,4 @@
-//! What a server needs of those who stand behind it.
+//! The traits that the metadata server implements in order to be served over RPC.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,87 +13,91 @@ use crate::line::Line;
 use crate::message::{Claim, ControlInfo, Scattered};
 use crate::rights::Rights;
 
-/// Who joins.
+/// Describes a mount that is opening or resuming a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its process; of another machine none is known.
+    /// The client's process ID, or 0 for a network client.
     pub pid: u32,
-    /// Its address, where it is another machine.
+    /// The client's network address, or `None` for a client on the Unix socket.
     pub addr: Option<SocketAddr>,
-    /// The node of that machine, if it has one.
+    /// The storage node on the client's machine, if there is one.
     pub node: Option<NodeId>,
-    /// Where it shows the fabric.
+    /// The client's mount point.
     pub dir: String,
-    /// What mount(8) shows as the source there.
+    /// The mount's source, as shown by mount(8).
     pub source: String,
-    /// Files of which it was lent copies; those of an earlier server are not known here.
+    /// The sealed files whose cached copies the client has borrowed. A new server learns of them only through
+    /// this list.
     pub lent: Vec<Ino>,
-    /// Locks that its programs hold, which an earlier server gave them.
+    /// The file locks that the client obtained from a previous server.
     pub locks: Vec<(Ino, FileLock)>,
-    /// Of a guest: how far it is let in.
+    /// The client's permissions if it is a guest, or `None` for a full member.
     pub rights: Option<Rights>,
 }
 
-/// A fabric as one client has it.
+/// The server-side session of one client, through which all of its requests are executed.
 pub trait Numbered: Fabric + 'static {
-    /// Held while a proposal is made.
+    /// The guard returned by `prepare`, which must be held while the operation is applied.
     type Prepared;
 
-    /// The session whose proposals are numbered.
+    /// Returns the session's ID and epoch.
     fn claim(&self) -> Claim;
 
-    /// Have all clients give back what they keep of that which `op` alters. It is waited for while `goes_on`.
+    /// Recalls all clients' read leases on the inodes that `op` modifies. Waits for the recalls as long as
+    /// `goes_on` returns true.
     ///
     /// # Errors
-    /// `TimedOut`; as `propose`.
+    /// `TimedOut`, or the errors of `propose`.
     fn prepare(&self, op: &Op, goes_on: &dyn Fn() -> bool) -> Result<Self::Prepared>;
 
-    /// [`Fabric::propose`] of what is [prepared](Self::prepare), done once for each number; the client has the answers of all
-    /// numbers up to `answered`.
+    /// Applies a [prepared](Self::prepare) operation like [`Fabric::propose`], at most once per sequence
+    /// number `seq`. The client has received all replies up to the sequence number `answered`.
     ///
     /// # Errors
-    /// As `propose`; `Fenced` when the session is no more.
+    /// The errors of `propose`, or `Fenced` if the session has ended.
     fn propose_numbered(&self, seq: u64, answered: u64, op: Op) -> Result<Reply>;
 
-    /// Of the leader that grants leases.
+    /// Returns the leader's term.
     fn term(&self) -> u64;
 
-    /// There is a new connection for leases. What was sent over the last one and not received is lost.
+    /// Registers the client's new lease connection. Messages still in flight on the previous connection are
+    /// lost.
     fn lease_begin(&self, outbox: LeaseOutbox);
 
-    /// The client came with it from an earlier leader, and before that no file was unsealed.
+    /// True if the client reclaimed this session after a failover, before any file could be unsealed.
     fn kept(&self) -> bool;
 
-    /// It is let in to a part alone.
+    /// Whether the client is a guest, which may access only one directory.
     fn is_guest(&self) -> bool;
 
-    /// The client said something over it.
+    /// Handles a message from the client's lease connection.
     fn lease_message(&self, epoch: Epoch, message: ToLeader);
 
-    /// Number a stripe that the client codes itself, and say which node is to have each shard. Without [`Self::keep_stripe`]
-    /// it is dropped as one without a commit.
+    /// Allocates a stripe that the client will erasure-code itself, and assigns each shard to a node. Unless
+    /// [`Self::keep_stripe`] follows, the stripe is discarded like any uncommitted stripe.
     ///
     /// # Errors
-    /// `Unsupported` where no other node keeps shards; `Busy`, `Io`.
+    /// `Unsupported` if no other node stores shards; `Busy`, `Io`.
     fn assign_stripe(&self, policy: Policy) -> Result<Scattered>;
 
-    /// All shards of such a stripe are there, with `len` bytes of a file: a commit may name it.
+    /// Records that the client has written all shards of an assigned stripe, with `len` bytes of user data. A
+    /// commit may then refer to the stripe.
     ///
     /// # Errors
-    /// `Stale` when it was dropped or one is missing.
+    /// `Stale` if the stripe was discarded or a shard is missing.
     fn keep_stripe(&self, stripe: StripeId, len: u64) -> Result<()>;
 
-    /// Which node has each shard of a stripe.
+    /// Returns the node that stores each shard of a stripe.
     ///
     /// # Errors
-    /// `NotFound` when it is gone; `Unsupported` where no other node keeps shards.
+    /// `NotFound` if the stripe was freed; `Unsupported` if no other node stores shards.
     fn find_stripe(&self, stripe: StripeId) -> Result<Scattered>;
 
-    /// The client, on another machine, has opened a sealed file, of which its own node may have a copy; none where it is not to
-    /// read such a one.
+    /// Returns the seal under which a network client can look up an open file in its own node's sealed cache,
+    /// or `None` if it must not use that cache.
     fn near(&self, ino: Ino) -> Option<Seal>;
 
-    /// The client speaks this cluster version. A client that names none speaks version 1.
+    /// Records the newest cluster version that the client supports. The default is version 1.
     fn speaks(&self, version: u32);
 
     /// Gives the client the locks that it held in a fenced session, unless another client has held a conflicting one since.
@@ -109,44 +113,47 @@ pub trait Numbered: Fabric + 'static {
     /// `Io` if the outcome is unknown.
     fn outcome_of_fenced(&self, fenced: Claim, seq: u64) -> Result<Option<Reply>>;
 
-    /// The client will not come back once its connections are closed.
+    /// Marks the session to be ended as soon as its connections close, because the client will not reconnect.
     fn leave(&self);
 }
 
-/// What stands behind a server.
+/// The backend of the RPC server, which provides sessions and control files, and serves job agents.
 pub trait Host: Send + Sync + 'static {
-    /// Dropped by the server when the client's last connection is gone. That says nothing of a client on another machine: the
-    /// host keeps its session until it has left, or is fenced.
+    /// A client's session, which the server drops when the client's last connection closes. A network client
+    /// may still be running at that point, so the backend must retain its state until it leaves or is fenced.
     type Session: Numbered;
 
-    /// Let a client in, with the session it has or, if that has ended, with a new one.
+    /// Resumes the session in `claim`, or opens a new session if there is none or it has ended.
     ///
     /// # Errors
-    /// `Busy` when there are too many.
+    /// `Busy` if there are too many sessions.
     fn join(&self, peer: &Peer, claim: Option<Claim>) -> Result<Arc<Self::Session>>;
 
-    /// Whether clients of other machines may rely on its answers: else somebody else may give them.
+    /// Whether this server is certain to still be the leader, so that network clients can rely on its
+    /// responses.
     fn leads(&self) -> bool {
         true
     }
 
-    /// Whether another machine may be elected in its place: mounts of this machine, too, then ask that one.
+    /// Whether a failover to another machine is possible. If so, responses to local mounts also require a
+    /// leadership check.
     fn is_elected(&self) -> bool {
         false
     }
 
-    /// Whether it still led when a client sent a message. Its own clock cannot tell after its virtual machine was paused.
+    /// Whether this server was still the leader when a client sent a message. The client's clock is used
+    /// because the server's own clock is unreliable after its virtual machine was paused.
     fn led_at(&self, _clock: ClientClock) -> bool {
         true
     }
 
-    /// Whether it [leads](Self::leads), of what an answer shows that it does not change itself: others may have to learn of that first.
-    /// With a clock this includes [`Self::led_at`].
+    /// Whether the result of a read may be returned. The server must still be the [leader](Self::leads), and
+    /// the state that was read may have to be replicated first. If a client clock is given, [`Self::led_at`]
+    /// must also hold.
     fn may_show(&self, _clock: Option<ClientClock>) -> bool {
         self.leads()
     }
 
-    /// The control files.
     fn control_files(&self) -> Vec<ControlInfo>;
 
     /// Contents of a control file.
@@ -155,17 +162,17 @@ pub trait Host: Send + Sync + 'static {
     /// `NotFound`.
     fn control(&self, path: &str) -> Result<Vec<u8>>;
 
-    /// Serve somebody who works for the host, until the line ends.
+    /// Serves a job agent until its connection ends.
     ///
     /// # Errors
-    /// Why it was not let in, or how the line ended.
+    /// If the agent is rejected or the connection fails.
     fn work(&self, _line: &Line) -> Result<()> {
         Err(Error::new(Kind::Unsupported, "this server does not accept job agents"))
     }
 
-    /// Do what a write to a control file says.
+    /// Executes a write to a control file.
     ///
     /// # Errors
-    /// As the file says.
+    /// The error from the control file's handler.
     fn write_control(&self, path: &str, bytes: &[u8]) -> Result<()>;
 }

@@ -1,19 +1,20 @@
-//! Machines of a cluster as people write them, `HOST[:PORT],…`: whichever of them answers leads to the leader.
+//! Parses and resolves host lists of the form `HOST[:PORT],…`. A client can find the leader through any
+//! reachable host in the list.
 
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::{fmt, io};
 
 use crate::limits::PORT;
 
-/// Each is looked for by itself, all at once.
+/// The maximum number of hosts in a list. All hosts are contacted in parallel, each on its own thread.
 const HOSTS_MAX: usize = 16;
-/// As long as the kernel takes one.
+/// The maximum length of a host name, as in the Linux kernel.
 const NAME_BYTES_MAX: usize = 64;
 
-/// The same as `HOST:PORT,…`, without what is said twice.
+/// Normalizes a host list to `HOST:PORT,…` by adding the default port and removing duplicates.
 ///
 /// # Errors
-/// What is wrong with one, as a sentence.
+/// A message for the user if the list is invalid.
 pub fn hosts(text: &str) -> Result<String, String> {
     let mut hosts: Vec<String> = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
@@ -53,20 +54,20 @@ fn host(text: &str) -> Result<String, String> {
     port.map(|port| format!("{name}:{port}")).ok_or_else(|| format!("{text}: expected HOST or HOST:PORT"))
 }
 
-/// What this machine is called, in a form that can be the name of a file.
+/// Returns this machine's host name, or `node` if the host name is not usable as a file name.
 #[must_use]
 pub fn own_host() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     if is_host(&name) { name } else { "node".to_owned() }
 }
 
-/// Whether this can be shown as a machine's name.
+/// Whether a host name is safe to display and to use as a file name.
 pub(crate) fn is_host(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.chars().all(|c| !c.is_whitespace() && !c.is_control() && c != '/')
 }
 
-/// Addresses of one `HOST:PORT`.
+/// Resolves `HOST:PORT` to at least one socket address.
 pub(crate) fn addresses(host: &str) -> io::Result<Vec<SocketAddr>> {
     let named = |why: &dyn fmt::Display, kind| io::Error::new(kind, format!("{host}: {why}"));
     let found: Vec<_> = host.to_socket_addrs().map_err(|e| named(&e, e.kind()))?.collect();

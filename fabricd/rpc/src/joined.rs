@@ -1,4 +1,4 @@
-//! What programs need of the file by which a machine belongs to a cluster; `kos` writes it.
+//! Reads `joined.toml`, which `kos` writes when a machine joins a cluster.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -8,23 +8,23 @@ use serde::Deserialize;
 
 use crate::site::JOINED;
 
-/// How a machine belongs to its cluster.
+/// The settings with which this machine joined its cluster.
 #[derive(Debug, Deserialize)]
 pub struct Belonging {
-    /// `HOST:PORT,…`, which lead to the leader.
+    /// The hosts through which the leader can be found, as `HOST:PORT,…`.
     pub host: String,
-    /// Where it shows the cluster's files.
+    /// The mount point of the filesystem on this machine.
     pub mount: PathBuf,
-    /// Its node listens at all of its addresses.
+    /// True if the node listens on all of the machine's addresses.
     #[serde(default)]
     pub everywhere: bool,
 }
 
 impl Belonging {
-    /// Of the machine with this state directory; none where that is not one of several.
+    /// Loads the settings from a data directory. Returns `None` if the machine has not joined a cluster.
     ///
     /// # Errors
-    /// `Io`; `Invalid` with what is wrong in the file.
+    /// `Io`, or `Invalid` if the file is malformed.
     pub fn of(state: &Path) -> Result<Option<Self>> {
         let text = match std::fs::read_to_string(state.join(JOINED)) {
             Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(None),

@@ -1,5 +1,5 @@
-//! How a machine comes to belong to a cluster: a token gets it a certificate. With that a node says where it
-//! keeps shards.
+//! The protocol for joining a cluster. A machine exchanges a join token for a TLS certificate. A storage node
+//! then uses the certificate to register its address with the leader.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -38,21 +38,22 @@ use crate::tls::{ANYBODY, CertificateClock, DIR, Identity, Who, fingerprint, is_
 use crate::tls_stream::TlsStream;
 use crate::token::{PART, Token, own_secret, redeem};
 
-/// The protocol and its version: what changes here raises it.
+/// The ALPN name of the join protocol. Increment its version after an incompatible change.
 pub(crate) const PROTOCOL: &[u8] = b"kosfs-join/1";
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Ask {
-    /// A certificate for this public key, for a node or for a machine that only mounts.
+    /// Redeems a join token for a certificate for this public key, as either a storage node or a mount-only
+    /// machine.
     Certificate { secret: [u8; PART], key: Vec<u8>, is_node: bool },
-    /// Have the node of this number keep shards at this address.
+    /// Registers or updates the address at which a node serves shards.
     Node { id: u16, addr: SocketAddr },
-    /// Who may come in?
+    /// Requests the allowlist of machines.
     Keys,
-    /// Let a machine in no more.
+    /// Revokes a machine's access to the cluster.
     Forget(Leaver),
-    /// A certificate by the present key of the authority, for the key that this machine has.
+    /// Requests a certificate for the caller's existing public key, signed with the current CA key.
     Renew { key: Vec<u8> },
-    /// A token for so many machines; for guests, with their rights.
+    /// Requests a join token for up to `joins` machines. For a guest token, `guest` holds the permissions.
     Token { joins: u32, guest: Option<String> },
 }
 
@@ -63,23 +64,23 @@ pub(crate) enum Told {
         certificate: String,
         node: Option<u16>,
     },
-    /// The node is new, or has another address now.
+    /// The node was added, or its address was updated.
     Done,
     Known,
-    /// As [`Roster::text`] has them.
+    /// The allowlist, in the format of [`Roster::text`].
     Keys(String),
     Token(String),
 }
 
 type Outcome = std::result::Result<Told, (Kind, String)>;
 
-/// For one of several hosts to lead to the leader; names may take long.
+/// The timeout for finding the leader through a list of hosts. It allows for slow DNS lookups.
 const SEARCH_LIMIT: Duration = Duration::from_secs(30);
 
-/// For another machine to lead.
+/// How long a request waits for a leader to be elected.
 const ELECTION_LIMIT: Duration = Duration::from_secs(5);
 
-/// Of the keys of machines that join.
+/// The signature algorithm for the keys of joining machines.
 const KIND: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
 const KEY_BYTES: usize = 65;
 
@@ -96,7 +97,7 @@ impl PublicKeyData for Key {
     }
 }
 
-/// Answer a machine that wants to join.
+/// Serves one request of the join protocol. Calls `has_new_node` if a node was added or changed its address.
 pub(crate) fn serve(tls: &TlsStream, state: &Path, has_new_node: impl FnOnce()) -> io::Result<()> {
     let mut message = Vec::new();
     let Some(_) = frame::receive(tls, &mut message)? else { return Ok(()) };
@@ -111,7 +112,7 @@ pub(crate) fn serve(tls: &TlsStream, state: &Path, has_new_node: impl FnOnce()) 
 }
 
 fn admit(tls: &TlsStream, state: &Path, ask: Ask) -> Result<Told> {
-    /// Two must not get one number, nor write one file at once.
+    /// Serializes requests, so that two machines never get the same node ID or update a file concurrently.
     static ONE: Mutex<()> = Mutex::new(());
     let _one = lock(&ONE);
     let failed = |e: io::Error| Error::io("join", &e);
@@ -158,7 +159,7 @@ fn admit(tls: &TlsStream, state: &Path, ask: Ask) -> Result<Told> {
             if before.is_some_and(|before| before.addr == addr) {
                 return Ok(Told::Known);
             }
-            // It may be on the machine of the leader.
+            // Preserve the data directory path, which is recorded for nodes on the leader's machine.
             let member = Member { id, addr, state: before.and_then(|before| before.state.clone()) };
             cluster.members.retain(|member| member.id != id);
             cluster.members.push(member);
@@ -179,7 +180,7 @@ fn admit(tls: &TlsStream, state: &Path, ask: Ask) -> Result<Told> {
     }
 }
 
-/// Believes the cluster whose authority a token names.
+/// A certificate verifier that trusts only the CA whose fingerprint is in the join token.
 #[derive(Debug)]
 struct Named {
     root: [u8; PART],
@@ -228,11 +229,12 @@ impl ServerCertVerifier for Named {
     }
 }
 
-/// Get what this machine proves itself with from the leader of a cluster, at one of `HOST:PORT,…`, and keep it in a state
-/// directory. Answers its number where it is to be a node, and its own address as that machine sees it.
+/// Joins a cluster through one of `hosts` (`HOST:PORT,…`), and stores the issued TLS credentials in the data
+/// directory `state`. Returns the new node ID if `is_node` is set, and the local address of the connection to
+/// the leader.
 ///
 /// # Errors
-/// `NotPermitted` when the token is not good; `Io`.
+/// `NotPermitted` if the token is not valid; `Io`.
 pub fn join(hosts: &str, token: &Token, state: &Path, is_node: bool) -> Result<(Option<NodeId>, SocketAddr)> {
     let invalid = |e: &dyn fmt::Display| Error::new(Kind::Invalid, format!("TLS: {e}"));
     let provider = Arc::new(default_provider());
@@ -255,11 +257,12 @@ pub fn join(hosts: &str, token: &Token, state: &Path, is_node: bool) -> Result<(
     Ok((node.map(NodeId), own))
 }
 
-/// Have the machine whose first node had the state directory `old` join those that go on without it, as a new node whose state
-/// is `new`. The leader is at one of `known` now, or where the other nodes say. Answers where, and as [`join`].
+/// Rejoins a replaced leader to its cluster as a new node with the data directory `new`. The CA key in its
+/// previous data directory `old` substitutes for a token. Tries the leader addresses in `known`, or asks the
+/// other nodes if that is empty. Returns the leader's address, the new node ID and the local address.
 ///
 /// # Errors
-/// As [`join`]; `TimedOut` where nobody says who leads.
+/// As [`join`], or `TimedOut` if no node knows the leader.
 pub fn join_again(old: &Path, new: &Path, known: &[SocketAddr]) -> Result<(SocketAddr, NodeId, SocketAddr)> {
     let identity = Identity::of(old)?;
     let secret = own_secret(old).map_err(|e| Error::io("join", &e))?;
@@ -281,7 +284,7 @@ pub fn join_again(old: &Path, new: &Path, known: &[SocketAddr]) -> Result<(Socke
     Err(failed)
 }
 
-/// Say where the node of a state directory keeps shards for the others.
+/// Registers with the leader the address at which this node serves shards.
 ///
 /// # Errors
 /// As [`join`].
@@ -289,7 +292,8 @@ pub fn announce(host: &str, state: &Path, node: NodeId, addr: SocketAddr) -> Res
     ask_leader(host, state, &Ask::Node { id: node.0, addr }).map(drop)
 }
 
-/// Have the leader make a token, as [`Token::issue`] does, for a machine with this state that keeps data for it.
+/// Asks the leader to create a join token with [`Token::issue`]. `state` must be the data directory of a
+/// storage node.
 ///
 /// # Errors
 /// As [`join`].
@@ -300,21 +304,22 @@ pub fn ask_for_token(host: &str, state: &Path, joins: u32, guest: Option<&Rights
     }
 }
 
-/// Ask whoever leads, to whom one of `HOST:PORT,…` leads, as a member.
+/// Finds the leader through `host` (`HOST:PORT,…`) and sends it a request, authenticated with this machine's
+/// certificate.
 pub(crate) fn ask_leader(host: &str, state: &Path, ask: &Ask) -> Result<Told> {
     let leader = Arc::new(Machine::new(host, Identity::of(state)?, PROTOCOL)?);
     let until = Instant::now() + ELECTION_LIMIT;
     loop {
         match leader.connect() {
             Ok(tls) => return talk(&tls, ask),
-            // A node is there, which does not lead yet.
+            // A node responded but is not the leader. Retry, because an election may be in progress.
             Err(e) if e.kind() == ErrorKind::NotConnected && Instant::now() < until => {}
             Err(e) => return Err(Error::io("connect", &e)),
         }
     }
 }
 
-/// The leader, as soon as it is found at one of `HOST:PORT,…`.
+/// Contacts all `hosts` in parallel, following redirects, and returns the first TLS connection to the leader.
 fn greet(hosts: &str, config: &Arc<ClientConfig>) -> Result<TlsStream> {
     let (meets, met) = mpsc::channel();
     let mut left: Vec<_> = hosts.split(',').collect();
@@ -330,7 +335,7 @@ fn greet(hosts: &str, config: &Arc<ClientConfig>) -> Result<TlsStream> {
                 }
                 tls => tls,
             };
-            // Another one may have been there first.
+            // The receiver is gone if another thread reached the leader first.
             drop(meets.send((host, tls)));
         };
         thread::Builder::new().name("join".into()).spawn(visit).map_err(|e| Error::io("thread", &e))?;

@@ -1,5 +1,5 @@
-//! What a client keeps, with a clock and the connection of leases. Nothing here waits for a request, so a recall is answered at
-//! once by the thread that hears it.
+//! Makes the metadata cache thread-safe, and connects it to the clock and the lease connection. Nothing here
+//! waits for a request, so the thread that receives a recall can acknowledge it immediately.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::duplex::Outgoing;
 use crate::kept::Kept;
 
-/// The way to the leader, and the epoch of the session.
+/// The send queue of the lease connection, and the session's epoch.
 pub(crate) type Way = (Arc<Outgoing<(Epoch, ToLeader)>>, Epoch);
 
 type State = (Kept, Option<Way>, Option<Unkept>);
@@ -22,15 +22,16 @@ pub(crate) struct Keeping {
     closable: Condvar,
 }
 
-/// Microseconds of the clock by which sessions end.
+/// Returns `CLOCK_BOOTTIME` in microseconds, the clock on which session expiry is measured.
 pub(crate) fn now() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
-    // Since the machine's start, so neither is negative.
+    // The clock counts from boot, so neither field is negative.
     time.tv_sec.unsigned_abs() * 1_000_000 + time.tv_nsec.unsigned_abs() / 1000
 }
 
 impl Keeping {
-    /// Look at what is kept, at the present time, and tell the leader what follows from that.
+    /// Calls `act` with the locked cache and the current time, and then sends the resulting lease messages to
+    /// the leader.
     pub(crate) fn with<R>(&self, act: impl FnOnce(&mut Kept, u64) -> R) -> R {
         self.act(&mut lock(&self.state), act)
     }
@@ -38,7 +39,8 @@ impl Keeping {
     fn act<R>(&self, (kept, way, hear): &mut State, act: impl FnOnce(&mut Kept, u64) -> R) -> R {
         let closable = kept.closable.len();
         let result = act(kept, now());
-        // Before the leader hears of it.
+        // Notify the mount of ended read leases first, so that it invalidates its caches before the leader
+        // can change the inodes.
         for ino in kept.ended.drain(..) {
             hear.iter().for_each(|hear| hear(ino));
         }
@@ -51,7 +53,8 @@ impl Keeping {
         result
     }
 
-    /// There is a new connection, over which the leader was greeted; or none any more.
+    /// Sets the lease connection after its `Hello` has been sent, or clears it after a disconnect. Both empty
+    /// the cache.
     pub(crate) fn connected(&self, way: Option<Way>) {
         let mut state = lock(&self.state);
         let is_connected = way.is_some();
@@ -59,12 +62,12 @@ impl Keeping {
         self.act(&mut state, |kept, _| kept.connected(is_connected));
     }
 
-    /// As [`kos_types::Fabric::on_unkept`].
+    /// Sets the callback that runs when a read lease ends; see [`kos_types::Fabric::on_unkept`].
     pub(crate) fn on_unkept(&self, hear: Option<Unkept>) {
         lock(&self.state).2 = hear;
     }
 
-    /// As [`kos_types::Fabric::while_kept`].
+    /// Runs `act` if `attr` is cached under a read lease; see [`kos_types::Fabric::while_kept`].
     pub(crate) fn while_kept(&self, attr: &Attr, act: &mut dyn FnMut(Duration)) {
         let (kept, _, hear) = &mut *lock(&self.state);
         if let Some(left) = kept.time_left(now(), attr).filter(|_| hear.is_some()) {
@@ -72,7 +75,8 @@ impl Keeping {
         }
     }
 
-    /// A file whose spare open is to be closed, within `wait`. None while the leader may not hear of it: a close is said once.
+    /// Waits up to `wait` for a file whose deferred close must now be sent. Returns `None` while the leader
+    /// may be unreachable, because a close cannot be retried.
     pub(crate) fn next_closable(&self, wait: Duration) -> Option<Ino> {
         let is_due = |kept: &Kept| !kept.closable.is_empty() && kept.is_live(now());
         let waited = self.closable.wait_timeout_while(lock(&self.state), wait, |(kept, ..)| !is_due(kept));

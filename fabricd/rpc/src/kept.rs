@@ -1,5 +1,12 @@
-//! The leader's answers that a client keeps, each under a [keep](Want::keep) of its inode, and when it asks for one. Nobody waits
-//! for a keep: without it the leader is asked. It has no clock and sends nothing.
+//! The client's cache of metadata responses from the leader.
+//!
+//! A response is cached only if the client already held the inode's [read lease](Want::keep) when it sent the
+//! request, and is dropped when that lease ends. The cache requests a read lease after repeated misses, and
+//! backs off for inodes that change often. Requests never wait for a read lease: without one, they go to the
+//! leader.
+//!
+//! The cache has no clock and performs no I/O. The caller passes in the time and sends the queued messages.
+//! The module `question` defines which responses can be cached.
 
 mod question;
 #[cfg(test)]
@@ -15,16 +22,19 @@ use self::question::{bytes_of, is_lasting, may_be_kept};
 use crate::limits::{KEEPS_ASKED_MAX, KEPT_BYTES_MAX};
 use crate::message::Answer;
 
-/// Questions to the leader about an inode after which its keep is asked for: what is looked at once needs none.
+/// The number of cache misses after which an inode's read lease is requested. An inode that is read only once
+/// needs no lease.
 const MISSES: u32 = 2;
-/// The most, of an inode that changes all the time: so few of its changes have a recall to wait for.
+/// The highest miss threshold, reached by inodes that change constantly. It ensures that few of their changes
+/// have to wait for a recall.
 const MISSES_MAX: u32 = 256;
-/// A keep that saved so many questions was worth its messages.
+/// The number of cache hits at which a read lease has repaid the cost of its messages.
 const WORTH: u32 = 16;
-/// Numbers of requests from here on are for keeps, but for the last one.
+/// Request IDs from this value up to, but excluding, `u64::MAX` are reserved for read leases.
 const FIRST_REQUEST: u64 = 1 << 63;
 
-/// Counts grants: an answer is kept only if it was asked for after the grant.
+/// A logical clock that counts read lease grants. A response may be cached only if its request was sent after
+/// the inode's lease was granted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(u64);
 
@@ -38,47 +48,48 @@ enum Keep {
 #[derive(Debug)]
 struct Inode {
     keep: Keep,
-    /// Misses after which its keep is asked for.
+    /// The number of misses after which this inode's read lease is requested.
     misses_max: u32,
-    /// Answers from memory under the present keep.
+    /// The number of cache hits under the current read lease.
     hits: u32,
-    /// It was of use since it was last passed over for eviction.
+    /// The reference bit for CLOCK eviction: set by a hit, and cleared by the eviction scan.
     is_used: bool,
-    /// The leader takes it to be open here though it is not.
+    /// True if a close was deferred, so that the leader still counts the file as open.
     has_spare: bool,
     answers: HashMap<Question, (Moment, Result<Answer>)>,
     bytes: usize,
 }
 
-/// What is known of the leader at the other end.
+/// Whether the connected leader supports read leases.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Leader {
-    /// There is no connection, or keeps are not recalled over it.
+    /// There is no connection, or the leader does not recall read leases. Nothing may be cached.
     #[default]
     Useless,
-    /// It has granted nothing yet.
+    /// Support is unknown, because the leader has not granted a read lease yet.
     Untried,
     Recalls,
 }
 
-/// All that a client keeps.
+/// A client's read leases, and the responses cached under them.
 #[derive(Debug, Default)]
 pub(crate) struct Kept {
     leader: Leader,
     /// When the session ends unless it is renewed.
     valid_until: u64,
     inodes: HashMap<Ino, Inode>,
-    /// The same, in the order in which they are looked at for eviction.
+    /// The keys of `inodes`, in the order in which the eviction scan visits them.
     order: VecDeque<Ino>,
     bytes: usize,
     asked: HashMap<RequestId, Ino>,
     requests: u64,
     moment: Moment,
-    /// For the leader, in this order.
+    /// Messages that the caller must send to the leader, in order.
     pub(crate) out: Vec<ToLeader>,
-    /// Files whose spare opens are to be closed.
+    /// Files whose deferred close must now be sent to the leader.
     pub(crate) closable: Vec<Ino>,
-    /// Inodes whose keeps have ended, for who has answered under them; [`TREE`] for all.
+    /// Inodes whose read leases have ended, so that the caller must invalidate dependent caches. [`TREE`]
+    /// means all inodes.
     pub(crate) ended: Vec<Ino>,
 }
 
@@ -87,20 +98,22 @@ const fn release(ino: Ino) -> ToLeader {
 }
 
 impl Kept {
-    /// There is a new connection, over which the leader was greeted; or none any more. The keeps of the last one are over.
+    /// Resets the cache when the lease connection is established or lost. Read leases do not outlive their
+    /// connection.
     pub(crate) fn connected(&mut self, is_connected: bool) {
         self.clear();
         self.out.clear();
         self.leader = if is_connected { Leader::Untried } else { Leader::Useless };
     }
 
-    /// Keep nothing until the next connection: changes may be applied without a recall over this one.
+    /// Disables caching until the next connection, because the leader may apply changes without sending
+    /// recalls on the current connection.
     pub(crate) fn give_up(&mut self) {
         self.clear();
         self.leader = Leader::Useless;
     }
 
-    /// The session lasts so long; 0 while nobody knows whether it lives.
+    /// Sets the session's expiry time. 0 means that the session may have expired, and empties the cache.
     pub(crate) fn lasts_until(&mut self, until: u64) {
         self.valid_until = until;
         if until == 0 {
@@ -108,22 +121,24 @@ impl Kept {
         }
     }
 
-    /// Whether anything may be answered from memory now.
+    /// Whether the cache may serve responses at time `now`.
     pub(crate) fn is_live(&self, now: u64) -> bool {
         self.leader != Leader::Useless && now < self.valid_until
     }
 
-    /// To be taken before the leader is asked.
+    /// Returns the current grant counter. Read it before sending a request, and pass it to `note` with the
+    /// response.
     pub(crate) const fn moment(&self) -> Moment {
         self.moment
     }
 
-    /// Whether an inode's keep was held all the time since then.
+    /// Whether the inode's read lease has been held continuously since `from`.
     fn is_held(&self, ino: Ino, from: Moment) -> bool {
         matches!(self.inodes.get(&ino), Some(Inode { keep: Keep::Held { since }, .. }) if *since <= from)
     }
 
-    /// Whether neither an inode nor what it inherits has changed since then.
+    /// Whether read leases guarantee that neither the inode nor its inherited settings have changed since
+    /// `from`.
     pub(crate) fn is_unchanged(&mut self, now: u64, ino: Ino, from: Moment) -> bool {
         let is_unchanged = self.is_live(now) && self.is_held(ino, from) && self.is_held(POLICIES, from);
         if is_unchanged {
@@ -133,7 +148,8 @@ impl Kept {
         is_unchanged
     }
 
-    /// The leader is asked what need not be asked while [`Self::is_unchanged`].
+    /// Counts a miss for both the inode and the inherited settings, so that the read leases needed by
+    /// [`Self::is_unchanged`] are eventually requested.
     pub(crate) fn lacks_policies(&mut self, now: u64, ino: Ino) {
         if self.is_live(now) && may_be_kept(ino) {
             self.miss(ino);
@@ -141,7 +157,7 @@ impl Kept {
         }
     }
 
-    /// What the leader would answer.
+    /// Returns the cached response, or `None` on a miss.
     pub(crate) fn find(&mut self, now: u64, ino: Ino, question: &Question) -> Option<Result<Answer>> {
         let inode = self.inodes.get(&ino).filter(|_| self.is_live(now))?;
         let (asked, mut answer) = inode.answers.get(question)?.clone();
@@ -149,7 +165,8 @@ impl Kept {
             return self.is_unchanged(now, ino, asked).then_some(answer);
         }
         if let Ok(Answer::Entries(entries)) = &mut answer {
-            // The directory's keep is of its names alone.
+            // The directory's read lease covers only the names, so each entry's attributes must be cached
+            // under the entry's own lease.
             for entry in entries {
                 entry.attr = self.attr(now, entry.attr.ino)?;
             }
@@ -158,7 +175,7 @@ impl Kept {
         Some(answer)
     }
 
-    /// The same of an inode's attributes.
+    /// Returns an inode's cached attributes.
     pub(crate) fn attr(&mut self, now: u64, ino: Ino) -> Option<Attr> {
         match self.find(now, ino, &Question::Attr)? {
             Ok(Answer::Attr(attr)) => Some(attr),
@@ -166,12 +183,14 @@ impl Kept {
         }
     }
 
-    /// For how long the session lasts, if an inode is kept with these attributes.
+    /// Returns the session's remaining lifetime in microseconds, if the inode's cached attributes equal
+    /// `attr`.
     pub(crate) fn time_left(&mut self, now: u64, attr: &Attr) -> Option<u64> {
         self.attr(now, attr.ino).filter(|kept| kept == attr).map(|_| self.valid_until - now)
     }
 
-    /// A directory's attributes were known otherwise, and its keep is wanted. Whether that is here, and they have to be asked for.
+    /// Counts a miss for a directory whose attributes were obtained outside this cache. Returns true if its
+    /// read lease is held but its attributes are not cached, so that the caller should fetch them.
     pub(crate) fn lacks_only_attr(&mut self, now: u64, attr: &Attr) -> bool {
         if attr.kind != FileKind::Dir || attr.nlink == 0 || !self.is_live(now) || !may_be_kept(attr.ino) {
             return false;
@@ -186,7 +205,8 @@ impl Kept {
         }
     }
 
-    /// The leader has answered what it was asked at that moment.
+    /// Caches a response if the inode's read lease has been held since `asked`, when the request was sent.
+    /// Otherwise counts a miss.
     pub(crate) fn note(
         &mut self,
         now: u64,
@@ -222,14 +242,16 @@ impl Kept {
         self.make_room(0);
     }
 
-    /// This client has made an inode, and most likely changes it soon.
+    /// Raises the miss threshold of an inode that this client has just created, because the inode will
+    /// probably change soon.
     pub(crate) fn made(&mut self, now: u64, ino: Ino) {
         if self.is_live(now) {
             self.inode(ino).misses_max = WORTH;
         }
     }
 
-    /// A stripe was not read: the leader moves bytes to other stripes without a recall.
+    /// Drops all cached extents after a failed stripe read. They may be stale, because the leader moves data
+    /// to new stripes without recalling read leases.
     pub(crate) fn forget_extents(&mut self) {
         for inode in self.inodes.values_mut() {
             let gone = inode.answers.extract_if(|question, _| matches!(question, Question::Extents { .. }));
@@ -239,8 +261,9 @@ impl Kept {
         }
     }
 
-    /// Whether the leader need not hear that a file was closed, for as long as its keep lasts. It is [closable](Self::closable)
-    /// then. A sealed file that is open cannot be unsealed.
+    /// Defers a file's close until its read lease ends, and returns whether that was possible. The file is
+    /// added to [`Self::closable`] when the lease ends. Sealed files are excluded, because an open prevents
+    /// unsealing.
     pub(crate) fn spares(&mut self, now: u64, ino: Ino) -> bool {
         let spares = self.attr(now, ino).is_some_and(|attr| !attr.sealed);
         if spares {
@@ -265,9 +288,10 @@ impl Kept {
         })
     }
 
-    /// Ask for an inode's keep, if that is due.
+    /// Counts a cache miss, and requests the inode's read lease once its miss threshold is reached.
     fn miss(&mut self, ino: Ino) {
-        // An earlier leader may have requests wait, and has room for only so many.
+        // Send one request at a time until the leader is known to support read leases. An older leader may
+        // queue the requests, and its queue is bounded.
         let asked_max = if self.leader == Leader::Recalls { KEEPS_ASKED_MAX } else { 1 };
         let may_ask = self.asked.len() < asked_max;
         let inode = self.inode(ino);
@@ -283,12 +307,13 @@ impl Kept {
         self.out.push(ToLeader::Ask { request, wants: vec![Want::keep(ino)] });
     }
 
-    /// Evict what was of no use for longest, until the bytes are within their bound and `more` inodes fit.
+    /// Evicts inodes that were not used recently, until the cache is within its byte limit and has space for
+    /// `more` inodes.
     fn make_room(&mut self, more: usize) {
         while self.inodes.len() + more > KEEPS_MAX || self.bytes > KEPT_BYTES_MAX {
             let Some(ino) = self.order.pop_front() else { return };
             let Some(inode) = self.inodes.get_mut(&ino) else { continue };
-            // A grant must find who asked for it.
+            // An inode with a pending lease request is not evicted, because the grant needs its entry.
             if std::mem::take(&mut inode.is_used) || inode.keep == Keep::Asked {
                 self.order.push_back(ino);
             } else {
@@ -298,7 +323,7 @@ impl Kept {
         }
     }
 
-    /// Take a message of the leader, if it is about keeps.
+    /// Handles a message from the leader if it concerns read leases. Returns false for any other message.
     pub(crate) fn hears(&mut self, message: &ToClient) -> bool {
         let is_own = |request: &RequestId| (FIRST_REQUEST..u64::MAX).contains(&request.0);
         match message {
@@ -322,7 +347,7 @@ impl Kept {
     }
 
     fn granted(&mut self, request: RequestId, grants: &[Want]) {
-        // All was released since it was asked for.
+        // An unknown request ID means that all read leases were released after the request was sent.
         let Some(ino) = self.asked.remove(&request) else { return };
         if grants != [Want::attr(ino, Mode::Shared)] {
             return self.give_up();
@@ -333,7 +358,8 @@ impl Kept {
         self.inode(ino).keep = Keep::Held { since };
     }
 
-    /// Release a keep that is held. One that is asked for comes after this, and is another.
+    /// Releases an inode's read lease, if held, and drops its cached responses. A pending request is
+    /// unaffected, because its grant will be a new lease.
     fn give_back(&mut self, ino: Ino) {
         let held = |inode: &&mut Inode| matches!(inode.keep, Keep::Held { .. });
         let Some(inode) = self.inodes.get_mut(&ino).filter(held) else { return };
@@ -345,7 +371,7 @@ impl Kept {
         self.out.push(release(ino));
     }
 
-    /// Release all, also those that are asked for.
+    /// Empties the cache and releases all read leases, including those that are still being requested.
     fn clear(&mut self) {
         if !self.inodes.is_empty() {
             self.ended.push(TREE);
@@ -359,7 +385,8 @@ impl Kept {
 }
 
 impl Inode {
-    /// Its keep is gone, or refused. The next one is asked for later, unless this one was worth it.
+    /// Records that the read lease has ended or was refused. Unless the lease produced enough hits, the miss
+    /// threshold for the next request is quadrupled.
     fn lacks(&mut self) {
         let was_worth = std::mem::take(&mut self.hits) >= WORTH;
         self.misses_max = if was_worth { MISSES } else { (self.misses_max * 4).min(MISSES_MAX) };

@@ -1,4 +1,4 @@
-//! The connection of a client that carries leases: both ends speak at any time.
+//! The full-duplex connection that carries lease messages between a client and the leader.
 
 use std::fmt;
 use std::io;
@@ -17,42 +17,43 @@ use crate::message::Claim;
 use crate::mounts::Gate;
 use crate::stream::Stream;
 
-/// Where the server's words to a client go: called in order, and never waits.
+/// A callback that sends a lease message to a client. It must preserve message order and must not block.
 pub type LeaseOutbox = Box<dyn FnMut(Epoch, ToClient) + Send>;
 
-/// Between tries to connect.
+/// The delay between connection attempts.
 const PAUSE: Duration = Duration::from_millis(20);
-/// A leader on another machine that says nothing for so long is asked over another connection, before the session's time is
-/// over: it answers each renewal.
+/// If a remote leader sends nothing for this long, the client reconnects while its session is still valid. A
+/// healthy leader responds to every renewal, so it is never idle for this long.
 const SILENCE: Duration = Duration::from_secs(2);
 
-/// Between looks for spare opens that are to be closed, and after a close that failed.
+/// The polling interval of the thread that sends deferred closes, and its delay after a failed close.
 const CLOSER_PAUSE: Duration = Duration::from_millis(200);
 
-/// What hears of leases at the client.
+/// The client-side handler for events on the lease connection.
 pub trait LeaseEnd: Send + Sync + 'static {
-    /// There is a new connection of this session, to the leader of `term`. Without interest in it, it is
-    /// closed.
+    /// Called when `session` has a new connection to the leader of `term`. Returning false closes the
+    /// connection.
     fn connected(&self, session: SessionId, term: u64) -> bool;
 
-    /// The leader said something over the connection of this session.
+    /// Called for each lease message that the leader sends to `session`.
     fn received(&self, session: SessionId, epoch: Epoch, message: ToClient);
 
-    /// It is gone.
+    /// Called when the connection is lost or cannot be established.
     fn disconnected(&self);
 
-    /// Nobody listens at the socket: there is no leader now.
+    /// Called when no process listens on the Unix socket, which proves that no leader is running.
     fn leaderless(&self);
 }
 
-/// Serve a client's connection of leases to its end. `may_answer` gets the client's clock if a message carries it.
+/// Serves a client's lease connection until it closes. `may_answer` is called for each message, with the
+/// client's send time if present; returning false closes the connection.
 pub(crate) fn serve<S: Numbered>(
     session: &S,
     stream: &Stream,
     gate: &Gate,
     may_answer: &dyn Fn(Option<u64>) -> bool,
 ) -> io::Result<()> {
-    // This thread and its writer carry the session's renewals.
+    // This thread and its writer thread handle session renewals, so a delay could make the session expire.
     kos_types::raise_thread_priority();
     let (outgoing, waiting) = Outgoing::new(stream);
     let outgoing = Arc::new(outgoing);
@@ -65,7 +66,7 @@ pub(crate) fn serve<S: Numbered>(
             if may_answer(message.sent()) {
                 _ = gate.pass(|| session.lease_message(epoch, message));
             } else {
-                // It may be closed already.
+                // The socket may already be closed.
                 drop(stream.shutdown(std::net::Shutdown::Both));
             }
         };
@@ -76,7 +77,7 @@ pub(crate) fn serve<S: Numbered>(
     })
 }
 
-/// The present connection, and its session.
+/// The session and send queue of the current lease connection.
 type Present = (SessionId, Arc<Outgoing<(Epoch, ToLeader)>>);
 
 struct Shared {
@@ -85,7 +86,7 @@ struct Shared {
     stopping: AtomicBool,
 }
 
-/// A client's connection of leases: made again whenever it is lost, until this is dropped.
+/// A client's lease connection, which reconnects automatically until it is dropped.
 pub struct LeaseLink {
     shared: Arc<Shared>,
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -98,17 +99,17 @@ impl fmt::Debug for LeaseLink {
 }
 
 impl LeaseLink {
-    /// Not connected before [`Self::start`].
+    /// Creates the link without connecting. Call [`Self::start`] to connect.
     #[must_use]
     pub fn new(client: Arc<Client>) -> Self {
         let shared = Shared { client, outgoing: Mutex::default(), stopping: AtomicBool::new(false) };
         Self { shared: Arc::new(shared), threads: Mutex::default() }
     }
 
-    /// Connect, and tell `end` what comes.
+    /// Starts the threads that maintain the connection and report its events to `end`.
     ///
     /// # Errors
-    /// `Io` when there is no thread.
+    /// `Io` if a thread cannot be started.
     pub fn start(&self, end: Arc<dyn LeaseEnd>) -> Result<()> {
         self.spawn("lease-link", move |shared| shared.run(&*end))?;
         self.spawn("spare-opens", Shared::close_spares)
@@ -121,13 +122,14 @@ impl LeaseLink {
         Ok(())
     }
 
-    /// When the session is over unless it is renewed, in microseconds of CLOCK_BOOTTIME; 0 without one. So long the client answers
-    /// from what it keeps. A hello ends all keeps, so of a new session this is said after it.
+    /// Sets the session's expiry time, until which the metadata cache may be used. The unit is microseconds
+    /// of CLOCK_BOOTTIME, and 0 means no session. For a new session, call this after sending `Hello`, which
+    /// ends all read leases.
     pub fn valid_until(&self, micros: u64) {
         self.shared.client.keeping.with(|kept, _| kept.lasts_until(micros));
     }
 
-    /// Say something for a session over the present connection; lost without one of that session.
+    /// Sends a lease message. The message is dropped unless the current connection belongs to `session`.
     pub fn send(&self, session: SessionId, epoch: Epoch, message: ToLeader) {
         let outgoing = lock(&self.shared.outgoing);
         if let Some((_, outgoing)) = outgoing.as_ref().filter(|(of, _)| *of == session) {
@@ -135,7 +137,7 @@ impl LeaseLink {
         }
     }
 
-    /// Close the present connection; the next is of the session that the client has then.
+    /// Closes the current connection, so that the link reconnects with the client's latest session.
     pub fn reconnect(&self) {
         if let Some((_, outgoing)) = &*lock(&self.shared.outgoing) {
             outgoing.close();
@@ -171,14 +173,15 @@ impl Shared {
                     end.disconnected();
                     end.leaderless();
                 }
-                // The client's own requests say so.
+                // The error is not logged here, because the client's regular requests report it.
                 Err(Refused::ForNow(_) | Refused::ForGood(_)) => end.disconnected(),
             }
             thread::sleep(PAUSE);
         }
     }
 
-    /// Not by who hears the recall: all connections may be taken by changes that wait for the next one.
+    /// Sends deferred closes. Doing this on the thread that receives recalls could deadlock, because all
+    /// connections may be occupied by changes that wait for a further recall.
     fn close_spares(&self) {
         while !self.stopping.load(Ordering::SeqCst) {
             let Some(ino) = self.client.keeping.next_closable(CLOSER_PAUSE) else { continue };
@@ -222,7 +225,7 @@ impl Shared {
     }
 }
 
-/// What the client answers instead of a connection for leases.
+/// Builds the error for an unexpected response to `Request::Leases`.
 pub(crate) fn refused(answer: &impl fmt::Debug) -> Error {
     Error::new(Kind::Io, format!("leases: unexpected answer {answer:?}"))
 }

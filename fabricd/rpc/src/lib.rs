@@ -1,10 +1,15 @@
-//! The fabric over a unix socket or the network: frames, a server for any [`kos_types::Fabric`], and a client that
-//! is one; shards over the network; and how machines come to believe each other. It knows nothing of what stands behind
-//! either end.
+//! The network protocols of kosfs. The crate knows nothing about FUSE, or about how metadata and shards are
+//! stored.
 //!
-//! A connection carries one request at a time; a client has as many connections as it has
-//! requests in flight. Bytes of stripes follow a frame's message as they are, so that each end
-//! copies them once.
+//! - Mounts: `serve` exposes a [`kos_types::Fabric`] over a Unix socket or TLS, and `Client` implements that
+//!   trait by calling the server. The client finds the leader, caches metadata and survives failovers.
+//! - Shards: `ShardClient` and `serve_shards` transfer shards and other messages between machines.
+//! - Membership: a certificate authority, join tokens and an allowlist control which machines may connect.
+//! - Data directories: `disks`, `backups` and `site` define files that both the daemon and the tools use.
+//!
+//! A request connection carries one request at a time, so a client has one connection for each request in
+//! flight. Stripe data follows the encoded message as raw bytes, so that each side copies it only once.
+//! Message types may only be extended, so that different releases can communicate during a rolling upgrade.
 
 mod address;
 mod answer;

@@ -1,72 +1,85 @@
-//! Every bound of the protocol, with its reason.
+//! The limits and timeouts of the RPC protocols, with the reasons for their values.
 
 use std::time::Duration;
 
 use kos_types::limits::{BLOCK_BYTES, LIST_ENTRIES_MAX, NAME_BYTES_MAX, STRIPE_BYTES_MAX};
 
-/// Bytes of a message without a stripe's bytes: the longest listing, or a commit of some hundred
-/// thousand extents.
+/// The maximum size of an encoded message, excluding its payload. It fits the longest directory listing, or a
+/// commit of a few hundred thousand extents.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// Bytes that follow a message: one stripe, or a shard as long with its header and checksums.
+/// The maximum size of a frame's payload: one stripe, or a shard of the same size plus its header and
+/// checksums.
 pub const DATA_BYTES_MAX: usize = STRIPE_BYTES_MAX + 2 * BLOCK_BYTES;
-/// Where nodes listen for other machines, unless they are told otherwise.
+/// The default TCP port of a node.
 pub const PORT: u16 = 7660;
-/// The newest cluster version whose messages between mount and leader this client speaks.
+/// The newest cluster version whose mount protocol this client supports.
 pub const MOUNT_VERSION: u32 = 2;
-/// Mounts of a server, beside its own.
+/// The maximum number of client mounts per server, excluding the daemon's own mount.
 pub const MOUNTS_MAX: usize = 1000;
-/// Connections of a server: two for each mount that rests, and all that half of them have when they are busy, for shards
-/// too. A process that may open few files has fewer.
+/// The maximum number of connections per server: two for every idle mount, plus full request and shard
+/// connection pools for half of the mounts. A low open-file limit reduces it.
 pub const CONNECTIONS_MAX: usize =
     2 * MOUNTS_MAX + (CLIENT_CONNECTIONS_MAX + CLIENT_CONNECTIONS_MAX) * MOUNTS_MAX / 2;
-/// Connections beyond, which are told that there are too many.
+/// How many connections beyond the limit are accepted just to send them an error. Further connections are
+/// closed without a response.
 pub const CONNECTIONS_REFUSED_MAX: usize = 32;
-/// What a connection has in memory by itself; for more it waits its turn.
+/// Payloads up to this size use the connection's own buffer. Larger payloads wait for a buffer from the
+/// shared pool.
 pub const SMALL_BYTES_MAX: usize = 64 << 10;
-/// Requests with more bytes that a server handles at once.
+/// The size of the shared buffer pool, which limits how many large payloads a server handles at once.
 pub const BUFFERS_MAX: usize = 64;
-/// Their buffers that are kept while nobody needs them.
+/// The maximum number of unused buffers that the shared pool retains.
 pub const BUFFERS_IDLE_MAX: usize = 8;
-/// Connections of a client: as many as a mount has threads for requests to begin with.
+/// The maximum number of request connections per client. It matches a mount's initial number of request
+/// threads.
 pub const CLIENT_CONNECTIONS_MAX: usize = 8;
-/// From the first byte of a frame to its last, at the other end's usual speed of GB/s.
+/// The time allowed between the first and the last byte of a frame. Peers normally transfer gigabytes per
+/// second.
 pub const FRAME_DEADLINE: Duration = Duration::from_secs(10);
-/// From a request to its answer: a sync of much on a slow disk.
+/// The time allowed for a response. It must cover a large sync on a slow disk.
 pub const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
-/// Messages that wait to be sent where both ends speak: all leases that one end may wait for, and recalls beside it.
+/// The capacity of a full-duplex connection's send queue: enough for all lease requests that a client can
+/// have pending, plus recalls.
 pub const OUTGOING_MAX: usize = 4096;
-/// Keeps that a client has asked for and has no answer to: two pages of a listing, and far less than may wait to be sent.
+/// The maximum number of pending read lease requests per client. It covers two pages of a directory listing,
+/// and is far below the capacity of the send queue.
 pub const KEEPS_ASKED_MAX: usize = 256;
-/// Bytes of the leader's answers that a client keeps: some kilobytes for each inode, as of a small file.
+/// The maximum size of a client's metadata cache. It allows a few kilobytes per inode, enough for a small
+/// inline file.
 pub const KEPT_BYTES_MAX: usize = 64 << 20;
-/// Bytes written to a file since its last flush from which on room is set aside ahead: small files take none.
+/// Space is reserved in advance only after this many bytes were written to a file since its last flush, so
+/// that small files reserve nothing extra.
 pub const ROOM_AHEAD_FROM: u64 = 64 << 10;
-/// Bytes ahead for one file: others may be refused so much too early, and one of 256 small writes asks.
+/// The maximum advance space reservation per file. With it, only every 256th write of 4 KiB needs a request,
+/// while other writers may run out of space this many bytes early.
 pub const ROOM_AHEAD_MAX: u64 = 1 << 20;
-/// Bytes of the names a client gives of itself.
+/// The maximum combined length of the mount point and source name that a client reports.
 pub const ABOUT_BYTES_MAX: usize = 8192;
-/// Files of which a client has copies to read in place; opens of others go on without one. More than a
-/// node has copies at once.
+/// The maximum number of sealed files whose cached copies a client can borrow at once. Further files are
+/// opened without a cached copy. The limit exceeds the number of files that a node caches.
 pub const LENT_FILES_MAX: usize = 8192;
-/// Files of which a client has copies open that its machine's own node has or makes, two descriptors each: half of what a process
-/// may open at least.
+/// The maximum number of local sealed cache entries that a client keeps open. At two descriptors each, they
+/// use half of the usual open-file limit of 1,024.
 pub const NEAR_FILES_MAX: usize = 256;
-/// Locks that a client tells a new server of before others are given any; it tells of more afterwards.
+/// The maximum number of locks in a client's handshake, which a new server restores before it grants locks to
+/// other clients. Any further locks are restored afterwards.
 pub const LOCKS_TOLD_MAX: usize = 8192;
-/// Times that a client is lent one file's copy at once: it needs one, and requests that find it open
-/// meanwhile give theirs back.
+/// The maximum number of times that a client can borrow the same cached copy at once. It needs only one, but
+/// concurrent opens each borrow the copy briefly.
 pub const LENT_TIMES_MAX: u32 = 2 * CLIENT_CONNECTIONS_MAX as u32;
-/// Nodes of a cluster: enough for what the first one watches and sends.
+/// The maximum number of nodes in a cluster. It bounds the leader's work for monitoring and messaging them.
 pub const NODES_MAX: usize = 64;
-/// Connections of a shard server: all that half of the mounts may have to it, and those of nodes.
+/// The maximum number of connections to a shard server: full pools for half of the mounts, plus the
+/// connections reserved for nodes.
 pub const SHARD_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX * MOUNTS_MAX / 2 + SHARD_CONNECTIONS_KEPT;
-/// Of these, for other nodes: all that some may have to it.
+/// The number of a shard server's connections that are reserved for other nodes, and unavailable to mounts.
 pub const SHARD_CONNECTIONS_KEPT: usize = 256;
-/// Connections that a node keeps to another one while nothing is asked: as many as it has threads for requests.
+/// The maximum number of idle connections from one node to another. It matches a node's number of request
+/// threads.
 pub const SHARD_CONNECTIONS_IDLE: usize = 16;
-/// Shards named in one message.
+/// The maximum number of shard IDs in one message.
 pub const SHARDS_NAMED_MAX: usize = 65_536;
-/// Processes of other builds that are remembered, so that the log names each once.
+/// How many peers with an incompatible version the server remembers, so that it logs each only once.
 pub const STRANGERS_MAX: usize = 256;
 
 const _: () = assert!(LIST_ENTRIES_MAX * (NAME_BYTES_MAX + 160) < MESSAGE_BYTES_MAX);

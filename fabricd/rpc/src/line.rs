@@ -1,5 +1,4 @@
-//! The connection of a process that is no mount but works for the host: both ends speak at any time, in words that are
-//! theirs alone.
+//! The full-duplex connection between a job agent and the leader. The callers define the message types.
 
 use std::fmt;
 use std::io;
@@ -20,16 +19,17 @@ use crate::greeting::Speech;
 use crate::message::{decode, encode};
 use crate::stream::Stream;
 
-/// One end of it. The other hears that this one is gone when no process holds it any more.
+/// One end of a connection between a job agent and the leader. The peer sees a disconnect once no process has
+/// the socket open.
 #[derive(Debug)]
 pub struct Line {
     stream: Stream,
 }
 
-/// What the host says: an error is why nobody is let in.
+/// A message from the leader to an agent, or the reason why the agent was rejected.
 pub type Told<M> = std::result::Result<M, (Kind, String)>;
 
-/// Where messages to the other end go: in order, and nobody waits for them.
+/// A handle that queues messages for the peer, in order and without blocking.
 pub struct Outbox<M>(Arc<Outgoing<M>>);
 
 impl<M> Clone for Outbox<M> {
@@ -45,22 +45,22 @@ impl<M> fmt::Debug for Outbox<M> {
 }
 
 impl<M> Outbox<M> {
-    /// Lost when the connection is; when too many wait, it ends.
+    /// Queues a message. The message is lost if the connection fails, and a full queue closes the connection.
     pub fn send(&self, message: M) {
         self.0.push(message);
     }
 
-    /// End the connection, whoever holds it.
+    /// Shuts down the connection, even if other handles to it exist.
     pub fn close(&self) {
         self.0.close();
     }
 }
 
 impl Line {
-    /// Connect, and say who works for the host. That may take as long as `patience` to greet.
+    /// Connects to the leader and sends `about`, which introduces the agent. `patience` is the read timeout.
     ///
     /// # Errors
-    /// Whether another try is of use.
+    /// A connection error, which indicates whether a retry can succeed.
     pub fn connect<M: Serialize>(
         server: &Address,
         about: &M,
@@ -71,18 +71,18 @@ impl Line {
         Ok(Self { stream })
     }
 
-    /// The serving end.
+    /// Wraps a connection that the server has accepted.
     pub(crate) const fn new(stream: Stream) -> Self {
         Self { stream }
     }
 
-    /// Whether the other end is on another machine: that it breaks says nothing of who is there.
+    /// Whether this is a network connection. If so, a disconnect does not prove that the peer has stopped.
     #[must_use]
     pub const fn is_remote(&self) -> bool {
         self.stream.is_remote()
     }
 
-    /// The addresses of this end and the other one, between machines.
+    /// Returns the local and the peer's IP address, or `None` for a Unix socket.
     #[must_use]
     pub fn ends(&self) -> Option<(IpAddr, IpAddr)> {
         let socket = self.stream.as_remote()?;
@@ -90,13 +90,13 @@ impl Line {
         Some((own.ip().to_canonical(), other.ip().to_canonical()))
     }
 
-    /// End it, whoever else holds it.
+    /// Shuts down the connection, even if other handles to it exist.
     pub fn close(&self) {
-        // It may have ended.
+        // The socket may already be closed.
         drop(self.stream.shutdown(Shutdown::Both));
     }
 
-    /// Say something, and wait until it is on its way.
+    /// Sends a message, blocking until it has been written to the socket.
     ///
     /// # Errors
     /// `Io`.
@@ -104,10 +104,10 @@ impl Line {
         frame::send(&self.stream, &encode(message)?, b"").map_err(|e| Error::io("connection", &e))
     }
 
-    /// The next message.
+    /// Blocks until the next message arrives.
     ///
     /// # Errors
-    /// `Io` when there is none.
+    /// `Io` if the connection closes or times out.
     pub fn receive<M: DeserializeOwned>(&self) -> Result<M> {
         let failed = |e: io::Error| Error::io("connection", &e);
         let mut bytes = Vec::new();
@@ -116,10 +116,10 @@ impl Line {
         decode(&bytes)
     }
 
-    /// A thread that sends what is put there.
+    /// Starts a writer thread, and returns the handle that queues messages for it.
     ///
     /// # Errors
-    /// `Io` when there is none.
+    /// `Io` if the thread cannot be started.
     pub fn outbox<M: Serialize + Send + 'static>(&self) -> Result<Outbox<M>> {
         let failed = |e: io::Error| Error::io("connection", &e);
         let (outgoing, waiting) = Outgoing::new(&self.stream);
@@ -129,10 +129,11 @@ impl Line {
         Ok(Outbox(Arc::new(outgoing)))
     }
 
-    /// Give all messages that come to `hear`, until the connection ends, or nothing comes for `silence`.
+    /// Passes each received message to `hear` until the connection closes.
     ///
     /// # Errors
-    /// `TimedOut` after a silence; `Io` when the connection does not end between messages.
+    /// `TimedOut` if nothing arrives for the duration `silence`; `Io` if the connection fails within a
+    /// message.
     pub fn listen<M: DeserializeOwned>(&self, silence: Option<Duration>, hear: impl FnMut(M)) -> Result<()> {
         let failed = |e: io::Error| Error::io("connection", &e);
         let kind = if silence.is_some() { Silence::Deadly } else { Silence::Allowed };
@@ -143,7 +144,7 @@ impl Line {
             Err(e) if frame::is_late(&e) => {
                 Err(Error::new(Kind::TimedOut, "connection: the peer does not respond"))
             }
-            // It ended before it had read all.
+            // A reset only means that the peer closed its socket with unread data.
             Err(e) if e.kind() == io::ErrorKind::ConnectionReset => Ok(()),
             other => other.map_err(failed),
         }

@@ -1,5 +1,7 @@
-//! The copies that a client was lent and still reads in place. They outlive the server that lent them; what the next
-//! one must know is that these files are not to be unsealed. Those of the client's own machine its node knows to be in use.
+//! Tracks the cached copies of sealed files that a client has borrowed for direct reads.
+//!
+//! A borrowed copy can outlive the server that lent it, so the next server must be told not to unseal the
+//! file. Copies from the local node's cache are not reported, because that node can see that they are in use.
 
 use std::collections::HashMap;
 
@@ -10,20 +12,21 @@ use crate::limits::LENT_FILES_MAX;
 #[derive(Debug)]
 struct Loan {
     times: u32,
-    /// Of the server that lent it.
+    /// The term of the server that lent the copy.
     term: u64,
-    /// It may have been unsealed and changed since.
+    /// True if the file may have been unsealed and modified since the copy was borrowed.
     stale: bool,
-    /// A copy of this machine's own, under this seal.
+    /// The file's seal if the copy comes from the local node's cache, or `None` if the server lent it.
     near: Option<Seal>,
 }
 
-/// By their file.
+/// The cached copies that a client has borrowed, keyed by inode.
 #[derive(Debug, Default)]
 pub(crate) struct Loans(HashMap<Ino, Loan>);
 
 impl Loans {
-    /// One more is asked for, of the server of `term`; false when there are too many.
+    /// Records that a cached copy is being borrowed from the server of `term`. Returns false if too many
+    /// files are already borrowed.
     pub(crate) fn begin(&mut self, ino: Ino, term: u64) -> bool {
         if self.0.len() >= LENT_FILES_MAX && !self.0.contains_key(&ino) {
             return false;
@@ -32,14 +35,15 @@ impl Loans {
         true
     }
 
-    /// What was asked for is a copy of this machine's own.
+    /// Records that the borrowed copy comes from the local node's cache.
     pub(crate) fn note_near(&mut self, seal: Seal) {
         if let Some(loan) = self.0.get_mut(&seal.ino) {
             loan.near = Some(seal);
         }
     }
 
-    /// One less: nobody reads it any more, or there was none. Whether the server has to do with it.
+    /// Undoes one `begin`, after the copy was closed or turned out to be unavailable. Returns true if the
+    /// server must be told about a returned copy.
     pub(crate) fn end(&mut self, ino: Ino) -> bool {
         let Some(loan) = self.0.get_mut(&ino) else { return true };
         let travelled = loan.near.is_none();
@@ -50,26 +54,27 @@ impl Loans {
         travelled
     }
 
-    /// What a server is to know of.
+    /// Returns the files whose copies were borrowed from a server, and must be reported to a new server.
     pub(crate) fn all(&self) -> Vec<Ino> {
         self.0.iter().filter(|(_, loan)| loan.near.is_none()).map(|(&ino, _)| ino).collect()
     }
 
-    /// The server of `term` did not know for a while what earlier ones had lent. Of what it lent itself it sees who
-    /// has it open.
+    /// Marks the copies borrowed in other terms as stale, because the server of `term` did not know of them
+    /// for a while and may have unsealed their files. That server tracks the copies that it lent itself.
     pub(crate) fn forgotten(&mut self, term: u64) {
         let travelled = self.0.values_mut().filter(|loan| loan.near.is_none());
         travelled.filter(|loan| loan.term != term).for_each(|loan| loan.stale = true);
     }
 
-    /// A session that knew nothing of it has a file open now, with this seal. While one has it open its seal stays.
+    /// Checks a file that was reopened in a new session. A copy from the local cache becomes stale if the
+    /// seal has changed. The seal cannot change again while the file is open.
     pub(crate) fn reopened(&mut self, ino: Ino, seal: Option<Seal>) {
         if let Some(loan) = self.0.get_mut(&ino) {
             loan.stale |= loan.near.is_some() && loan.near != seal;
         }
     }
 
-    /// Whether what is read of a file may be old.
+    /// Whether the borrowed copy of a file may contain outdated data.
     pub(crate) fn is_stale(&self, ino: Ino) -> bool {
         self.0.get(&ino).is_some_and(|loan| loan.stale)
     }

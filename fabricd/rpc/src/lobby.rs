@@ -1,5 +1,5 @@
-//! The one port of a machine. The node that keeps shards listens there; what mounts and machines that join have to say goes on to
-//! the leader, while that is in the same process.
+//! Lets the shard server and the leader share one TCP port. The shard server accepts all connections. While
+//! the leader runs in the same process, connections for the mount and join protocols are passed to it.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -13,19 +13,19 @@ use crate::shards::message::{MOUNT_PROTOCOL, PROTOCOL};
 use crate::tls::ServerConfig;
 use crate::tls_stream::TlsStream;
 
-/// All that is spoken there while a leader is.
+/// The ALPN protocols that the port offers while this process is the leader.
 pub(crate) const PROTOCOLS: [&[u8]; 4] = [PROTOCOL, MOUNT_PROTOCOL, machine::PROTOCOL, joining::PROTOCOL];
 
-/// A leader, as its machine's port knows it.
+/// The interface through which the shard server passes connections to the leader.
 pub(crate) trait Leads: Send + Sync {
-    /// Whether it leads now.
+    /// Whether this process is currently the leader.
     fn leads(&self) -> bool;
 
-    /// Let somebody in who has greeted.
+    /// Takes over a connection whose TLS handshake is complete.
     fn admit(&self, stream: TlsStream, peer: SocketAddr);
 }
 
-/// What a leader has there.
+/// The TLS configuration and connection handler that a leader registers with the shared port.
 #[derive(Clone)]
 pub(crate) struct Open {
     pub(crate) config: Arc<ServerConfig>,
@@ -33,13 +33,14 @@ pub(crate) struct Open {
 }
 
 impl Open {
-    /// Whether somebody who speaks so is the leader's to answer.
+    /// Whether the connection has negotiated a protocol that the leader serves.
     pub(crate) fn takes(&self, stream: &TlsStream) -> bool {
         [machine::PROTOCOL, joining::PROTOCOL].contains(&&*stream.protocol())
     }
 }
 
-/// Where a leader is let in to its machine's port; without one nobody is told more than who leads.
+/// Holds the leader's registration with the node's shared port. Without a registration, clients that want the
+/// leader can only ask for its address.
 #[derive(Default)]
 pub struct Lobby(Mutex<Option<Open>>);
 
@@ -50,14 +51,15 @@ impl fmt::Debug for Lobby {
 }
 
 impl Lobby {
-    /// What the leader has there, while there is one.
+    /// Returns the leader's registration, if this process is currently the leader.
     pub(crate) fn open(&self) -> Option<Open> {
         let open = lock(&self.0).clone();
         open.filter(|open| open.leader.leads())
     }
 
     pub(crate) fn set(&self, open: Option<Open>) {
-        // Dropped without the lock: it may be the last that holds the leader.
+        // Drop the old registration after releasing the mutex, because it may hold the last reference to the
+        // leader.
         let before = std::mem::replace(&mut *lock(&self.0), open);
         drop(before);
     }

@@ -1,4 +1,4 @@
-//! A machine whose daemon lets others mount, and how it is found again when another one has taken its place.
+//! Finds the cluster's leader and connects to it, including after a failover.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -21,54 +21,57 @@ use crate::site;
 use crate::tls::{ANYBODY, Caller, Identity};
 use crate::tls_stream::TlsStream;
 
-/// The protocol between mounts and the node that leads, and its version. Messages are of one build, as greetings say.
+/// The ALPN name of the protocol between mounts and the leader. The connection's preamble identifies the
+/// message format separately.
 pub(crate) const PROTOCOL: &[u8] = b"kosfs-mount/1";
-/// For each address of a machine to take a connection.
+/// The timeout for a TCP connection to one address.
 pub(crate) const CONNECT_LIMIT: Duration = Duration::from_secs(2);
-/// For a search: names may take long.
+/// The timeout for one search for the leader. It allows for slow DNS lookups.
 const SEARCH_LIMIT: Duration = Duration::from_secs(5);
-/// For the machine that was met last, before it is looked for elsewhere too: a mount has some 3 s to come back to another one.
+/// The connect timeout for the last known leader, after which a search starts. It is short because a mount
+/// has only about 3 s to resume its session with a new leader.
 const SOON: Duration = Duration::from_millis(200);
-/// For the same to say who it is, also where many mounts come at once.
+/// The TLS handshake timeout for the last known leader. It allows for many mounts connecting at once.
 const GREETED_SOON: Duration = Duration::from_secs(1);
-/// Other nodes that are asked at once where it is.
+/// The number of nodes that are asked for the leader's address in parallel.
 const ASKED: usize = 4;
-/// Between two times that they are.
+/// The interval between rounds of asking nodes for the leader's address.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Between two looks at where it was met last.
+/// The interval between attempts to reach the last known leader.
 const LOOK: Duration = Duration::from_millis(20);
-/// An address at which somebody else was, or somebody who just ended, is left alone for so long.
+/// How long an address is skipped after a failed handshake, which suggests an unrelated or stopping server.
 const STRANGE: Duration = Duration::from_secs(1);
-/// The same where a node is that does not lead: it may have been elected, and be about to.
+/// How long the address of a follower is skipped. The delay is short because the node may just have won an
+/// election.
 const ELSEWHERE: Duration = Duration::from_millis(50);
 
-/// The leader of a cluster.
+/// Locates the current leader of a cluster, and opens TLS connections to it.
 pub struct Machine {
-    /// `HOST:PORT,…`: whoever is there leads to it.
+    /// The hosts through which the leader can be found, as `HOST:PORT,…`.
     name: String,
     identity: Identity,
     caller: Caller,
-    /// Where it was met last.
+    /// The address at which the leader was last reached.
     found: Mutex<Option<SocketAddr>>,
-    /// When nobody answered there.
+    /// When a connection attempt to the last known leader timed out.
     silent: Mutex<Option<Instant>>,
-    /// Nodes that know where it is when it is elsewhere.
+    /// The nodes that can be asked for the leader's address.
     others: Mutex<Vec<(NodeId, SocketAddr)>>,
-    /// One searches at a time.
+    /// The search state. Its mutex ensures that only one thread searches at a time.
     search: Mutex<Search>,
-    /// For the next mount.
+    /// Saves discovered addresses for later mounts.
     notes: Arc<Notes>,
 }
 
-/// What is known of earlier ones.
+/// The state that carries over from one search for the leader to the next.
 #[derive(Default)]
 struct Search {
     last: Option<Instant>,
-    /// Addresses, and until when they are left alone.
+    /// Addresses to skip, each with the end of its backoff.
     strange: Vec<(SocketAddr, Instant)>,
-    /// Where others said last that it is.
+    /// The leader address that a node reported most recently.
     told: Option<SocketAddr>,
-    /// Who is just being asked.
+    /// The nodes with a query in flight.
     asked: Vec<NodeId>,
 }
 
@@ -78,13 +81,13 @@ impl Search {
     }
 }
 
-/// What a search comes upon.
+/// The result of one background step in the search for the leader.
 enum Met {
-    /// Where it is, as one of its names says.
+    /// The result of resolving a configured host name.
     Named(io::Result<Vec<SocketAddr>>),
-    /// The same, as another node says.
+    /// The leader address that a node reported, if any.
     Told(NodeId, Option<SocketAddr>),
-    /// Somebody was there.
+    /// The result of connecting to a candidate address.
     Somebody(SocketAddr, io::Result<Arc<TlsStream>>),
 }
 
@@ -95,7 +98,8 @@ impl fmt::Debug for Machine {
 }
 
 impl Machine {
-    /// That at one of `HOST:PORT,…`, or wherever it has gone.
+    /// Creates a locator that starts from the hosts in `name` (`HOST:PORT,…`) and the node addresses saved in
+    /// the data directory.
     pub(crate) fn new(name: &str, identity: Identity, protocol: &[u8]) -> Result<Self> {
         let caller = Caller::new(&identity, protocol, ANYBODY)?;
         let others = site::told(identity.state()).into_iter().filter(|node| node.state.is_none());
@@ -112,20 +116,21 @@ impl Machine {
         &self.name
     }
 
-    /// As whom it is asked.
+    /// Returns the TLS credentials with which this client connects.
     pub(crate) const fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Where it was met last.
+    /// Returns the address at which the leader was last reached.
     pub(crate) fn met(&self) -> Option<SocketAddr> {
         *lock(&self.found)
     }
 
-    /// These know where it is when it is elsewhere.
+    /// Updates and saves the list of nodes that can be asked for the leader's address.
     pub(crate) fn knows(&self, mut nodes: Vec<(NodeId, SocketAddr)>) {
         let is_far = self.met().is_some_and(|first| !is_of_one_machine(first.ip()));
-        // Here that address would be somebody else's.
+        // Skip addresses that are local to a remote leader's machine, because they would not reach the node
+        // from here.
         nodes.retain(|(_, addr)| !is_far || !is_of_one_machine(addr.ip()));
         let mut others = lock(&self.others);
         if *others == nodes {
@@ -137,7 +142,8 @@ impl Machine {
         }
     }
 
-    /// It takes a connection within `limit`, and has greeted after `patience`.
+    /// Opens a TLS connection to `addr`. `limit` is the TCP connect timeout, and `patience` is the handshake
+    /// timeout.
     fn greet(&self, addr: SocketAddr, limit: Duration, patience: Duration) -> io::Result<Arc<TlsStream>> {
         let stream = self.caller.call(addr, detection_time(limit), detection_time(patience))?;
         renewing::look(self.identity.state(), addr, &stream.peer().unwrap_or_default());
@@ -148,11 +154,12 @@ impl Machine {
     }
 
     fn greet_last(&self) -> Option<Arc<TlsStream>> {
-        // A machine without power takes as long each time.
+        // Skip an address that has just timed out. If the machine is down, every attempt would take the full
+        // timeout.
         if lock(&self.silent).is_some_and(|since| since.elapsed() < STRANGE) {
             return None;
         }
-        // One that stands still takes connections, and says nothing.
+        // The handshake needs a short timeout too, because a paused process still accepts TCP connections.
         let greeted = self.greet(self.met()?, SOON, GREETED_SOON);
         if greeted.as_ref().is_err_and(frame::is_late) {
             *lock(&self.silent) = Some(Instant::now());
@@ -160,14 +167,16 @@ impl Machine {
         greeted.ok()
     }
 
-    /// Where it was, where it is said to be, or where others say that it is now.
+    /// Connects to the leader. Tries the last known address first, and then searches through the configured
+    /// hosts and the other nodes.
     pub(crate) fn connect(self: &Arc<Self>) -> io::Result<Arc<TlsStream>> {
         if let Some(stream) = self.greet_last() {
             return Ok(stream);
         }
         let mut search = lock(&self.search);
         loop {
-            // Whoever looked for it meanwhile has found it, or it is back.
+            // Another thread may have found the leader in the meantime, or the previous leader may be
+            // reachable again.
             if let Some(stream) = self.greet_last() {
                 return Ok(stream);
             }
@@ -212,12 +221,12 @@ impl Machine {
                     }
                 }
             }
-            // Nobody has answered yet.
+            // If no result has arrived yet, start the next round of queries.
             let Ok(next) = met.recv_timeout(PAUSE) else { continue };
             left -= 1;
             match next {
                 Met::Named(Ok(named)) => addresses = named,
-                // Another name may have one.
+                // Keep searching, because another host name may resolve.
                 Met::Named(Err(e)) => failed = failed.or(Some(e)),
                 Met::Told(node, addr) => {
                     search.asked.retain(|other| *other != node);
@@ -234,16 +243,18 @@ impl Machine {
                     return Ok(stream);
                 }
                 Met::Somebody(addr, Err(e)) => {
-                    // It may be told of before it listens: then it is asked again, once it is told of again.
+                    // A new leader can be reported before it listens, so allow another attempt if the address
+                    // is reported again.
                     asked.retain(|other| *other != addr);
                     let is_strange = matches!(e.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof);
                     if is_strange || e.kind() == ErrorKind::NotConnected {
                         let rest = if is_strange { STRANGE } else { ELSEWHERE };
                         search.strange.push((addr, Instant::now() + rest));
-                        // One of the others may be there, which knows where it is.
+                        // The address may belong to a follower, which knows the leader's address.
                         left += self.begin(&meets, move |own| own.ask(ANYBODY, addr))?;
                     }
-                    // That somebody else is at one address says nothing of the others.
+                    // Prefer to report other errors, because an unrelated server at one address says nothing
+                    // about the rest of the cluster.
                     if failed.is_none() || !is_strange {
                         failed = Some(e);
                     }
@@ -252,14 +263,15 @@ impl Machine {
         }
     }
 
-    /// In a thread of its own, as any of them may wait for long. Answers how many that are.
+    /// Runs one search step on its own thread, because any step may block for a long time. Returns 1, for the
+    /// caller's count of pending steps.
     fn begin(
         self: &Arc<Self>,
         meets: &Sender<Met>,
         look: impl FnOnce(&Self) -> Met + Send + 'static,
     ) -> io::Result<usize> {
         let (own, meets) = (Arc::clone(self), meets.clone());
-        // Nobody may listen any more.
+        // The send fails if the search has already ended.
         thread::Builder::new().name("find-first".into()).spawn(move || drop(meets.send(look(&own))))?;
         Ok(1)
     }

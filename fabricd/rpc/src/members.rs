@@ -1,4 +1,4 @@
-//! Who belongs to a cluster, as the file `nodes.toml` in its state directory says.
+//! The cluster's member list, stored as `nodes.toml` in the leader's data directory.
 
 use std::fmt::Write as _;
 use std::io;
@@ -9,40 +9,38 @@ use kos_types::whole_file::write;
 use kos_types::{Error, Kind, Result};
 use serde::Deserialize;
 
-/// The file's name.
 pub(crate) const FILE: &str = "nodes.toml";
 
-/// A node beside the first.
+/// A node's entry in `nodes.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
-    /// Its number.
     pub id: u16,
-    /// Where it listens.
+    /// The address on which the node listens.
     pub addr: SocketAddr,
-    /// Its state directory, where it is on the machine of the first node.
+    /// The node's data directory, if the node is on the leader's machine.
     pub state: Option<PathBuf>,
 }
 
-/// Who belongs to a cluster.
+/// The contents of `nodes.toml`: the cluster's nodes and the leader's listen address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cluster {
-    /// Where the first node listens for other machines; without, for none.
+    /// The address on which the leader accepts network connections, or `None` if it accepts none.
     pub listen: Option<SocketAddr>,
-    /// The node that leads is one of those that are listed.
+    /// True if `members` includes the leader's own node.
     #[serde(default)]
     pub has_all: bool,
-    /// The nodes beside it.
+    /// The cluster's nodes. The leader is included only if `has_all` is set.
     #[serde(default, rename = "node")]
     pub members: Vec<Member>,
 }
 
 impl Cluster {
-    /// That whose first node has this state directory; nobody else where that one is alone.
+    /// Loads the member list from the leader's data directory. A standalone node has an empty list.
     ///
     /// # Errors
-    /// `Invalid` with the file and what is wrong in it.
+    /// `Invalid` if the file is malformed.
     pub fn of(state: &Path) -> Result<Self> {
         let path = state.join(FILE);
         let text = match std::fs::read_to_string(&path) {
@@ -52,7 +50,7 @@ impl Cluster {
         };
         let mut cluster =
             Self::parse(&text).map_err(|e| Error::new(Kind::Invalid, format!("{}: {e}", path.display())))?;
-        // Those in the state directory move with it.
+        // Paths inside the data directory are stored as relative paths, so that the directory can be moved.
         for own in cluster.members.iter_mut().filter_map(|member| member.state.as_mut()) {
             *own = state.join(&*own);
         }
@@ -72,10 +70,10 @@ impl Cluster {
         }
     }
 
-    /// Write it down in this state directory.
+    /// Writes the member list to a data directory.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// If the file cannot be written.
     pub fn write(&self, state: &Path) -> io::Result<()> {
         write(state, FILE, self.text(state))
     }

@@ -1,4 +1,4 @@
-//! What the two ends say to each other.
+//! The messages between a mount and the leader, and their encoding.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,88 +12,88 @@ use kos_types::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// A client's number: random, chosen by itself, the same on all its connections.
+/// A random ID that a client chooses for itself and uses on all of its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ClientId(pub u128);
 
 /// A control file of the server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlInfo {
-    /// Its path in the whole tree, without a leading slash.
+    /// The file's path relative to the mount point, without a leading slash.
     pub path: String,
-    /// It grows while it is open.
+    /// True if the file can grow while it is open.
     pub live: bool,
-    /// It takes writes.
     pub writable: bool,
 }
 
-/// A session of the fabric, which outlives the daemon: proposals numbered in it are done once. It
-/// ends when its client leaves or stays away for long; one that comes back later gets another.
+/// A session's ID and epoch, which a client presents to resume the session. Sessions survive daemon restarts,
+/// so retried changes are still applied only once. A session ends when its client leaves or stays
+/// disconnected for too long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// The session.
     pub session: SessionId,
-    /// Its epoch.
     pub epoch: u64,
 }
 
-/// The nodes of a stripe's shards.
+/// The nodes that store the shards of a stripe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scattered {
-    /// The stripe.
     pub stripe: StripeId,
-    /// How it is coded.
+    /// The stripe's erasure code.
     pub geometry: Geometry,
-    /// Bytes of files in it; none before it is written.
+    /// The length of the stripe's user data, or 0 if it has not been written yet.
     pub len: u64,
-    /// The node of each shard and its address, which the first node has not: that is where it was asked.
+    /// The node and address for each shard. An address of `None` means the leader that sent this response.
     pub nodes: Vec<(NodeId, Option<SocketAddr>)>,
 }
 
-/// The first message of a connection: who mounts, or asks like a mount.
+/// The first message on a mount's connection, which identifies the client and the state that it holds.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) client: ClientId,
-    /// Of this connection: the client never uses one twice.
+    /// The ID of this connection. A client never reuses connection IDs.
     pub(crate) number: u64,
-    /// Connections that broke: nothing is done any more of what still comes over them.
+    /// The IDs of the client's broken connections. The server must ignore any request that still arrives on
+    /// them.
     pub(crate) lost: Vec<u64>,
-    /// The session it has had from an earlier daemon of the same fabric, and what came with that.
+    /// The session to resume, if any, with the `Welcome::proof` that was issued for it.
     pub(crate) claim: Option<(Claim, u128)>,
-    /// Files of which it has a copy open that was lent to it.
+    /// The sealed files whose cached copies the client has borrowed.
     pub(crate) lent: Vec<Ino>,
-    /// Locks that its programs hold, as many as are told at once.
+    /// The file locks that the client holds, up to `LOCKS_TOLD_MAX`.
     pub(crate) locks: Vec<(Ino, FileLock)>,
-    /// Where the client shows the fabric.
+    /// The client's mount point.
     pub(crate) dir: String,
-    /// What mount(8) shows as the source.
+    /// The mount's source, as shown by mount(8).
     pub(crate) source: String,
 }
 
-/// The answer to it.
+/// The server's response to `Hello`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Welcome {
-    /// The session began with this connection: what it held before is forgotten.
+    /// True if the server had no connection from this client, so that the client must restore its open files
+    /// and locks.
     pub(crate) fresh: bool,
-    /// The session is of an earlier leader, and no file was unsealed before this one knew which copies it
-    /// was lent.
+    /// True if the session was resumed from a previous leader, and no file was unsealed before this leader
+    /// learned which cached copies the client has borrowed.
     pub(crate) kept: bool,
-    /// Of the leader: no other has the same.
+    /// The leader's term, which no other leader shares.
     pub(crate) term: u64,
     pub(crate) claim: Claim,
-    /// Of a guest: what proves that the session is its own. Others are believed.
+    /// The token with which a guest later proves that it owns the session. Members are trusted, and get 0.
     pub(crate) proof: u128,
-    /// Birth of the root: another one is another filesystem.
+    /// The root directory's creation time, which identifies the filesystem.
     pub(crate) born: Time,
-    /// For a member on another machine: nodes that know where the first one is when it is there no more.
+    /// The nodes that the client can ask for the new leader after a failover. Sent only to members that
+    /// connect over the network.
     pub(crate) nodes: Vec<(NodeId, SocketAddr)>,
 }
 
-/// What a client asks.
+/// A request from a mount to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// With the client's number of it, so that it is done once however often it is sent; the
-    /// client has the answers of all numbers up to `answered`.
+    /// Applies a metadata change, at most once per sequence number `seq`. The client has received all replies
+    /// up to the sequence number `answered`.
     Propose {
         seq: u64,
         answered: u64,
@@ -117,43 +117,44 @@ pub(crate) enum Request {
         off: u64,
         len: u64,
     },
-    /// The bytes follow.
+    /// Stores a stripe, whose data is the request's payload.
     WriteStripe(Policy),
-    /// The bytes follow the answer.
+    /// Reads part of a stripe. The data is the response's payload.
     ReadStripe {
         stripe: StripeId,
         at: u64,
         len: u32,
     },
-    /// A stripe that the client codes itself: which node is to have each shard.
+    /// Allocates a stripe that the client will erasure-code itself, and returns the node for each shard.
     AssignStripe(Policy),
-    /// All of its shards are there; so many bytes of a file are in them.
+    /// Reports that all shards of an assigned stripe are written. `len` is the length of its user data.
     KeepStripe {
         stripe: StripeId,
         len: u64,
     },
-    /// No commit will name it.
+    /// Discards a stripe that will never be committed.
     DropStripe(StripeId),
-    /// Which node has each shard.
+    /// Returns the node that stores each shard of a stripe.
     FindStripe(StripeId),
-    /// Room for a write that is buffered.
+    /// Reserves space for a buffered write.
     Reserve {
         ino: Ino,
         bytes: u64,
         grows: u64,
     },
-    /// The end of a reservation.
+    /// Releases reserved space.
     Release {
         ino: Ino,
         bytes: u64,
     },
     Sync,
     Usage,
-    /// So many times.
+    /// Registers the given number of opens of a file.
     Open(Ino, Access, u32),
     Close(Ino, Access),
     WantCopy(Ino),
-    /// An open file comes with the answer, if there is one.
+    /// Borrows the cached copy of a sealed file. If a copy exists, its file descriptor accompanies the
+    /// response.
     LendCopy(Ino),
     ReturnCopy(Ino),
     Snapshots,
@@ -167,23 +168,25 @@ pub(crate) enum Request {
         wait: Duration,
     },
     TestLock(Ino, FileLock),
-    /// Also with the number of a request that waits.
+    /// Acquires or releases a lock. A blocking request carries an ID, under which it is queued.
     SetLock(Ino, FileLock, Option<u64>),
     CancelLock(u64),
     LocksChanged {
         seen: u64,
         wait: Duration,
     },
-    /// From here on the connection is for leases.
+    /// Switches this connection to the full-duplex lease protocol.
     Leases,
     ControlFiles,
     Control(String),
     WriteControl(String, Vec<u8>),
-    /// The mount is gone and asks for nothing any more.
+    /// Ends the session after an unmount.
     Leave,
-    /// A lock that the mount has of an earlier leader: it does not wait as new ones do.
+    /// Restores a lock granted by a previous leader. Unlike a new lock request, it is not delayed after a
+    /// failover.
     KeepLock(Ino, FileLock),
-    /// A proposal about a name in `dir`, and an open of what it makes. An earlier leader calls it invalid.
+    /// Like `Propose`, for an operation on an entry of `dir`. Also returns the directory's attributes, and
+    /// optionally opens the created file. Older leaders reject it as invalid.
     ProposeIn {
         seq: u64,
         answered: u64,
@@ -191,9 +194,10 @@ pub(crate) enum Request {
         dir: Ino,
         opens: Option<Access>,
     },
-    /// The newest cluster version that the client speaks. This request and the following ones are of version 2.
+    /// Announces the newest cluster version that the client supports. This variant and all later variants
+    /// require version 2.
     Version(u32),
-    /// Take the locks of this fenced session again, all or none.
+    /// Reclaims either all or none of the locks of a fenced session.
     ReclaimLocks(SessionId, Vec<(Ino, FileLock)>),
     /// Whether a file's contents are unchanged since this session was fenced.
     UnchangedSince(SessionId, Ino),
@@ -204,7 +208,7 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    /// What it proposes.
+    /// Returns the metadata operation, if this request proposes one.
     pub(crate) const fn op(&self) -> Option<&Op> {
         match self {
             Self::Propose { op, .. } | Self::ProposeIn { op, .. } => Some(op),
@@ -212,8 +216,9 @@ impl Request {
         }
     }
 
-    /// Whether it changes bytes or names, of which others may have the leases once its session is lost, or takes a lock that goes
-    /// with that.
+    /// Whether the request is valid only in the session that holds the mount's leases. This applies to
+    /// changes of file contents or names, whose leases may have passed to another mount, and to acquiring a
+    /// lock.
     pub(crate) const fn needs_leases(&self) -> bool {
         match self.op() {
             None => matches!(self, Self::SetLock(_, FileLock { kind: Some(_), .. }, _)),
@@ -225,15 +230,16 @@ impl Request {
         }
     }
 
-    /// Whether sending it twice is as good as sending it once.
+    /// Whether the request is safe to retry when its outcome is unknown.
     pub(crate) const fn repeatable(&self) -> bool {
-        // Proposals are numbered, a stripe that nobody names is dropped, and an open or a copy too many
-        // ends with the session.
+        // Other requests tolerate duplicates: proposals have sequence numbers, uncommitted stripes are
+        // discarded, and a surplus open or borrowed copy is released when the session ends.
         !matches!(self, Self::Close(..) | Self::ReturnCopy(_) | Self::Release { .. } | Self::WriteControl(..))
     }
 
-    /// Whether it changes something, and so must not be done after the client has given its connection up. A snapshot is taken
-    /// once however late it comes, and waits for what mounts have buffered: nobody is to wait for it to connect.
+    /// Whether the request changes server state, and so must not run after the client has abandoned its
+    /// connection. Taking a snapshot is exempt: a late duplicate is harmless, and because it waits for mounts
+    /// to flush, it must not block them from reconnecting.
     pub(crate) const fn acts(&self) -> bool {
         matches!(self.op(), Some(op) if !matches!(op, Op::TakeSnapshot { .. })) || self.acts_briefly()
     }
@@ -255,13 +261,13 @@ impl Request {
         )
     }
 
-    /// How many bytes are to follow the answer.
+    /// Returns the expected length of the response's payload.
     pub(crate) const fn reads(&self) -> usize {
         if let Self::ReadStripe { len, .. } = self { *len as usize } else { 0 }
     }
 }
 
-/// What the server answers.
+/// The leader's response to a successful request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Answer {
     Done,
@@ -276,13 +282,13 @@ pub(crate) enum Answer {
     Extents(ExtentMap),
     Stripe(StripeId),
     Scattered(Scattered),
-    /// The stripe's bytes follow.
+    /// The requested stripe data follows as the frame's payload.
     Data,
-    /// Whether a copy comes with it.
+    /// True if the file descriptor of a cached copy accompanies the response.
     Copy(bool),
-    /// To a mount on another machine: its own node may have a copy of this.
+    /// Tells a network client to look for this seal in its own node's sealed cache.
     Near(Seal),
-    /// Of what was opened, with the seal that it has.
+    /// The attributes of the opened file, and its seal if it is sealed.
     Opened(Attr, Option<Seal>),
     Usage(SpaceUsage),
     Snapshots(Vec<Snapshot>),
@@ -294,18 +300,18 @@ pub(crate) enum Answer {
     LockSet(LockAnswer),
     ControlFiles(Vec<ControlInfo>),
     Changed(Box<Changed>),
-    /// The answer to a request to reclaim something.
+    /// Whether a fenced client may reclaim its locks or a file's buffered writes.
     Allowed(bool),
 }
 
-/// An answer or an error, as it travels.
+/// The wire form of a request's result.
 pub(crate) type Outcome = std::result::Result<Answer, (Kind, String)>;
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
     postcard::to_stdvec(value).map_err(|e| Error::new(Kind::Io, format!("encode: {e}")))
 }
 
-/// A whole message; anything left over is an error.
+/// Decodes a message. Trailing bytes are an error.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
@@ -314,10 +320,11 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     }
 }
 
-/// The length of the client's clock, which may follow a request once the leader has accepted [`Request::Version`].
+/// The size of the send timestamp that a client may append to requests once the leader has accepted
+/// [`Request::Version`].
 pub(crate) const CLOCK_BYTES: usize = 8;
 
-/// A request, and the client's clock if that follows it.
+/// Decodes a request, and the client's send timestamp if one is appended.
 pub(crate) fn decode_request(bytes: &[u8]) -> Result<(Request, Option<u64>)> {
     match postcard::take_from_bytes(bytes).map(|(request, rest)| (request, rest.is_empty(), rest.try_into()))
     {
@@ -327,10 +334,10 @@ pub(crate) fn decode_request(bytes: &[u8]) -> Result<(Request, Option<u64>)> {
     }
 }
 
-/// A decoder, for fuzzing: answers what its message would be encoded as, or `Invalid`.
+/// A fuzzing entry point that decodes a message and encodes it again. Returns `Invalid` for malformed input.
 pub type Decoder = fn(&[u8]) -> Result<Vec<u8>>;
 
-/// All decoders of the two ends.
+/// The fuzzing entry points for all message types between a mount and the leader.
 pub const DECODERS: [Decoder; 6] = [
     again::<Request>,
     again::<Outcome>,
@@ -390,7 +397,7 @@ mod tests {
     #[test]
     fn geometries_that_cannot_be_are_refused() {
         let good = encode(&Request::WriteStripe(Policy::default())).expect("encodes");
-        // Compression, pin and share come after it.
+        // The two geometry bytes are followed by one byte each for compression, pin and share.
         let at = good.len() - 5;
         for (k, m) in [(0, 2), (17, 2), (4, 5), (255, 255)] {
             let mut bad = good.clone();
@@ -401,7 +408,7 @@ mod tests {
 
     #[test]
     fn a_claimed_length_allocates_nothing() {
-        // A list of u64::MAX names in a few bytes.
+        // Forge a short message that claims to contain u64::MAX names.
         let mut bytes = encode(&Outcome::Ok(Answer::Names(Vec::new()))).expect("encodes");
         bytes.pop();
         bytes.extend([0xff; 9]);

@@ -1,4 +1,4 @@
-//! The conversation with a mount, over each of its connections.
+//! The server side of a mount's connections: the handshake and the request loop.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -30,11 +30,12 @@ use crate::rights::Guest;
 use crate::server::{Caller, Shared};
 use crate::stream::Stream;
 
-/// For what is under way over a connection that broke, before the client is asked to try again later.
+/// How long a reconnect waits for a request that is still running on the broken connection. After that, the
+/// client is told to retry later.
 const LOST_LIMIT: Duration = Duration::from_secs(2);
 const LOST_PAUSE: Duration = Duration::from_millis(2);
 
-/// The mounts that have connections.
+/// The sessions and connections of all connected mounts.
 pub(crate) struct Mounts<S> {
     sessions: Mutex<HashMap<ClientId, Weak<S>>>,
     gates: Mutex<HashMap<(ClientId, u64), Arc<Gate>>>,
@@ -46,15 +47,15 @@ impl<S> Default for Mounts<S> {
     }
 }
 
-/// Lets what comes over a connection be done, until its client has given that connection up: what the network still brings
-/// later is of another time.
+/// Fences a connection. Once the client reports the connection as broken, the gate is shut, so that requests
+/// delayed in the network cannot take effect.
 pub(crate) struct Gate {
     is_open: Mutex<bool>,
     stream: Stream,
 }
 
 impl Gate {
-    /// Nothing, once it is shut.
+    /// Runs `act`, or returns `None` if the gate is shut. The gate cannot be shut while `act` runs.
     pub(crate) fn pass<R>(&self, act: impl FnOnce() -> R) -> Option<R> {
         let is_open = lock(&self.is_open);
         is_open.then(act)
@@ -77,14 +78,14 @@ impl Gate {
                     ));
                 }
             }
-            // It may be closed already.
+            // The socket may already be closed.
             drop(self.stream.shutdown(std::net::Shutdown::Both));
             return Ok(());
         }
     }
 }
 
-/// A connection's gate, for as long as it lasts.
+/// Keeps a connection's gate registered until this guard is dropped.
 struct Entered<'a, S> {
     mounts: &'a Mounts<S>,
     key: (ClientId, u64),
@@ -98,7 +99,7 @@ impl<S> Drop for Entered<'_, S> {
 }
 
 impl<S> Mounts<S> {
-    /// A new connection. Those that its client has lost do nothing any more when this returns.
+    /// Registers a new connection, after fencing the connections that its client reports as broken.
     fn enter(&self, hello: &Hello, stream: &Stream) -> Result<Entered<'_, S>> {
         for &number in &hello.lost {
             let lost = lock(&self.gates).get(&(hello.client, number)).cloned();
@@ -113,7 +114,8 @@ impl<S> Mounts<S> {
 }
 
 impl<H: Host> Shared<H> {
-    /// The session of a client, and whether it began now.
+    /// Returns the client's session, opening or resuming it if necessary. The flag is true if the client had
+    /// no other connection.
     fn session(
         &self,
         hello: Hello,
@@ -139,7 +141,7 @@ impl<H: Host> Shared<H> {
             Caller::Machine(addr) => (0, Some(addr)),
         };
         let Hello { dir, source, lent, locks, claim, .. } = hello;
-        // Numbers of sessions can be guessed.
+        // Session IDs can be guessed, so a guest must prove that it owns the session.
         let claim =
             claim.filter(|&(claim, proof)| guest.is_none_or(|guest| self.prove(claim, guest) == proof));
         let rights = guest.map(|guest| guest.rights.clone());
@@ -150,14 +152,14 @@ impl<H: Host> Shared<H> {
         Ok((session, true))
     }
 
-    /// The nodes beside the first.
+    /// Returns the IDs and addresses of the nodes in the member list.
     fn nodes(&self) -> Vec<(NodeId, SocketAddr)> {
         let cluster = self.remote.as_ref().and_then(|remote| Cluster::of(&remote.state).ok());
         let members = cluster.into_iter().flat_map(|cluster| cluster.members);
         members.map(|member| (NodeId(member.id), member.addr)).collect()
     }
 
-    /// What nobody else can know of a guest's session.
+    /// Computes the unforgeable token that binds a session to a guest's certificate.
     fn prove(&self, claim: Claim, guest: &Guest) -> u128 {
         let words = [&claim.session.0.to_le_bytes()[..], &guest.name].concat();
         let hash = blake3::keyed_hash(&self.secret, &words);
@@ -171,13 +173,13 @@ fn welcome(stream: &Stream, answer: std::result::Result<Welcome, &Error>) -> io:
     frame::send(stream, &encode(&answer).map_err(io::Error::other)?, b"")
 }
 
-/// Tell somebody why he is not let in.
+/// Sends the reason for a rejection to the client, and returns that reason as an error.
 pub(crate) fn refuse(stream: &Stream, why: &Error) -> io::Result<()> {
     welcome(stream, Err(why))?;
     Err(io::Error::other(why.clone()))
 }
 
-/// Serve one connection to its end.
+/// Reads a connection's preamble, and serves the mount or job agent until it disconnects.
 pub(crate) fn converse<H: Host>(
     shared: &Shared<H>,
     stream: &Stream,
@@ -196,11 +198,11 @@ pub(crate) fn converse<H: Host>(
         }
         Ok(Greeting::Other(how)) => {
             greeting::send(stream, Speech::Mount)?;
-            // A mount that stays tries at each request: once is enough.
+            // An incompatible mount reconnects for every request, so report it only once.
             let first = shared.is_new_stranger(caller);
             return if first { Err(io::Error::new(ErrorKind::InvalidData, how)) } else { Ok(()) };
         }
-        // It said nothing: a look whether somebody listens.
+        // The peer closed without sending anything, so it was only probing whether the server is up.
         Err(e) if e.kind() == ErrorKind::UnexpectedEof => return Ok(()),
         Err(e) => return Err(e),
     }
@@ -211,17 +213,18 @@ pub(crate) fn converse<H: Host>(
     }
 }
 
-/// Whether a mount is to hear what was done. Those of this machine may have nobody else to ask.
+/// Whether the result of a change may be returned, which requires that this server is still the leader. Local
+/// mounts are exempt if no failover is possible.
 fn may_answer<H: Host>(host: &H, stream: &Stream, clock: Option<ClientClock>) -> bool {
     !stream.is_remote() && !host.is_elected() || host.leads() && clock.is_none_or(|clock| host.led_at(clock))
 }
 
-/// The same of what is there already.
+/// Like `may_answer`, but for the result of a read.
 fn may_show<H: Host>(host: &H, stream: &Stream, clock: Option<ClientClock>) -> bool {
     !stream.is_remote() && !host.is_elected() || host.may_show(clock)
 }
 
-/// Let a mount in, and answer what it asks until its end.
+/// Completes a mount's handshake, and serves its requests until the connection closes.
 fn serve_mount<H: Host>(
     shared: &Shared<H>,
     stream: &Stream,
@@ -232,7 +235,8 @@ fn serve_mount<H: Host>(
         Ok(entered) => entered,
         Err(e) => return refuse(stream, &e),
     };
-    // The number is random, and 0 stands for the leader's own clock, which a mount on its machine shares.
+    // Derive a non-zero clock ID from the random client ID. 0 identifies the leader's own clock, which local
+    // mounts share.
     let client = hello.client.0 as u64 | 1;
     let clock =
         |sent: Option<u64>| sent.filter(|_| stream.is_remote()).map(|sent| ClientClock { client, sent });
@@ -254,7 +258,7 @@ fn serve_mount<H: Host>(
         let header = match frame::receive(stream, &mut message) {
             Ok(Some(header)) => header,
             Ok(None) => return Ok(()),
-            // Nothing to do.
+            // The connection is idle. Free its buffer and keep waiting.
             Err(e) if frame::is_late(&e) => {
                 message = Vec::new();
                 continue;
@@ -284,10 +288,11 @@ fn serve_mount<H: Host>(
             is_over.set(shared.stopping.load(Ordering::SeqCst) || !may_answer(&shared.host, stream, None));
             !is_over.get()
         };
-        // Not within the gate: it may wait for this very client, whose next connection waits for the gate.
+        // Recall leases outside the gate to avoid a deadlock: the recall may wait for this same client, whose
+        // reconnect waits for the gate.
         let prepared = op.map(|op| session.prepare(op, &goes_on)).transpose();
         if is_over.get() {
-            // Without an answer it asks whoever comes next.
+            // Close the connection without a response, so that the client retries with the next leader.
             return Ok(());
         }
         let answer = request.and_then(|request| {
@@ -300,7 +305,7 @@ fn serve_mount<H: Host>(
             let gone = || Error::new(Kind::Io, "the client has abandoned this connection");
             entered.gate.pass(run).ok_or_else(gone)?
         });
-        // Only an answer of its own kind has bytes behind it.
+        // Only a `Data` response has a payload.
         if answer != Ok(Answer::Data) {
             data.clear();
         }

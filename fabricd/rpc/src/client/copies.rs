@@ -1,5 +1,5 @@
-//! Copies of sealed files that this machine's own node has in its memory, or is just filling: what the page cache lacks is read
-//! from them. Each stays open here as long as the file is.
+//! Reads sealed files from the local node's in-memory cache, including entries that are still loading. A
+//! cache entry stays open for as long as its file is open.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -15,38 +15,41 @@ use kos_types::{Ino, Seal, lock};
 use crate::limits::NEAR_FILES_MAX;
 use crate::near;
 
-/// A copy that is not there is looked for again after this.
+/// How long a cache miss is remembered before the cache directory is checked again.
 const LOOK: Duration = Duration::from_millis(20);
-/// A range is waited for that begins at most so far behind what is there.
+/// A read waits for a loading cache entry only if it starts at most this many bytes beyond the loaded part.
 const AHEAD_MAX: u64 = 64 << 20;
-/// The longest wait, and the longest in which nothing arrives.
+/// The longest time that a read waits for a loading cache entry. It gives up sooner if loading makes no
+/// progress for `STILL_MAX`.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 const STILL_MAX: Duration = Duration::from_secs(2);
-/// Who has waited in vain reads stripes for so long, before anybody waits again: what he reads himself comes twice.
+/// After a wait for a loading entry times out, reads fall back to the stripes without waiting for this long.
+/// The period is short because such data is transferred twice.
 const REST: Duration = Duration::from_secs(1);
-/// Between looks how much is there: a megabyte takes about as long.
+/// How often a waiting read polls the loading progress. Loading one megabyte takes about this long.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// One of them.
+/// An open entry of the local sealed cache.
 struct Copy {
     seal: Seal,
     bytes: File,
-    /// As long as what is there; none of a whole one.
+    /// A file whose length is the number of bytes loaded so far. `None` if the entry was already complete
+    /// when opened.
     progress: Option<File>,
-    /// Somebody has waited in vain: until then nobody does.
+    /// Set after a wait has timed out. Until this time, reads do not wait for the entry to load.
     lags: Mutex<Option<Instant>>,
 }
 
-/// What is known of an open file's.
+/// The remembered result of looking up an open file in the sealed cache.
 enum Known {
     Open(Arc<Copy>),
-    /// There was none then.
+    /// The file had no cache entry at this time.
     Missing(Instant),
 }
 
-/// Those of all open files.
+/// Reads the mount's open sealed files from the local node's cache.
 pub(super) struct Copies {
-    /// None where no node is.
+    /// The cache directory, or `None` if the client has no data directory.
     dir: Option<PathBuf>,
     known: Mutex<HashMap<Ino, Known>>,
 }
@@ -55,28 +58,30 @@ impl Copy {
     fn open(dir: &Path, seal: Seal) -> Option<Self> {
         let new = |bytes, progress| Self { seal, bytes, progress, lags: Mutex::default() };
         let growing = || {
-            // In this order: the node removes the first before it begins another copy.
+            // Open the progress file first, and then check that it is still linked. The node removes it
+            // before reloading an entry, so both files then belong to the same load.
             let progress = File::open(near::progress(dir, seal)).ok()?;
             let bytes = File::open(near::growing(dir, seal)).ok()?;
             let is_there = progress.metadata().is_ok_and(|about| about.nlink() > 0);
             is_there.then(|| new(bytes, Some(progress)))
         };
-        // It may become whole between the looks.
+        // Try the complete file twice, because loading may finish between the checks.
         let whole = || File::open(near::whole(dir, seal)).ok().map(|bytes| new(bytes, None));
         whole().or_else(growing).or_else(whole)
     }
 
-    /// Whether the node still has it.
+    /// Whether the entry is still in the cache, rather than evicted by the node.
     fn is_kept(&self) -> bool {
         self.bytes.metadata().is_ok_and(|about| about.nlink() > 0)
     }
 
-    /// How many bytes are there, from the first one on.
+    /// Returns the length of the loaded prefix, or `u64::MAX` for a complete entry.
     fn there(&self) -> io::Result<u64> {
         self.progress.as_ref().map_or(Ok(u64::MAX), |progress| progress.metadata().map(|about| about.len()))
     }
 
-    /// Wait until the bytes `off..end` are there, if that is soon. Whether they are.
+    /// Waits for the range `off..end` to be loaded, if that is likely to happen soon. Returns whether the
+    /// range is available.
     fn arrives(&self, (off, end): (u64, u64)) -> io::Result<bool> {
         let begun = Instant::now();
         let (mut there, mut moved) = (self.there()?, begun);
@@ -105,33 +110,35 @@ impl Copy {
             return Ok(false);
         }
         self.bytes.read_exact_at(out, off)?;
-        // A node that gives bytes up says so first.
+        // Check the progress again: the node lowers it before discarding data, so this detects an eviction
+        // during the read.
         Ok(self.there()? >= end)
     }
 }
 
 impl Copies {
-    /// In the state of this machine's node, if it has one.
+    /// Creates a reader for the cache in the data directory `state`. With `None`, every read misses.
     pub(super) fn new(state: Option<&Path>) -> Self {
         Self { dir: state.map(near::dir), known: Mutex::default() }
     }
 
-    /// Whether a node of this machine may have any.
+    /// Whether this machine can have a sealed cache.
     pub(super) const fn may_be(&self) -> bool {
         self.dir.is_some()
     }
 
-    /// All of a sealed file, if it is there, to be read in place.
+    /// Opens the cache entry of a sealed file for direct reads, if the entry is complete.
     pub(super) fn whole(&self, seal: Seal) -> Option<File> {
         File::open(near::whole(self.dir.as_ref()?, seal)).ok()
     }
 
-    /// Fill `out` with bytes of an open file that has this seal. False where they are not there, nor will be soon.
+    /// Fills `out` from offset `off` of an open sealed file. Returns false if the range is not cached and
+    /// will not be soon.
     pub(super) fn read(&self, seal: Seal, off: u64, out: &mut [u8]) -> bool {
         let Some(copy) = self.find(seal) else { return false };
         let read = copy.read(off, out).unwrap_or(false);
         if !copy.is_kept() {
-            // Its memory is not free before nobody has it open.
+            // Close an evicted entry, because its memory is not freed while it is open.
             self.close(seal);
         }
         read
@@ -154,7 +161,7 @@ impl Copies {
         found
     }
 
-    /// Nobody has the file open any more.
+    /// Closes a file's cache entry, for example after the file's last close.
     pub(super) fn close(&self, seal: Seal) {
         lock(&self.known).remove(&seal.ino);
     }
@@ -172,7 +179,7 @@ mod tests {
     const SEAL: Seal = Seal { ino: Ino(7), since: Seq(3) };
     const SIZE: u64 = 3 * AHEAD_MAX;
 
-    /// A node's folder with a copy of which nothing is there yet.
+    /// Creates a cache directory with one entry that has not loaded any data yet.
     fn growing() -> (TempDir, PathBuf, Copies) {
         let state = tempfile::tempdir().expect("temporary directory");
         let (dir, copies) = (near::dir(state.path()), Copies::new(Some(state.path())));
@@ -182,7 +189,7 @@ mod tests {
         (state, dir, copies)
     }
 
-    /// Have bytes of `value` up to `end`, the last of them before anybody is told.
+    /// Simulates loading: fills the 4 KiB before `end` with `value`, and then advances the progress to `end`.
     fn arrive(dir: &Path, value: u8, end: u64) {
         let open = |path: &Path| File::options().write(true).open(path).expect("open");
         open(&near::growing(dir, SEAL)).write_all_at(&[value; 4096], end - 4096).expect("write");
@@ -231,7 +238,8 @@ mod tests {
         read(&copies, 0);
         assert!(lock(&copies.known).is_empty(), "its memory is free");
         assert_eq!(read(&copies, SIZE - 4096), None);
-        // Another copy of the same: what was there of the first says nothing of it.
+        // The node loads the same file again. The progress of the evicted entry must not apply to the new
+        // entry.
         File::create(near::growing(&dir, SEAL)).and_then(|file| file.set_len(SIZE)).expect("copy");
         File::create(near::progress(&dir, SEAL)).expect("progress");
         thread::sleep(LOOK);

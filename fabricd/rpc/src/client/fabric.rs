@@ -1,4 +1,4 @@
-//! What a fabric is asked, as requests.
+//! Implements the `Fabric` traits for `Client` by translating each call into a request.
 
 use std::fs::File;
 use std::time::Duration;
@@ -56,7 +56,7 @@ impl Fabric for Client {
 
     fn while_kept(&self, attr: &Attr, act: &mut dyn FnMut(Duration)) {
         if self.keeping.with(|kept, now| kept.lacks_only_attr(now, attr)) {
-            // Without an answer there is no time.
+            // Fetch the attributes into the cache. If that fails, `act` is simply not called.
             drop(self.ask(&Request::Attr(attr.ino)));
         }
         self.keeping.while_kept(attr, act);
@@ -144,7 +144,7 @@ impl fabric::Stripes for Client {
     }
 
     fn drop_stripe(&self, stripe: StripeId) {
-        // Without, it is dropped later.
+        // If the request fails, the leader discards the uncommitted stripe after a timeout.
         drop(self.ask_once(&Request::DropStripe(stripe)));
     }
 
@@ -169,7 +169,8 @@ impl fabric::Locks for Client {
     }
 
     fn set_lock(&self, ino: Ino, wanted: &FileLock, wait: Option<u64>) -> Result<LockAnswer> {
-        // Nobody holds a released range any more, whatever the host answers: the next one is not told of it.
+        // Record an unlock locally first, so that the range is not restored on a new leader even if this
+        // request fails.
         if wanted.kind.is_none() && !lock(&self.locks).release(ino, *wanted) {
             return Ok(LockAnswer::Granted);
         }
@@ -205,12 +206,13 @@ impl fabric::Locks for Client {
 }
 
 impl Client {
-    /// Ask for a lock, and remember it for the next server.
+    /// Sends a lock request, and records a granted lock so that it can be restored after a failover.
     fn take_lock(&self, request: &Request, ino: Ino, wanted: &FileLock) -> Result<LockAnswer> {
         let leased = *lock(&self.leased);
         let ask = || answer!(LockSet, self.ask(request));
         let answer = match ask() {
-            // A lock is asked for again in the mount's next session, and a release is repeated after the reclaim.
+            // The session was fenced. The mount retries a lock in its next session, and replays an unlock
+            // after reclaiming its locks.
             Err(e) if e.kind() == Kind::Fenced && matches!(request, Request::SetLock(..)) => {
                 return Ok(if wanted.kind.is_some() { LockAnswer::Waiting } else { LockAnswer::Granted });
             }
@@ -221,7 +223,7 @@ impl Client {
         }
         if answer == LockAnswer::Granted && wanted.kind.is_some() {
             let mut locks = lock(&self.locks);
-            // The answer was on its way while the session was lost, and the lock with it.
+            // The session was lost while the response was in flight, so the granted lock is no longer valid.
             if leased.is_some() && (leased != *lock(&self.leased) || locks.is_suspended()) {
                 return Ok(LockAnswer::Waiting);
             }
@@ -265,14 +267,15 @@ impl fabric::Copies for Client {
     }
 
     fn want_copy(&self, ino: Ino) {
-        // Without, it is wanted at the second open.
+        // The request is only a hint. If it fails, the file's second open triggers the caching.
         drop(self.ask_once(&Request::WantCopy(ino)));
     }
 
     fn lend_copy(&self, ino: Ino) -> Option<File> {
         let term = lock(&self.session).map(|had| had.term)?;
         lock(&self.held).entry((ino, Access::Read)).and_modify(|open| open.asked = true);
-        // Known before it is asked for: a server that comes meanwhile is told.
+        // Record the borrowed copy before requesting it, so that a new leader learns of it if a failover
+        // happens meanwhile.
         if !lock(&self.loans).begin(ino, term) {
             return None;
         }
@@ -291,15 +294,18 @@ impl fabric::Copies for Client {
     fn read_copy(&self, ino: Ino, off: u64, out: &mut [u8]) -> bool {
         let asked = |open: &mut Opens| Some((open.seal?, std::mem::replace(&mut open.asked, true)));
         let known = lock(&self.held).get_mut(&(ino, Access::Read)).and_then(asked);
-        // A file in a snapshot has the seal of the one that it was taken of, and does not hold up who takes it off there.
+        // Skip files in snapshots. They carry the live file's seal, but having them open does not prevent the
+        // live file from being unsealed.
         let known = known.filter(|(seal, _)| seal.ino == ino && self.copies.may_be());
         let Some((seal, asked)) = known else { return false };
         if !asked {
-            // The kernel reads nothing in place: nobody has said yet that the file is read here.
+            // Without FUSE passthrough no cached copy has been requested yet. Request one, so that the leader
+            // knows that this machine reads the file.
             drop(self.ask_once(&Request::LendCopy(ino)));
         }
         let read = self.copies.read(seal, off, out);
-        // Closed meanwhile, or the session is another one.
+        // Discard the result if the file was closed during the read, or if its seal changed with a new
+        // session.
         let is_same = self.seal(ino) == Some(seal);
         if !is_same {
             self.copies.close(seal);
@@ -310,7 +316,7 @@ impl fabric::Copies for Client {
     fn return_copy(&self, ino: Ino) {
         let travelled = lock(&self.loans).end(ino);
         if travelled {
-            // As at close.
+            // Ignore a failure: a new server is told only about the copies that are still borrowed.
             drop(self.ask_once(&Request::ReturnCopy(ino)));
         }
     }

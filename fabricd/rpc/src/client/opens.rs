@@ -1,20 +1,23 @@
-//! Opens and closes. The leader does not hear of the close of a file that is kept and was only read: that open is spare, and
-//! serves as the next one.
+//! Tracks open files and defers closes.
+//!
+//! If a file was only read and the client holds its read lease, the client does not report the close to the
+//! leader. The next open then reuses the registered open, which saves two requests.
 
 use kos_types::{Access, Attr, Error, Ino, Kind, Result, Seal, lock};
 
 use super::{Client, unexpected};
 use crate::message::{Answer, Request};
 
-/// How often a file is open.
+/// The client's opens of one file in one access mode.
 #[derive(Default)]
 pub(super) struct Opens {
     pub(super) times: u32,
-    /// The present server counts one more.
+    /// True if a close was deferred, so that the server counts one more open than `times`.
     pub(super) has_spare: bool,
-    /// The seal that it has.
+    /// The file's seal as reported at open, or `None` if the file is not sealed.
     pub(super) seal: Option<Seal>,
-    /// The server was asked for a copy, by which it knows that one is of use here.
+    /// True once a cached copy was requested, which tells the server that caching the file on this machine is
+    /// useful.
     pub(super) asked: bool,
 }
 
@@ -27,7 +30,8 @@ impl Client {
             Answer::Opened(attr, seal) => (attr, seal),
             other => return Err(unexpected(&other)),
         };
-        // Looked at after the answer: whoever gave it has said what it knows.
+        // Check only after the response, because the request may have reconnected to a new server and thereby
+        // marked the borrowed copy as stale.
         if lock(&self.loans).is_stale(ino) {
             drop(self.ask_once(&Request::Close(ino, access)));
             let what = "open: the file is still open with passthrough from a lost session; close it first";
@@ -36,7 +40,8 @@ impl Client {
         let mut held = lock(&self.held);
         let open = held.entry((ino, access)).or_default();
         open.times += 1;
-        // A later seal is a higher number: the answers to two opens may come in any order.
+        // Responses to concurrent opens can arrive in any order, so keep the newest seal, which compares
+        // highest.
         open.seal = open.seal.max(seal);
         Ok(attr)
     }
@@ -72,11 +77,11 @@ impl Client {
             }
         }
         drop(held);
-        // A server that is away has forgotten it anyway, and is told only what is still open.
+        // Ignore a failure: a new server is told only about the files that are still open.
         drop(self.ask_once(&Request::Close(ino, access)));
     }
 
-    /// Close the spare open of a file, if it has one.
+    /// Sends a file's deferred close to the leader, if there is one.
     pub(crate) fn close_spare(&self, ino: Ino) -> Result<()> {
         let mut held = lock(&self.held);
         let Some(open) = held.get_mut(&(ino, Access::Read)).filter(|open| open.has_spare) else {

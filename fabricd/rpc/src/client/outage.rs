@@ -8,18 +8,19 @@ use super::Client;
 
 /// A mount that is stopping waits this long for the leader, whatever its `timeout=` says.
 const STOPPING_WAIT: Duration = Duration::from_secs(30);
-/// After this time without a leader, requests in flight leave their connections and wait for new ones.
+/// After the leader has been unreachable for this long, the connections of in-flight requests are closed, so
+/// that the requests retry on new connections.
 const IN_FLIGHT_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Outage {
-    /// Since when the connection for leases cannot be made.
+    /// When attempts to open the lease connection began to fail, or `None` if the leader is reachable.
     since: Option<Instant>,
     stopping_since: Option<Instant>,
 }
 
 impl Client {
-    /// The mount is stopping: from now on an outage ends its requests after 30 s.
+    /// Marks the mount as stopping. From now on, requests fail once the leader has been unreachable for 30 s.
     pub fn begin_stopping(&self) {
         lock(&self.outage).stopping_since.get_or_insert_with(Instant::now);
     }
@@ -28,11 +29,12 @@ impl Client {
         lock(&self.outage).since = None;
     }
 
-    /// An attempt to reach the leader that started at this time has failed.
+    /// Records a failed attempt to reach the leader. `attempt` is the time at which the attempt started.
     pub(super) fn leader_missed(&self, attempt: Instant) {
         let since = *lock(&self.outage).since.get_or_insert(attempt);
         if since.elapsed() > detection_time(IN_FLIGHT_WAIT) {
-            // A cut cable reports nothing, so these would fail at their answer's deadline, long before the mount's timeout.
+            // A network partition produces no socket error. Close the connections so that their requests
+            // retry, instead of failing at the response timeout, long before the mount's own timeout.
             lock(&self.pool).end_in_flight(|_| true);
         }
     }

@@ -1,4 +1,4 @@
-//! A client's connections: each carries one request at a time.
+//! The client's connection pool. Each connection carries one request at a time.
 
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
@@ -17,28 +17,29 @@ const RECHECK: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Pool {
     idle: Vec<Connection>,
-    /// Those in use, by their numbers, with the server's term.
+    /// The connections in use, keyed by connection ID, each with its server's term.
     asked: BTreeMap<u64, (u64, Stream)>,
-    /// Idle ones, and those in use.
+    /// The total number of connections, idle or in use.
     open: usize,
-    /// The number of the last connection.
+    /// The most recently assigned connection ID.
     pub(super) last: u64,
-    /// Connections that broke in the middle of something, and that the server has not been told of.
+    /// The IDs of broken connections that have not yet been reported to the server.
     pub(super) lost: Vec<u64>,
-    /// None up to this one is used again: the server heard only by later ones of one that broke, or of another session.
+    /// Connections with IDs up to this value are not reused. Only the handshake of a newer connection tells
+    /// the server about a broken connection or a new session.
     told_after: u64,
-    /// The last one for leases.
+    /// The ID of the latest lease connection.
     pub(super) leases: u64,
 }
 
 pub(crate) struct Connection {
     pub(crate) stream: Stream,
-    /// The session it belongs to.
+    /// The session that this connection belongs to.
     pub(crate) claim: Claim,
-    /// The server's.
+    /// The term of the connected leader.
     pub(crate) term: u64,
     pub(crate) number: u64,
-    /// Requests on it carry the client's clock.
+    /// True if requests on this connection carry the client's send time.
     pub(super) takes_clock: bool,
     pub(super) since: Instant,
 }
@@ -46,22 +47,22 @@ pub(crate) struct Connection {
 impl Client {
     pub(super) fn hang_up(&self) {
         let mut pool = lock(&self.pool);
-        // Those in use, too, once they are back.
+        // Also close the connections in use, when they return to the pool.
         pool.told_after = pool.last;
         pool.close_idle(|_| true);
     }
 
-    /// A connection broke. What was sent over it may still be on its way: the server is told to do nothing of it before
-    /// anything is sent again.
+    /// Records a broken connection. Requests sent on it may still be in transit, so the next handshake tells
+    /// the server to ignore them before anything is retried.
     pub(crate) fn lose(&self, number: u64) {
         let mut pool = lock(&self.pool);
         pool.lost.push(number);
         pool.told_after = pool.last;
-        // The others of the same server are gone too; those that are not cost nothing.
+        // The idle connections to the same server are probably broken too, and are cheap to reopen.
         pool.close_idle(|_| true);
     }
 
-    /// Close what nobody has needed for long: a server has room for many mounts that rest.
+    /// Closes connections that have been idle for a while, so that a server can support many idle mounts.
     pub(crate) fn tidy(&self) {
         lock(&self.pool).close_idle(|connection| connection.since.elapsed() > FRAME_DEADLINE);
         self.nodes.tidy();
@@ -92,7 +93,7 @@ impl Client {
 }
 
 impl Pool {
-    /// All over which something may still reach the server.
+    /// Returns the IDs of all connections on which a message could still reach the server.
     pub(super) fn all(&self) -> Vec<u64> {
         let idle = self.idle.iter().map(|connection| connection.number);
         idle.chain(self.asked.keys().copied()).chain(self.lost.clone()).chain([self.leases]).collect()
@@ -104,10 +105,11 @@ impl Pool {
         Lent { client, number, connection: Some(connection) }
     }
 
-    /// Breaks the connections in use whose server's term is accepted by `which`. A machine without power never closes them.
+    /// Shuts down the connections in use whose leader term matches the predicate `which`. A server that has
+    /// lost power would never close them itself.
     pub(super) fn end_in_flight(&self, which: impl Fn(u64) -> bool) {
         for (_, stream) in self.asked.values().filter(|(term, _)| which(*term)) {
-            // It may be closed already.
+            // The socket may already be closed.
             drop(stream.shutdown(std::net::Shutdown::Both));
         }
     }
@@ -119,7 +121,7 @@ impl Pool {
     }
 }
 
-/// A connection while it is in use; dropped, it is closed.
+/// A connection borrowed from the pool. Dropping it closes the connection.
 pub(super) struct Lent<'a> {
     client: &'a Client,
     number: u64,
@@ -127,7 +129,7 @@ pub(super) struct Lent<'a> {
 }
 
 impl Lent<'_> {
-    /// It works: for the next request.
+    /// Returns a healthy connection to the pool for reuse.
     pub(super) fn give_back(mut self) {
         let connection = self.connection.take();
         let mut pool = lock(&self.client.pool);

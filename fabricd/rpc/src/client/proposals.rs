@@ -1,4 +1,5 @@
-//! Proposals: each has a number, by which the leader does it once however often it is sent.
+//! Sends metadata changes (proposals) to the leader. Each carries a sequence number, so that the leader
+//! applies it only once even if it is retried.
 
 use std::collections::BTreeSet;
 
@@ -8,18 +9,19 @@ use kos_types::{Access, Ino, Kind, Op, Reply, Result, lock};
 use super::{Client, answer, unexpected};
 use crate::message::{Answer, Request};
 
-/// Numbers of proposals, from 1.
+/// Tracks the sequence numbers of this client's metadata changes, which start at 1.
 #[derive(Default)]
 pub(super) struct Proposals {
     pub(super) last: u64,
-    /// Those without an answer yet.
+    /// The sequence numbers that are still waiting for a response.
     waiting: BTreeSet<u64>,
-    /// The term of a leader that does not know [`Request::ProposeIn`].
+    /// The term of a leader that was found not to support [`Request::ProposeIn`].
     earlier: Option<u64>,
 }
 
 impl Client {
-    /// Propose something; about a name in a directory with what is wanted beside the reply.
+    /// Proposes a metadata change. For a directory operation, `with` gives the directory whose attributes
+    /// should be returned, and the mode in which to open a created file.
     pub(super) fn propose_with(&self, op: Op, with: Option<(Ino, Option<Access>)>) -> Result<Changed> {
         let term = lock(&self.session).map(|had| had.term);
         let (numbers, with) = {
@@ -35,7 +37,7 @@ impl Client {
             Some(with) => self.ask_with(numbers, op, with, term),
             None => self.ask_alone(numbers, op),
         };
-        // Answered or given up: it is not asked for again.
+        // The proposal has been answered or abandoned, so it will not be retried.
         lock(&self.proposals).waiting.remove(&numbers.0);
         if let (true, Ok(Changed { reply: Reply::Attr(made), .. })) = (makes, &changed) {
             self.keeping.with(|kept, now| kept.made(now, made.ino));
@@ -55,7 +57,8 @@ impl Client {
         term: Option<u64>,
     ) -> Result<Changed> {
         match self.ask(&Request::ProposeIn { seq, answered, op: op.clone(), dir, opens }) {
-            // Where the change itself is invalid, it is so again.
+            // An older leader rejects `ProposeIn` as invalid, so fall back to `Propose`. If the operation
+            // itself is invalid, it fails again.
             Err(e) if e.kind() == Kind::Invalid => {
                 self.ask_alone((seq, answered), op).inspect(|_| lock(&self.proposals).earlier = term)
             }

@@ -1,5 +1,5 @@
-//! The client's side of a return after its session was fenced: it keeps its locks aside, and asks the leader whether it may have
-//! them back and whether its buffered files are unchanged.
+//! Client-side recovery after a session was fenced. The client suspends its locks, and then asks the leader
+//! whether it can reclaim them and whether the files with buffered writes are unchanged.
 
 use kos_types::fabric::LoseLocks;
 use kos_types::{Error, Kind, Op, Result, SessionId, lock};
@@ -12,7 +12,7 @@ impl Client {
     /// Stops everything that needs the lost session's leases or locks. Returns that session, if this process had one.
     pub(super) fn suspend(&self) -> Option<SessionId> {
         let mut locks = lock(&self.locks);
-        // No client has this session.
+        // Session 0 never belongs to a client, so setting it blocks all requests that need leases.
         let lost = lock(&self.leased).replace(SessionId::default());
         let lost = lost.filter(|lost| *lost != SessionId::default());
         let fenced = lost.or_else(|| locks.fenced());
@@ -23,7 +23,8 @@ impl Client {
         fenced
     }
 
-    /// Takes the suspended locks again, all or none. Calls `lose` with them if they are lost.
+    /// Reclaims either all or none of the suspended locks. Calls `lose` with the locks if they cannot be
+    /// reclaimed.
     pub(super) fn reclaim(&self, lose: LoseLocks<'_>) -> Result<()> {
         let (fenced, locks) = {
             let held = lock(&self.locks);
@@ -50,8 +51,8 @@ impl Client {
         Ok(())
     }
 
-    /// Answers a proposal that was sent in an earlier session and got no answer there. `Fenced` means that the caller may repeat it
-    /// under new leases.
+    /// Determines the outcome of a proposal that got no response before its session was fenced. The error
+    /// `Fenced` means that the caller may retry the operation under new leases.
     pub(super) fn answer_across_fence(&self, request: &Request, fenced: Claim) -> Result<Answer> {
         let not_applied = || Error::new(Kind::Fenced, "the session ended before the request took effect");
         let seq = match request {
@@ -64,7 +65,8 @@ impl Client {
             }
             Ok(Answer::Done) => Err(not_applied()),
             Ok(answer) => Ok(answer),
-            // Buffered bytes are committed again only if nobody has changed the file. Holes have no such check.
+            // A commit of data is safe to retry, because the mount first checks that the file is unchanged. A
+            // commit that punches holes has no such check.
             Err(_) if matches!(request.op(), Some(Op::Commit { holes, .. }) if holes.is_empty()) => {
                 Err(not_applied())
             }
@@ -75,7 +77,8 @@ impl Client {
         }
     }
 
-    /// Asks a question to which a leader of version 1, which does not know it, would have to say no.
+    /// Sends a yes-or-no reclaim request. A leader of protocol version 1 rejects the request as invalid,
+    /// which counts as no.
     pub(super) fn is_allowed(&self, request: &Request) -> Result<bool> {
         let ask = || answer!(Allowed, self.ask(request));
         match ask() {

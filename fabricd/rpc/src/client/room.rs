@@ -1,5 +1,8 @@
-//! Room for buffered writes. Who writes small pieces in a row is given some ahead, which counts for as long as neither the file nor
-//! a quota changes. What is left of it goes back with the next flush.
+//! Space reservations for buffered writes.
+//!
+//! For a series of small writes that grow a file, the client reserves extra space in advance to save
+//! requests. The advance reservation is valid while neither the file nor a quota changes. The next flush
+//! releases the unused part.
 
 use kos_types::fabric::Files as _;
 use kos_types::xattr::{USAGE, is_quota};
@@ -10,17 +13,18 @@ use crate::kept::Moment;
 use crate::limits::{ROOM_AHEAD_FROM, ROOM_AHEAD_MAX};
 use crate::message::Request;
 
-/// Of one file, since room was last given back.
+/// The space reserved for one file since its reservation was last released.
 #[derive(Default)]
 pub(super) struct Room {
-    /// Bytes that writes have asked for.
+    /// The reserved bytes that writes have used.
     taken: u64,
-    /// Set aside and not used; and since when.
+    /// The bytes reserved in advance and not yet used.
     ahead: u64,
     since: Moment,
-    /// The same, of before a change.
+    /// The bytes reserved in advance that a change to the file or to a quota has invalidated. They still have
+    /// to be released.
     void: u64,
-    /// It is under a quota, or more than was needed was refused.
+    /// Disables advance reservations, because a quota applies or the leader has refused one.
     is_short: bool,
 }
 
@@ -45,7 +49,8 @@ impl Client {
         reserve(0).inspect(|()| self.note_room(ino, bytes, (0, Moment::default())))
     }
 
-    /// Quotas are exact, so nothing is set aside ahead under one. Those of users are set on the root.
+    /// Whether a directory quota or a user quota may apply to the file. Quotas are enforced exactly, so they
+    /// rule out advance reservations. User quotas are attributes of the root directory.
     fn may_have_quota(&self, ino: Ino) -> Result<bool> {
         match self.xattr(ino, USAGE) {
             Err(e) if e.kind() == Kind::NoAttr => Ok(self.xattrs(ROOT)?.iter().any(|name| is_quota(name))),
@@ -53,7 +58,8 @@ impl Client {
         }
     }
 
-    /// Use what was set aside ahead. Where that is not enough, answers how much more to ask for than is needed.
+    /// Tries to cover a write from the advance reservation, and returns `None` on success. Otherwise returns
+    /// how many extra bytes to reserve along with the write.
     fn take_room(&self, ino: Ino, bytes: u64) -> Option<u64> {
         let mut rooms = lock(&self.rooms);
         let Some(room) = rooms.get_mut(&ino) else { return Some(0) };
@@ -68,7 +74,8 @@ impl Client {
         Some(if is_due { room.taken.min(ROOM_AHEAD_MAX - room.ahead) } else { 0 })
     }
 
-    /// The present moment, if this client hears of each change of the file and of quotas from now on.
+    /// Returns the cache's current grant counter, if the client holds the read leases that will reveal any
+    /// later change to the file or to quotas.
     fn unchanged_since(&self, ino: Ino) -> Option<Moment> {
         self.keeping.with(|kept, now| {
             kept.lacks_policies(now, ino);
@@ -77,7 +84,8 @@ impl Client {
         })
     }
 
-    /// A write has its room: it is flushed one day, or gives that back at once.
+    /// Records a reservation of `bytes` for a write, plus `more` bytes in advance. The record is removed when
+    /// the write is flushed or abandoned.
     fn note_room(&self, ino: Ino, bytes: u64, (more, since): (u64, Moment)) {
         let mut rooms = lock(&self.rooms);
         let room = rooms.entry(ino).or_default();
@@ -90,7 +98,7 @@ impl Client {
     pub(super) fn release_room(&self, ino: Ino, bytes: u64) {
         if bytes > 0 {
             let unused = lock(&self.rooms).remove(&ino).map_or(0, |room| room.ahead + room.void);
-            // A daemon that is away has forgotten it anyway.
+            // Ignore a failure: reservations do not survive a restart of the server.
             drop(self.ask_once(&Request::Release { ino, bytes: bytes + unused }));
         }
     }

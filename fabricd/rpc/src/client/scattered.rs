@@ -1,6 +1,7 @@
-//! The short way of bytes between a mount on another machine and the nodes that keep them: it codes what it writes, and
-//! reads shards where they are. What this way does not do goes through the leader, which writes past nodes that are
-//! silent and decodes what is away.
+//! Direct shard I/O between a mount and the storage nodes.
+//!
+//! The mount erasure-codes its own writes, and reads shards from the nodes that store them. After any failure
+//! it falls back to I/O through the leader, which can avoid unreachable nodes and reconstruct missing shards.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -23,21 +24,24 @@ use crate::message::{Answer, Request, Scattered};
 use crate::shards::client::ShardClient;
 use crate::shards::server::SUMS_BYTES;
 
-/// Shorter stripes go through the leader: to ask for nodes takes longer than their bytes.
+/// Stripes smaller than this are written through the leader, because requesting a placement would take longer
+/// than sending the data.
 const WRITE_MIN: usize = 256 << 10;
-/// The same of the first read of a stripe.
+/// The first read of a stripe goes through the leader if it is smaller than this, because locating the shards
+/// would take longer than the read.
 const READ_MIN: usize = 64 << 10;
-/// What a node may take for a shard, as where the leader sends it.
+/// The timeout for writing a shard to a node. It matches the timeout that the leader uses.
 const WRITE_LIMIT: Duration = Duration::from_secs(4);
-/// The same to read a part of one, before the leader is asked for it.
+/// The timeout for reading from a shard, after which the read goes through the leader.
 const READ_LIMIT: Duration = Duration::from_secs(1);
-/// A way that failed is left alone for so long, then twice as long each time.
+/// The initial backoff after a failure of direct I/O. It doubles with each further failure.
 const REST_MIN: Duration = Duration::from_secs(1);
 const REST_DOUBLED_MAX: u32 = 8;
-/// Stripes whose nodes and checksums are kept: at most twice this, of 8 KiB for the largest.
+/// The generation size of the cache of shard locations and checksums. The cache holds up to twice this many
+/// stripes, at up to 8 KiB each.
 const KNOWN_MAX: usize = 2048;
 
-/// A way that is not tried again at once.
+/// Exponential backoff: the earliest time for the next attempt, and how often the delay has doubled.
 #[derive(Default)]
 struct Rest(Mutex<(Option<Instant>, u32)>);
 
@@ -57,19 +61,19 @@ impl Rest {
     }
 }
 
-/// One that keeps shards.
+/// The client for one storage node, with its backoff state.
 struct Node {
     client: ShardClient,
     rest: Rest,
 }
 
-/// The nodes as a mount knows them.
+/// A mount's state for direct shard I/O: node connections, cached shard locations and backoffs.
 pub(super) struct Nodes {
     known: Mutex<HashMap<NodeId, Arc<Node>>>,
     stripes: Cache<StripeId, Arc<Known>>,
-    /// Stripes of which little was read, once.
+    /// Stripes that were already read once through the leader. The next read locates their shards.
     met: Cache<StripeId, ()>,
-    /// For parity.
+    /// Buffers for computing parity shards.
     buffers: Buffers,
     writes: Rest,
     reads: Rest,
@@ -87,7 +91,7 @@ impl Nodes {
         }
     }
 
-    /// Close connections that nobody has needed for long.
+    /// Closes the node connections that have been idle for a while.
     pub(super) fn tidy(&self) {
         lock(&self.known).values().for_each(|node| node.client.tidy(FRAME_DEADLINE));
     }
@@ -96,7 +100,7 @@ impl Nodes {
         let away = |what: &str| Error::new(Kind::TimedOut, format!("node {}: {what}", id.0));
         let first = machine.met().ok_or_else(|| away("no address"))?;
         let addr = addr.unwrap_or(first);
-        // On this machine that address would be somebody else's, or nobody's.
+        // The address is local to the leader's machine, so from this machine it would not reach the node.
         if is_of_one_machine(addr.ip()) && !is_of_one_machine(first.ip()) {
             return Err(away("its address is reachable only from its own machine"));
         }
@@ -116,7 +120,8 @@ impl Nodes {
 }
 
 impl Node {
-    /// One that fails is left alone for a while; what it refuses is no failure.
+    /// Updates the node's backoff from a request's outcome. Only an unreachable node causes a backoff; an
+    /// error response does not.
     fn judge<T>(&self, outcome: Result<T>) -> Result<T> {
         match &outcome {
             Ok(_) => self.rest.end(),
@@ -137,7 +142,8 @@ impl Client {
         answer!(Scattered, self.ask_once(request))
     }
 
-    /// Code a stripe here, and send each shard to its node. On an error it is to go through the first one.
+    /// Erasure-codes a stripe and sends each shard directly to its node. After an error, the caller should
+    /// write through the leader.
     pub(super) fn scatter(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {
         let machine = self.machine()?;
         if data.len() < WRITE_MIN || !self.nodes.writes.is_over() {
@@ -160,7 +166,8 @@ impl Client {
         }
     }
 
-    /// Fill `out` from byte `at` of a stripe on, from the nodes that have it. On an error the first one is to be asked.
+    /// Fills `out` from offset `at` of a stripe by reading directly from the storage nodes. After an error,
+    /// the caller should read through the leader.
     pub(super) fn gather(&self, id: StripeId, at: usize, out: &mut [u8]) -> Result<()> {
         let machine = self.machine()?;
         let nodes = &self.nodes;
@@ -183,13 +190,13 @@ impl Client {
                 known
             }
         };
-        // It may be elsewhere now.
+        // After a failure, drop the cached locations, because the shards may have moved.
         known.read(at, out).inspect_err(|_| nodes.stripes.remove(id))
     }
 }
 
 impl Nodes {
-    /// Code a stripe and have every shard kept.
+    /// Erasure-codes a stripe, sends the shards to their nodes, and waits for all acknowledgements.
     fn send(&self, machine: &Machine, to: &Scattered, policy: Policy, data: &[u8]) -> Result<()> {
         let nodes = to.nodes.iter().map(|&at| self.find(machine, at)).collect::<Result<Vec<_>>>()?;
         let (coded, layout) = stripe::pack(policy, data);
@@ -210,23 +217,24 @@ impl Nodes {
                 }
             }
         }
-        // All are heard: what is given up is not to come later.
+        // Wait for every response even after a failure, so that no shard arrives after the stripe has been
+        // discarded.
         let done: Vec<_> = under_way.into_iter().map(|(node, put)| node.judge(put.done())).collect();
         done.into_iter().chain([failed]).collect()
     }
 }
 
-/// What is known of a stripe.
+/// The cached shard locations and checksums of one stripe.
 struct Known {
     id: StripeId,
     geometry: Geometry,
     len: usize,
-    /// Where each shard is; none where it cannot be reached.
+    /// The node of each shard, or `None` if that node is unreachable.
     nodes: Vec<Option<Arc<Node>>>,
     sums: Vec<OnceLock<Sums>>,
 }
 
-/// How a shard is coded, and the checksums of its blocks.
+/// The compression layout from a shard's header, and the checksums of the shard's blocks.
 struct Sums {
     layout: Layout,
     table: Vec<u32>,
@@ -244,7 +252,8 @@ impl Known {
     }
 
     fn read(&self, at: usize, out: &mut [u8]) -> Result<()> {
-        // As if nothing were compressed: then these are all that are needed.
+        // The compression layout is in the shard headers. First fetch the headers that an uncompressed stripe
+        // would need, which then suffice in that case.
         let pieces: Vec<Piece> = stripe::locate(self.geometry, self.len, at, out.len()).collect();
         self.learn(&pieces)?;
         let first = pieces.first().ok_or_else(|| Error::new(Kind::Invalid, "read: outside the stripe"))?;
@@ -267,12 +276,12 @@ impl Known {
         sums.ok_or_else(|| Error::new(Kind::Invalid, "read: no such shard"))
     }
 
-    /// Ask for the checksums of shards that are not known, of all at once.
+    /// Fetches, in parallel, the headers and checksums that `pieces` need and that are not cached yet.
     fn learn(&self, pieces: &[Piece]) -> Result<()> {
         let lacking = pieces.iter().map(|piece| piece.shard).filter(|&shard| self.sums_of(shard).is_err());
         let ask = |shard: usize| {
             let node = self.node(shard)?;
-            // Geometry holds at most 20 shards.
+            // The cast is safe, because a stripe has at most 20 shards.
             Ok((shard, node, node.judge(node.client.sums((self.id, shard as u8), READ_LIMIT))?))
         };
         for (shard, node, asked) in lacking.map(ask).collect::<Result<Vec<_>>>()? {
@@ -285,14 +294,14 @@ impl Known {
             }
             let table = shard::decode_table(&header, &blocks[HEADER_BYTES..])?;
             if let Some(known) = self.sums.get(shard) {
-                // Another thread may have been faster.
+                // Another thread may already have stored the same checksums.
                 drop(known.set(Sums { layout: header.layout, table }));
             }
         }
         Ok(())
     }
 
-    /// Fill `out` with these pieces, asked of all nodes at once, every block checked.
+    /// Reads the shard ranges `pieces` into `out` in parallel, and verifies the checksum of every block.
     fn fetch(&self, pieces: &[Piece], mut out: &mut [u8]) -> Result<()> {
         let blocks = |piece: &Piece| {
             let start = piece.at / BLOCK_BYTES * BLOCK_BYTES;

@@ -1,4 +1,5 @@
-//! How a client connects, and has its session with whichever server is there: one that knows nothing of it is told what it holds.
+//! Connection setup and session management. When the client reaches a server that does not know it, such as a
+//! new leader, it restores its open files and locks there.
 
 use std::io::{self, ErrorKind, Read};
 use std::sync::PoisonError;
@@ -17,44 +18,44 @@ use crate::limits::{ANSWER_DEADLINE, FRAME_DEADLINE, LOCKS_TOLD_MAX, MOUNT_VERSI
 use crate::message::{Answer, Claim, ClientId, Hello, Request, Welcome, decode, encode};
 use crate::stream::Stream;
 
-/// Between tries to connect.
+/// The delay between connection attempts.
 const CONNECT_PAUSE: Duration = Duration::from_millis(50);
-/// For the first connection, which was let in before, to begin to tell what is open.
+/// How long a new connection waits for the session's first connection to start restoring the open files.
 const FIRST_LIMIT: Duration = Duration::from_millis(200);
 
-/// A session that a server gave.
+/// A session that a server has granted to this client.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Had {
     pub(super) claim: Claim,
-    /// What proves that it is its own.
+    /// The token with which a guest proves that it owns the session.
     proof: u128,
-    /// The server's.
+    /// The term of the leader that last confirmed the session.
     pub(super) term: u64,
 }
 
-/// Which server knows what is open here.
+/// Tracks which server has received this client's open files, locks and protocol version.
 #[derive(Default)]
 pub(super) struct Told {
-    /// This client's number there, and the server's term.
+    /// The client ID and leader term for which the open files and locks were last restored.
     pub(super) server: Option<(ClientId, u64)>,
     is_telling: bool,
     /// The term of the last server that was told this client's version, and whether it understood that.
     version: Option<(u64, bool)>,
 }
 
-/// Why a connection was not made.
+/// Why a connection attempt failed, which determines whether to retry.
 #[derive(Debug)]
 pub enum Refused {
-    /// Nobody listens; a server may come.
+    /// No server is listening on the Unix socket. A server may start later.
     Nobody(String),
-    /// A server may get room.
+    /// A temporary failure, such as an overloaded or unreachable server.
     ForNow(String),
-    /// Another try is of no use.
+    /// A permanent failure, which a retry cannot fix.
     ForGood(Error),
 }
 
 impl Refused {
-    /// What a server's refusal means.
+    /// Classifies a server's rejection as permanent or temporary.
     pub(crate) fn of(kind: Kind, why: String) -> Self {
         match kind {
             Kind::NotPermitted | Kind::Invalid => Self::ForGood(Error::new(kind, why)),
@@ -62,7 +63,7 @@ impl Refused {
         }
     }
 
-    /// What went wrong on the way to another machine, or with who it is.
+    /// Classifies a network error. A TLS failure is permanent, and any other error is temporary.
     pub(crate) fn by_network(e: &io::Error) -> Self {
         if e.kind() == ErrorKind::InvalidData {
             let what = format!(
@@ -74,8 +75,9 @@ impl Refused {
     }
 }
 
-/// Connect and greet, with the first message; each answer may take as long as `patience`. Also says whether that went out: a
-/// server without room has its answer ready and listens to nothing.
+/// Connects, exchanges protocol preambles and sends the first message. `patience` becomes the read timeout.
+/// The result of the send is returned separately, because an overloaded server rejects a client without
+/// reading, and its rejection should still be read.
 pub(crate) fn open<M: Serialize>(
     server: &Address,
     (speech, first): (Speech, &M),
@@ -90,7 +92,7 @@ pub(crate) fn open<M: Serialize>(
     let said = greeting::send(&stream, speech).and_then(|()| frame::send(&stream, &first, b""));
     match greeting::receive(&stream, Instant::now() + FRAME_DEADLINE).map_err(for_now)? {
         Greeting::Known(heard) if heard == speech => Ok((stream, said)),
-        // It has no room, and did not hear who asks.
+        // An overloaded server rejects the connection without reading which protocol the client wants.
         Greeting::Known(_) => Err(Refused::ForNow("the server is not accepting connections now".to_owned())),
         Greeting::Other(how) => {
             let why = format!(
@@ -103,27 +105,28 @@ pub(crate) fn open<M: Serialize>(
 }
 
 impl Client {
-    /// The session it has now, and the term of whoever gave it.
+    /// Returns the current session and the leader's term.
     ///
     /// # Errors
-    /// `Io` when it has none.
+    /// `Io` if the client has no session.
     pub fn session(&self) -> Result<(Claim, u64)> {
         let had = lock(&self.session).map(|had| (had.claim, had.term));
         had.ok_or_else(|| away("no session"))
     }
 
-    /// The same, for who holds leases of it from now on, and nothing of those before.
+    /// Returns the current session and the leader's term, and marks the session as the holder of the mount's
+    /// leases. The caller must hold no leases from an earlier session.
     ///
     /// # Errors
-    /// `Io` when it has none.
+    /// `Io` if the client has no session.
     pub fn lease_session(&self) -> Result<(Claim, u64)> {
         self.session().inspect(|(claim, _)| *lock(&self.leased) = Some(claim.session))
     }
 
-    /// Have another session: what the present one holds is lost.
+    /// Abandons the current session, with its leases and locks, and opens a new session.
     ///
     /// # Errors
-    /// `Io` when nobody answers.
+    /// `Io` if the server is unreachable.
     pub fn renew_session(&self) -> Result<()> {
         *lock(&self.number) = new_number()?;
         *lock(&self.session) = None;
@@ -132,7 +135,7 @@ impl Client {
         Ok(())
     }
 
-    /// A connection that is for leases.
+    /// Opens a connection and switches it to the lease protocol.
     pub(crate) fn connect_for_leases(&self) -> std::result::Result<Connection, Refused> {
         let attempt = Instant::now();
         let connection = self.connect_once().inspect_err(|_| self.leader_missed(attempt))?;
@@ -199,7 +202,7 @@ impl Client {
             return Err(Refused::ForGood(Error::new(Kind::Io, why)));
         }
         {
-            // A session that was given up since is not taken again.
+            // Do not adopt a session that another thread abandoned during the handshake.
             let number = lock(&self.number);
             if *number != asked_as {
                 return Err(Refused::ForNow("the session was abandoned".to_owned()));
@@ -211,7 +214,8 @@ impl Client {
             }
             if before.is_some_and(|before| before.term != term) {
                 lock(&self.pool).end_in_flight(|other| other != term);
-                // The connection of leases may not know yet, and this leader may be of a build that does not wait for it.
+                // Drop the cache now. The lease connection may not have noticed the failover yet, and a
+                // leader of an older version applies changes without waiting for it.
                 self.keeping.with(|kept, _| kept.give_up());
             }
         }
@@ -240,8 +244,9 @@ impl Client {
         Ok(is_understood)
     }
 
-    /// Have a server know what is open here: the first connection tells it. Where that broke off, or nobody heard that it was the
-    /// first, this client has another number from then on.
+    /// Ensures that the server knows this client's open files and locks. The session's first connection
+    /// restores them, and other connections wait for it. If that fails or never starts, the client picks a
+    /// new ID, so that the next connection starts over.
     fn tell_what_is_open(
         &self,
         stream: &Stream,
@@ -265,7 +270,7 @@ impl Client {
                 let waited = self.was_told.wait_timeout_while(told, limit, |told| is_awaited(told));
                 waited.unwrap_or_else(PoisonError::into_inner).0
             };
-            // The first one may be about to.
+            // The first connection may not have started the restore yet.
             let told = wait(lock(&self.told), FIRST_LIMIT, &lacks);
             let told = wait(told, ANSWER_DEADLINE, &|told| lacks(told) && told.is_telling);
             if lacks(&told) {
@@ -283,7 +288,7 @@ impl Client {
         done.map_err(Refused::ForNow)
     }
 
-    /// Tell a server that knows nothing of it what is open here.
+    /// Registers this client's open files and locks with a server that does not know them.
     fn open_again(&self, stream: &Stream) -> std::result::Result<(), String> {
         let held: Vec<_> = {
             let mut held = lock(&self.held);
@@ -294,12 +299,12 @@ impl Client {
         for ((ino, access), times) in held {
             let request = encode(&Request::Open(ino, access, times)).map_err(|e| e.to_string())?;
             match talk(stream, &request, b"", &mut Gets::default()) {
-                // Another session: the seal may be another one, too.
+                // The file may have been unsealed or resealed between the sessions.
                 Ok(Ok(Answer::Opened(_, seal))) => {
                     lock(&self.held).entry((ino, access)).and_modify(|open| open.seal = seal);
                     lock(&self.loans).reopened(ino, seal);
                 }
-                // An inode that is gone answers so when it is used.
+                // Ignore an error response. A deleted inode reports its error when it is next used.
                 Ok(_) => {}
                 Err(Lost::Unsent(e) | Lost::Unanswered(e)) => return Err(e.to_string()),
             }
@@ -308,7 +313,7 @@ impl Client {
             let request = encode(&Request::KeepLock(ino, lock)).map_err(|e| e.to_string())?;
             match talk(stream, &request, b"", &mut Gets::default()) {
                 Ok(Ok(Answer::LockSet(LockAnswer::Granted))) => {}
-                // Another mount was faster.
+                // Another mount acquired a conflicting lock first.
                 Ok(other) => kos_types::log!("kos-rpc: a lock on inode {} is lost: {other:?}", ino.0),
                 Err(Lost::Unsent(e) | Lost::Unanswered(e)) => return Err(e.to_string()),
             }

@@ -1,5 +1,5 @@
-//! What a client leaves to the next process of its mount. To a server on another machine that one is the same client, whose
-//! connections broke: its session, opens and locks stay.
+//! Hands a client's session over to the mount's next process. A remote server sees only the same client
+//! reconnecting, so the session, open files and locks are preserved.
 
 use kos_types::{Access, FileLock, Ino, Time, lock};
 use serde::{Deserialize, Serialize};
@@ -8,30 +8,33 @@ use super::session::Had;
 use super::{Client, Options};
 use crate::message::ClientId;
 
-/// How a client stands with its server.
+/// The client state that a mount process passes to its successor, so that the successor can resume the
+/// session.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Standing {
     number: ClientId,
     born: Time,
     had: Had,
-    /// The last numbers that were used.
+    /// The last connection ID that was used.
     connection: u64,
     proposal: u64,
-    /// Connections of which nothing is to be done any more.
+    /// The old process's connections, whose delayed requests the server must ignore.
     lost: Vec<u64>,
-    /// How often the server takes each file to be open.
+    /// The open count that the server has registered for each file and access mode.
     opens: Vec<(Ino, Access, u32)>,
     locks: Vec<(Ino, FileLock)>,
 }
 
 impl Client {
-    /// Whether its session outlasts its connections.
+    /// Whether the server is reached over the network, in which case the session survives the loss of all
+    /// connections.
     #[must_use]
     pub fn is_far(&self) -> bool {
         self.options.server.as_machine().is_some()
     }
 
-    /// Do something while nothing more is asked, unless the present server has yet to learn what it holds.
+    /// Calls `act` with the state to hand over, and blocks new requests until it returns. Returns `None` if
+    /// the client's opens, locks and leases are not yet established with the current server.
     pub fn while_still<R>(&self, act: impl FnOnce(Standing) -> R) -> Option<R> {
         let number = lock(&self.number);
         let had = (*lock(&self.session))?;
@@ -55,7 +58,8 @@ impl Client {
         }))
     }
 
-    /// Go on where another process has stood still. It connects with its first request.
+    /// Creates a client that resumes the session of the mount's previous process. The client connects at its
+    /// first request.
     #[must_use]
     pub fn going_on(options: Options, standing: Standing) -> Self {
         let Standing { number, born, had, connection, proposal, lost, opens, locks } = standing;
@@ -75,7 +79,8 @@ impl Client {
         client
     }
 
-    /// This process has its own opens of what is still in use.
+    /// Closes the opens inherited from the previous process. Called after this process has reopened the files
+    /// that are still in use.
     pub(super) fn close_inherited(&self) {
         let inherited = std::mem::take(&mut *lock(&self.inherited));
         for (ino, access, times) in inherited {

@@ -1,4 +1,4 @@
-//! Which answers last until their inode's keep is recalled.
+//! Defines which responses can be cached under a read lease, and their cache keys.
 
 use kos_types::lease::POLICIES;
 use kos_types::xattr::{COPIES, USAGE};
@@ -8,18 +8,19 @@ use kos_types::{
 
 use crate::message::{Answer, Request};
 
-/// What an answer takes beside its lists: itself, its question with the longest name, and its place in the table.
+/// The fixed memory cost of a cached response: the response itself, a key with the longest name, and the hash
+/// table slot.
 const ANSWER_BYTES: usize = 640;
 
-/// A request about one inode.
+/// The cache key of a request about one inode.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Question {
     Attr,
     Parent,
     JobOf,
-    /// It also depends on the directories above.
+    /// The inode's sharing settings, which also depend on its ancestor directories.
     Sharing,
-    /// That of a directory, which changes only with [`POLICIES`].
+    /// The sharing settings of this directory, cached under the read lease on [`POLICIES`].
     SharingIn(Ino),
     Xattr(Vec<u8>),
     Xattrs,
@@ -34,14 +35,14 @@ pub(crate) enum Question {
 }
 
 impl Question {
-    /// Of a request whose answer may be kept.
+    /// Returns the inode and cache key for a request, or `None` if its response cannot be cached.
     pub(crate) fn of(request: &Request) -> Option<(Ino, Self)> {
         let (ino, question) = match *request {
             Request::Attr(ino) => (ino, Self::Attr),
             Request::Parent(ino) => (ino, Self::Parent),
             Request::JobOf(ino) => (ino, Self::JobOf),
             Request::Sharing(ino) => (ino, Self::Sharing),
-            // These two are worked out for each answer.
+            // The leader computes these two attributes on each request, so they cannot be cached.
             Request::Xattr(ino, ref name) if name != USAGE && name != COPIES => {
                 (ino, Self::Xattr(name.clone()))
             }
@@ -53,20 +54,23 @@ impl Question {
         may_be_kept(ino).then_some((ino, question))
     }
 
-    /// Of how a directory is shared. Its own keep goes with each file that is made there.
+    /// Returns the cache key for a directory's sharing settings. They are cached under `POLICIES`, because
+    /// every file creation recalls the directory's own read lease.
     pub(crate) fn sharing_in(dir: Ino) -> Option<(Ino, Self)> {
         may_be_kept(dir).then_some((POLICIES, Self::SharingIn(dir)))
     }
 }
 
-/// The node drops snapshots, and changes the directories that list jobs, without a recall.
+/// Whether responses about an inode can be cached. Snapshots and the directories that list jobs are excluded,
+/// because the leader deletes or changes them without a recall.
 pub(super) fn may_be_kept(ino: Ino) -> bool {
     let lists_jobs =
         matches!(ino, JOBS | JOBS_BY_NAME | JOBS_REJECTED) || JOBS_VIEWS.iter().any(|view| view.1 == ino);
     ino.view() == 0 && !lists_jobs
 }
 
-/// Nor is there one when it drops what has no name, or the symbolic links in those directories.
+/// Whether a response stays valid until the read lease is recalled. The attributes of unlinked inodes and
+/// symbolic links do not, because the leader deletes unlinked inodes and job links without a recall.
 pub(super) fn is_lasting(question: &Question, answer: &Result<Answer>) -> bool {
     match answer {
         Ok(Answer::Attr(attr)) => attr.nlink > 0 && attr.kind != FileKind::Symlink,
@@ -75,7 +79,7 @@ pub(super) fn is_lasting(question: &Question, answer: &Result<Answer>) -> bool {
     }
 }
 
-/// The memory that an answer takes, about.
+/// Estimates the memory that a cached response uses.
 pub(super) fn bytes_of(answer: &Result<Answer>) -> usize {
     let extent = |extent: &Extent| match &extent.source {
         Source::Inline(bytes) => size_of::<Extent>() + bytes.len(),

@@ -1,4 +1,4 @@
-//! What is kept, told step by step.
+//! Unit tests of the metadata cache, with the leader's messages simulated step by step.
 
 use kos_types::lease::Span;
 use kos_types::{Cred, Dirent, FileKind, Sharing, Time};
@@ -22,7 +22,8 @@ fn attr(ino: Ino, size: u64) -> Attr {
     Attr { size, ..Attr::new(ino, FileKind::File, 0o644, Cred { uid: 0, gid: 0 }, Time::default()) }
 }
 
-/// Ask, and have the leader answer so unless it is kept. Whether it was.
+/// Looks up a key, and on a miss offers `answer` to the cache as the leader's response. Returns true on a
+/// hit.
 fn ask(kept: &mut Kept, (ino, question): (Ino, Question), answer: Answer) -> bool {
     let found = kept.find(NOW, ino, &question);
     if found.is_none() {
@@ -35,7 +36,7 @@ fn stat(kept: &mut Kept, ino: Ino, size: u64) -> bool {
     ask(kept, (ino, Question::Attr), Answer::Attr(attr(ino, size)))
 }
 
-/// Grant all that is asked for, as `grant` says. Answers how many.
+/// Grants every pending request with the lease that `grant` returns. Returns the number of grants.
 fn grant_as(kept: &mut Kept, grant: impl Fn(Want) -> Want) -> usize {
     let mut count = 0;
     for message in std::mem::take(&mut kept.out) {
