@@ -1,17 +1,19 @@
-//! Where a machine's node has its copies of sealed files, for the mounts beside it: files in its memory tier. One that is being
-//! filled has a second file beside it, whose length says how many bytes are there.
+//! The file layout of a node's sealed cache, which mounts on the same machine read directly.
+//!
+//! Each cache entry is a file in the memory tier. An entry that is still loading also has a progress file,
+//! whose length is the number of bytes loaded.
 
 use std::path::{Path, PathBuf};
 
 use kos_types::{Ino, Seal, Seq};
 
-/// Below the state directory.
+/// The cache directory, relative to the data directory.
 const DIR: &str = "ram/near";
-/// What the names end in of a copy that is not whole, and of the file that says how far it is.
+/// The file extension of a cache entry that is still loading.
 const GROWING: &str = "new";
 const PROGRESS: &str = "at";
 
-/// The folder of copies of the node with this state.
+/// Returns the sealed cache directory within the data directory `state`.
 #[must_use]
 pub fn dir(state: &Path) -> PathBuf {
     state.join(DIR)
@@ -21,25 +23,25 @@ fn name(seal: Seal) -> String {
     format!("{}-{}", seal.ino.0, seal.since.0)
 }
 
-/// A whole copy.
+/// Returns the path of a fully loaded cache entry.
 #[must_use]
 pub fn whole(dir: &Path, seal: Seal) -> PathBuf {
     dir.join(name(seal))
 }
 
-/// One that is being filled: as long as the file from the beginning.
+/// Returns the path of a cache entry that is still loading. The file has its final length from the start.
 #[must_use]
 pub fn growing(dir: &Path, seal: Seal) -> PathBuf {
     dir.join(name(seal)).with_extension(GROWING)
 }
 
-/// The file beside that one: as long as what is there from the first byte on.
+/// Returns the path of a loading entry's progress file, whose length is the number of bytes loaded so far.
 #[must_use]
 pub fn progress(dir: &Path, seal: Seal) -> PathBuf {
     dir.join(name(seal)).with_extension(PROGRESS)
 }
 
-/// Of which seal a whole copy is; none for other files.
+/// Parses the file name of a fully loaded cache entry. Returns `None` for any other file.
 #[must_use]
 pub fn seal_of(name: &str) -> Option<Seal> {
     let (ino, since) = name.split_once('-')?;

@@ -1,4 +1,5 @@
-//! The cluster has a new signing key: members have their certificates signed by that, while they run. They keep their own keys.
+//! Renews a member's certificate after the CA key was rotated. The member keeps its private key and needs no
+//! restart.
 
 use std::fs;
 use std::io;
@@ -19,12 +20,13 @@ use crate::joining::{Ask, Key, Told};
 use crate::tls::{CERTIFICATE, DIR, KEY, ROOT, Who, certificates, is_a, key_in};
 use crate::tls_stream::TlsStream;
 
-/// See whether the leader at an address, which has shown this, signs by another key than when this machine was there last.
+/// Starts a background certificate renewal if the leader's certificate chain `shown` uses a different CA key
+/// than this machine last saw.
 pub(crate) fn look(state: &Path, first: SocketAddr, shown: &[CertificateDer<'_>]) {
-    /// One at a time.
+    /// Set while a renewal is running, so that only one runs at a time.
     static RENEWS: AtomicBool = AtomicBool::new(false);
     let known = certificates(&state.join(DIR), ROOT).unwrap_or_default();
-    // Behind its own certificate is that of the authority.
+    // The leader's chain ends with the current CA certificate.
     let is_new = shown.len() > 1 && known.first() != shown.last();
     let is_guest = || is_a(certificates(&state.join(DIR), CERTIFICATE).ok().as_deref(), Who::Guest);
     if !is_new || Authority::is_of(state) || is_guest() || RENEWS.swap(true, Ordering::SeqCst) {
@@ -32,7 +34,8 @@ pub(crate) fn look(state: &Path, first: SocketAddr, shown: &[CertificateDer<'_>]
     }
     let state = state.to_owned();
     let renewing = thread::Builder::new().name("renew".into()).spawn(move || {
-        // Who is let in no more hears that elsewhere.
+        // `NotPermitted` is not logged here, because a revoked machine gets that error from its other
+        // requests.
         if let Err(e) = renew(&state, first)
             && e.kind() != Kind::NotPermitted
         {
@@ -54,7 +57,7 @@ fn renew(state: &Path, first: SocketAddr) -> Result<()> {
     let Told::Certificate { root, certificate, .. } = ask(state, first, &Ask::Renew { key })? else {
         return Err(Error::new(Kind::Io, "join: unexpected response from the cluster"));
     };
-    // Other processes of this machine may do the same.
+    // Use a per-process temporary directory, because other processes on this machine may renew concurrently.
     let own = dir.join(format!("renewed-{}", std::process::id()));
     for (name, text) in [(CERTIFICATE, certificate), (ROOT, root)] {
         write(&own, name, text).and_then(|()| fs::rename(own.join(name), dir.join(name))).map_err(failed)?;
@@ -62,7 +65,8 @@ fn renew(state: &Path, first: SocketAddr) -> Result<()> {
     fs::remove_dir(own).map_err(failed)
 }
 
-/// Sign anew for the machine at the other end, which has this key.
+/// Handles a renewal request: issues a new certificate for `key`, which must be the key that the peer
+/// authenticated with.
 pub(crate) fn sign_again(tls: &TlsStream, state: &Path, key: Vec<u8>) -> Result<Told> {
     let failed = |e: io::Error| Error::io("renew", &e);
     let chain = tls.peer().unwrap_or_default();

@@ -1,5 +1,7 @@
-//! What a guest may: a machine that mounts one directory, or whose root is not trusted. Written beside the authority, under
-//! a name made of the certificate by which the guest is known: without the file it is let in no more.
+//! The permissions of guests: machines that may mount only one directory, or whose root user is not trusted.
+//!
+//! Each guest has a file in the CA's directory, named after the fingerprint of its certificate. Deleting the
+//! file revokes the guest's access.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,25 +13,25 @@ use serde::Deserialize;
 
 use crate::tls::{DIR, Who, fingerprint, is_a};
 
-/// Where they are.
+/// The subdirectory of `tls/` that holds one permissions file per guest.
 pub(crate) const GUESTS: &str = "guests";
 
-/// How far a guest is let in.
+/// The access permissions of a guest machine.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rights {
-    /// The path of its directory when it was let in, for people.
+    /// The path that the guest's directory had when access was granted. Used only for display.
     pub path: String,
-    /// The inode of that.
+    /// The inode number of the directory that the guest may mount.
     pub dir: u64,
-    /// Whether its root is root there.
+    /// Whether the guest's root user has root privileges within that directory.
     pub root: bool,
 }
 
-/// A guest that is known.
+/// An authenticated guest and its permissions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Guest {
-    /// Of its certificate.
+    /// The fingerprint of the guest's certificate.
     pub(crate) name: [u8; 16],
     pub(crate) rights: Rights,
 }
@@ -47,7 +49,7 @@ impl Rights {
         )
     }
 
-    /// Let in whoever has this certificate.
+    /// Grants these permissions to the holder of `certificate`.
     pub(crate) fn grant(&self, state: &Path, certificate: &CertificateDer<'_>) -> io::Result<()> {
         let path = file_of(state, fingerprint(certificate));
         let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
@@ -62,10 +64,10 @@ fn file_of(state: &Path, name: [u8; 16]) -> PathBuf {
 }
 
 impl Guest {
-    /// The guest that proves itself with this; none for another member.
+    /// Looks up the guest that presented this certificate chain. Returns `None` if the peer is not a guest.
     ///
     /// # Errors
-    /// `NotPermitted` for one that is let in no more.
+    /// `NotPermitted` if the guest's access was revoked.
     pub(crate) fn of(state: &Path, chain: Option<&[CertificateDer<'_>]>) -> Result<Option<Self>> {
         let Some(own) = chain.and_then(<[_]>::first).filter(|_| is_a(chain, Who::Guest)) else {
             return Ok(None);

@@ -1,9 +1,13 @@
-//! Which machines may come in: a certificate says who somebody is, and the list here whether he still belongs. The leader
-//! has it beside the authority, by public keys; copies of the metadata have it too, and other nodes ask for it.
+//! The allowlist of machines that may connect.
 //!
-//! Machines that got a certificate before there was a list are put on it when they come. Once one is forgotten that could sign
-//! certificates itself the list is closed: who is not on it stays outside, unless the signing key that the cluster has since
-//! then has signed for him.
+//! A certificate proves a machine's identity, and the allowlist, keyed by public key, says whether the
+//! machine is still a member. The leader stores the list in the CA's directory. Metadata replicas receive it
+//! with the cluster files, and other nodes fetch it. This module handles persistence, refreshes and open
+//! connections; `list` holds the data and its rules.
+//!
+//! The list starts out *open*: an unlisted machine with a valid certificate is added when it connects.
+//! Removing a node that could have known the CA key *closes* the list. An unlisted machine is then refused,
+//! unless its certificate was signed with the CA key created after the removal.
 
 mod list;
 
@@ -28,33 +32,35 @@ use crate::tls::{DIR, Identity, Who, fingerprint, key_in};
 pub use list::Leaver;
 use list::{Known, List};
 
-/// The list's file, beside the authority's.
+/// The file in `tls/` that stores the allowlist.
 const FILE: &str = "keys";
-/// Those that come at once are written at once.
+/// The delay before newly seen machines are persisted, so that several additions share one write.
 const SOON: Duration = Duration::from_millis(100);
-/// Between two tries to ask for it; the leader may just be starting.
+/// The delay between attempts to fetch the allowlist from the leader, which may still be starting.
 const PAUSE: Duration = Duration::from_millis(250);
 const TRIES: usize = 120;
 
-/// The list of a state directory, and who has come in.
+/// The allowlist of one data directory, and the connections that it has admitted.
 pub(crate) struct Roster {
     state: PathBuf,
     inner: Mutex<Inner>,
-    /// The authority is beside it: who is unknown is put on it.
+    /// True if this data directory holds the CA key. Unlisted machines that are admitted are then added to
+    /// the list.
     learns: bool,
-    /// This process has the leader, and writes it.
+    /// True if this process is the leader, and so maintains the authoritative list.
     leads: AtomicBool,
-    /// Held by whoever writes the file, and taken before the list.
+    /// Serializes writes of the allowlist file. Must be locked before `inner`.
     file: Mutex<()>,
-    /// Somebody is about to write it.
+    /// True while a background write of the allowlist is scheduled.
     is_due: AtomicBool,
-    /// How often it was to be asked for since somebody began to.
+    /// The number of refreshes requested since the refresh thread started, or 0 if that thread is not
+    /// running.
     asked: Mutex<usize>,
 }
 
 struct Inner {
     list: List,
-    /// Connections, with the keys at their other ends.
+    /// The admitted connections, each with the fingerprint of the peer's public key.
     open: Vec<(String, Weak<TcpStream>)>,
 }
 
@@ -64,12 +70,12 @@ impl std::fmt::Debug for Roster {
     }
 }
 
-/// The name of the key in a certificate.
+/// Returns the hexadecimal fingerprint of a certificate's public key.
 fn key_of(certificate: &CertificateDer<'_>) -> Option<String> {
     Some(format!("{:032x}", u128::from_be_bytes(fingerprint(&key_in(certificate)?))))
 }
 
-/// For whom it is.
+/// Returns the role of a certificate's holder as the allowlist spells it: `node-N`, `mount` or `guest`.
 fn who(chain: &[CertificateDer<'_>]) -> String {
     match Who::of(chain) {
         Who::Node(node) => node.name(),
@@ -78,7 +84,7 @@ fn who(chain: &[CertificateDer<'_>]) -> String {
     }
 }
 
-/// Those of this process.
+/// The allowlists loaded in this process, so that all users of a data directory share one instance.
 static ALL: Mutex<Vec<Weak<Roster>>> = Mutex::new(Vec::new());
 
 fn find(state: &Path) -> Option<Arc<Roster>> {
@@ -87,7 +93,8 @@ fn find(state: &Path) -> Option<Arc<Roster>> {
     all.iter().filter_map(Weak::upgrade).find(|roster| roster.state == state)
 }
 
-/// This machine was told where the leader is: have who keeps shards here ask that who may come in.
+/// Fetches the allowlist from the leader in the background, if this process has loaded the list of the data
+/// directory `state`.
 pub(crate) fn ask_again(state: &Path) {
     if let Some(roster) = find(state) {
         roster.ask_soon();
@@ -95,10 +102,10 @@ pub(crate) fn ask_again(state: &Path) {
 }
 
 impl Roster {
-    /// Those of a state directory.
+    /// Returns the shared allowlist of a data directory, loading it if necessary.
     ///
     /// # Errors
-    /// `Invalid` where the file is damaged; `Io`.
+    /// `Invalid` if the file is corrupted; `Io`.
     pub(crate) fn of(state: &Path) -> Result<Arc<Self>> {
         if let Some(roster) = find(state) {
             return Ok(roster);
@@ -121,13 +128,14 @@ impl Roster {
         Ok(roster)
     }
 
-    /// This process has the first node, which goes by the name of node 1: what an earlier one had is let in no more.
+    /// Marks this process as the leader, and adds its own keys. If it runs as node 1, the keys of earlier
+    /// leaders that used that name are revoked.
     pub(crate) fn lead(&self) -> Result<()> {
         self.leads.store(true, Ordering::SeqCst);
         let own = self.know_own()?;
         let mut inner = lock(&self.inner);
         let first = NodeId::FIRST.name();
-        // Another machine may lead as itself.
+        // A leader that runs under its own node ID must not revoke node 1.
         let is_first = own.iter().any(|key| inner.list.machine.get(key).is_some_and(|own| own.who == first));
         for (key, known) in &mut inner.list.machine {
             known.forgotten |= is_first && known.who == first && !own.contains(key);
@@ -136,12 +144,12 @@ impl Roster {
         self.keep()
     }
 
-    /// Put this node on the list, and those whose states are on this machine. Answers their keys.
+    /// Adds this node, and the other nodes on this machine, to the allowlist. Returns their key fingerprints.
     pub(crate) fn know_own(&self) -> Result<Vec<String>> {
         let here = Cluster::of(&self.state)?.members.into_iter().filter_map(|member| member.state);
         let mut own = Vec::new();
         for state in here.chain([self.state.clone()]) {
-            // One that was never started has none.
+            // A node that has never started has no credentials.
             let Ok(identity) = Identity::of(&state) else { continue };
             let key = key_of(&identity.chain()[0]).unwrap_or_default();
             let known = Known { who: who(identity.chain()), at: None, forgotten: false };
@@ -151,7 +159,7 @@ impl Roster {
         Ok(own)
     }
 
-    /// Put a machine on the list that has a new certificate.
+    /// Adds a machine with a newly issued certificate, and persists the allowlist.
     pub(crate) fn admit(&self, chain: &[CertificateDer<'_>], at: Option<IpAddr>) -> Result<()> {
         let key = chain
             .first()
@@ -162,19 +170,20 @@ impl Roster {
         self.keep()
     }
 
-    /// Whether a node of this number was ever on it.
+    /// Whether this node was ever on the allowlist, even if it is now revoked.
     pub(crate) fn has(&self, node: NodeId) -> bool {
         lock(&self.inner).list.machine.values().any(|known| known.who == node.name())
     }
 
-    /// The greatest number of a node that was ever on it.
+    /// Returns the highest node ID on the allowlist, including revoked nodes.
     pub(crate) fn last_node(&self) -> Option<u16> {
         let inner = lock(&self.inner);
         let numbers = inner.list.machine.values().filter_map(|known| known.who.strip_prefix("node-"));
         numbers.filter_map(|number| number.parse().ok()).max()
     }
 
-    /// Whether the machine at the other end of a new connection still belongs. The connection ends when it does no more.
+    /// Returns whether the peer of a new connection is allowed. An allowed connection is tracked, and is
+    /// closed if the peer is revoked later. `calls` is true if the peer initiated the connection.
     pub(crate) fn meet(
         self: &Arc<Self>,
         peer: &[CertificateDer<'_>],
@@ -182,7 +191,7 @@ impl Roster {
         calls: bool,
     ) -> bool {
         let Some(key) = peer.first().and_then(key_of) else { return false };
-        // A socket for both kinds shows IPv4 as a part of IPv6.
+        // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
         let at = socket.peer_addr().ok().map(|addr| addr.ip().to_canonical());
         let leads = self.leads.load(Ordering::SeqCst);
         let mut inner = lock(&self.inner);
@@ -194,7 +203,7 @@ impl Roster {
             Some(known) => known.at = at.or(known.at),
             None if is_refused => {
                 drop(inner);
-                // It may be new.
+                // The peer may have joined recently, so refresh the allowlist.
                 self.ask_soon();
                 return false;
             }
@@ -214,13 +223,14 @@ impl Roster {
         true
     }
 
-    /// Let somebody in no more, and end his connections.
+    /// Revokes a machine's access and closes its connections.
     pub(crate) fn forget(&self, leaver: Leaver) -> Result<()> {
         self.know_own()?;
         self.change(|list| list.forget(leaver))
     }
 
-    /// Have another signing key, which nobody knows who was forgotten before.
+    /// Rotates the CA key, so that revoked machines do not know the current key, and records the new key as
+    /// the trusted signer.
     pub(crate) fn renew(&self) -> Result<()> {
         let failed = |e: io::Error| Error::io("forget", &e);
         Authority::of(&self.state).and_then(|authority| authority.renew(&self.state)).map_err(failed)?;
@@ -230,21 +240,22 @@ impl Roster {
         self.keep()
     }
 
-    /// Go by another list, once it is on disk.
+    /// Persists the new allowlist, then disconnects peers that it no longer admits.
     fn change(&self, change: impl Fn(&mut List) -> Result<()>) -> Result<()> {
         let _one = lock(&self.file);
         // Every handshake needs the list, so it is not locked during the write: a hung disk would cut the node off.
         let mut written = lock(&self.inner).list.clone();
         change(&mut written)?;
         self.write(&written.text())?;
-        // Keys that were added meanwhile stay, and whoever added them writes the file again.
+        // Apply the change again to the live list, to preserve keys that were added during the write. The
+        // thread that added them persists them.
         let mut inner = lock(&self.inner);
         let mut list = inner.list.clone();
         change(&mut list)?;
         inner.open.retain(|(key, socket)| {
             let stays = list.admits(key);
             if let Some(socket) = socket.upgrade().filter(|_| !stays) {
-                // It may have ended.
+                // The socket may already be closed.
                 _ = socket.shutdown(Shutdown::Both);
             }
             stays
@@ -253,7 +264,7 @@ impl Roster {
         Ok(())
     }
 
-    /// As other nodes are told it.
+    /// Serializes the allowlist in the form that is stored and sent to other nodes.
     pub(crate) fn text(&self) -> String {
         lock(&self.inner).list.text()
     }
@@ -267,7 +278,8 @@ impl Roster {
         self.write(&self.text())
     }
 
-    /// Write it while nobody waits: who is lost of it comes again.
+    /// Persists the allowlist in the background. If a crash loses a new entry, the machine is added again
+    /// when it reconnects.
     fn keep_soon(self: &Arc<Self>) {
         if self.is_due.swap(true, Ordering::SeqCst) {
             return;
@@ -286,7 +298,8 @@ impl Roster {
         }
     }
 
-    /// Ask the leader for it, which may just be starting.
+    /// Fetches the allowlist from the leader on a background thread, with retries. Does nothing on the leader
+    /// itself.
     fn ask_soon(self: &Arc<Self>) {
         if self.leads.load(Ordering::SeqCst) {
             return;
@@ -311,7 +324,7 @@ impl Roster {
                 thread::sleep(PAUSE);
                 let Some(first) = followed(&self.state) else { continue };
                 told = ask_for_keys(&self.state, first).and_then(|text| List::parse(&text));
-                // An earlier program has no list.
+                // Do not retry after `Invalid`, which comes from an older leader that has no allowlist.
                 if told.as_ref().map_or_else(|e| e.kind() == Kind::Invalid, |_| true) {
                     break;
                 }

@@ -1,4 +1,5 @@
-//! The serving end: a thread for each connection, bounded in number, memory and time.
+//! The leader's RPC server. Each connection has its own thread, and the number of connections, their memory
+//! and their waits are bounded.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -31,12 +32,12 @@ use crate::stream::Stream;
 use crate::tls::{Identity, ServerConfig};
 use crate::tls_stream::TlsStream;
 
-/// Between tries to accept when the process has no file left for a connection.
+/// The delay after a failed accept, for example when the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Between looks whether the last requests have ended.
+/// How often a stopping server checks whether the remaining requests have finished.
 const STOP_PAUSE: Duration = Duration::from_millis(2);
 
-/// Who is at the other end of a connection.
+/// The peer of a connection: a local process ID or a network address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
     Process(u32),
@@ -52,38 +53,38 @@ impl fmt::Display for Caller {
     }
 }
 
-/// What all connections of a server have in common.
+/// The server state that all connection threads share.
 pub(crate) struct Shared<H: Host> {
     pub(crate) host: H,
     pub(crate) mounts: Mounts<H::Session>,
     pub(crate) buffers: Buffers,
-    /// For machines that want to join.
+    /// The configuration for network clients, or `None` if only the Unix socket is served.
     pub(crate) remote: Option<Remote>,
-    /// By it guests prove that a session is theirs.
+    /// The key for the tokens with which guests prove that they own a session.
     pub(crate) secret: [u8; 32],
     pub(crate) stopping: Arc<AtomicBool>,
     connections: Mutex<Vec<(OwnedFd, JoinHandle<()>)>>,
     connections_max: usize,
-    /// Those of other builds that the log has named.
+    /// The peers with an incompatible version that have already been logged.
     strangers: Mutex<BTreeSet<(Option<IpAddr>, u32)>>,
 }
 
-/// How other machines are let in.
+/// The configuration that a server needs to accept connections from other machines.
 pub struct Remote {
-    /// The state directory of the leader of a cluster.
+    /// The leader's data directory, which holds the certificates and the member list.
     pub state: PathBuf,
-    /// What mounts that code stripes themselves bring here, and read.
+    /// The local shard storage, for mounts that read and write shards directly.
     pub shelf: Arc<dyn Shelf>,
-    /// Called when another node belongs to it, as the file there says.
+    /// Called after a node was added to the member list or changed its address.
     pub has_new_node: Box<dyn Fn() + Send + Sync>,
 }
 
-/// Where other machines come in.
+/// How the server receives network connections.
 #[derive(Debug)]
 pub enum Entrance {
-    /// A port of its own.
+    /// The server listens on its own TCP port.
     Port(TcpListener),
-    /// That of the node in this process.
+    /// The server shares the port of the shard server in this process.
     Lobby(Arc<Lobby>),
 }
 
@@ -92,11 +93,11 @@ enum Listener {
     Remote(TcpListener, Arc<ServerConfig>),
 }
 
-/// Somebody who has connected and said nothing yet.
+/// An accepted connection from which no application data has been read yet.
 enum Incoming {
     Local(UnixStream),
     Remote(TcpStream, SocketAddr, Arc<ServerConfig>),
-    /// He has greeted.
+    /// A connection from the shared port, whose TLS handshake is already complete.
     Greeted(Box<TlsStream>, SocketAddr),
 }
 
@@ -121,12 +122,13 @@ impl fmt::Debug for Server {
     }
 }
 
-/// Serve `host` at the socket `path`, in the place of whatever is there: the caller knows that no
-/// other server lives. Only root and the caller's own user are let in; by `remote` also members of the cluster on other
-/// machines are. At most `connections_max` are served at once.
+/// Serves `host` on the Unix socket `path`, with at most `connections_max` concurrent connections. An
+/// existing socket is replaced, so the caller must ensure that no other server is running. Only root and the
+/// server's own user may use the socket. With `remote`, the cluster's other machines can also connect over
+/// TLS.
 ///
 /// # Errors
-/// `Io` when the socket cannot be made; `Invalid` where the state has no certificates.
+/// `Io` if the socket cannot be created; `Invalid` if the data directory has no certificates.
 pub fn serve<H: Host>(
     path: &Path,
     remote: Option<(Entrance, Remote)>,
@@ -184,10 +186,10 @@ pub fn serve<H: Host>(
 }
 
 impl Server {
-    /// Answer what has been asked, let nobody ask more, and take the socket away.
+    /// Removes the socket, stops accepting requests, and waits for the running requests to finish.
     ///
     /// # Errors
-    /// `TimedOut` when a request does not end.
+    /// `TimedOut` if a request does not finish in time.
     pub fn stop(mut self) -> Result<()> {
         self.end()
     }
@@ -202,7 +204,7 @@ impl Server {
             lobby.set(None);
         }
         for (listener, acceptor) in self.doors.drain(..) {
-            // Wakes the acceptor.
+            // Shutting down the listener wakes the thread that is blocked in accept.
             let woken = match &*listener {
                 Listener::Local(listener) => shutdown(listener, Shutdown::Both),
                 Listener::Remote(listener, _) => shutdown(listener, Shutdown::Both),
@@ -254,7 +256,7 @@ fn accept<H: Host>(shared: &Arc<Shared<H>>, listener: &Listener) {
             return;
         }
         if matches!(incoming, Incoming::Remote(..)) && !shared.host.leads() {
-            // Whoever finds nobody here looks for the leader elsewhere.
+            // Close the connection, so that the client searches for the current leader.
             continue;
         }
         enter(shared, incoming);
@@ -267,7 +269,8 @@ fn enter<H: Host>(shared: &Arc<Shared<H>>, incoming: Incoming) {
     }
 }
 
-/// Through its machine's port. Who greets there slowly does not hold up its end.
+/// Receives connections from the node's shared port. The reference is weak, so that a slow TLS handshake
+/// cannot delay the server's shutdown.
 struct Entering<H: Host>(Weak<Shared<H>>);
 
 impl<H: Host> lobby::Leads for Entering<H> {
@@ -282,11 +285,12 @@ impl<H: Host> lobby::Leads for Entering<H> {
     }
 }
 
-/// Let a connection in, or have it told why not.
+/// Starts a thread that serves a new connection, or that sends the reason for rejecting it.
 fn admit<H: Host>(shared: &Arc<Shared<H>>, incoming: Incoming) -> Result<()> {
     let failed = |e: io::Error| Error::io("connection", &e);
     let (caller, for_stop) = incoming.caller().map_err(failed)?;
-    // The list holds threads to their very end, so that none outlives a stop.
+    // Threads stay in this list until they have finished, so that stopping the server can wait for all of
+    // them.
     let mut connections = lock(&shared.connections);
     if shared.stopping.load(Ordering::SeqCst) {
         return Ok(());
@@ -306,7 +310,7 @@ fn admit<H: Host>(shared: &Arc<Shared<H>>, incoming: Incoming) -> Result<()> {
     let own = Arc::clone(shared);
     let run = move || {
         let ended = match (incoming.greet(), refused) {
-            // A look whether somebody listens.
+            // The peer was only probing whether the server is up.
             (Err(e), _) if matches!(e.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => {
                 Ok(())
             }
@@ -326,7 +330,7 @@ fn admit<H: Host>(shared: &Arc<Shared<H>>, incoming: Incoming) -> Result<()> {
 }
 
 impl Incoming {
-    /// Who it is, and a handle by which its connection is ended.
+    /// Returns the peer, and a duplicate of the socket with which the server can shut the connection down.
     fn caller(&self) -> io::Result<(Caller, OwnedFd)> {
         Ok(match self {
             Self::Local(stream) => {
@@ -338,7 +342,8 @@ impl Incoming {
         })
     }
 
-    /// A mount speaks for all users, so a user's own process may not.
+    /// Returns an error if a local peer is neither root nor the server's user. A mount acts on behalf of all
+    /// users, so ordinary users must not connect.
     fn refusal(&self) -> Option<Error> {
         let Self::Local(stream) = self else { return None };
         let uid = socket_peercred(stream).ok()?.uid;
@@ -362,12 +367,13 @@ impl Incoming {
     }
 }
 
-/// Tells the other end, also after a panic: the server's list holds the socket open for longer.
+/// Shuts a connection down when dropped, even after a panic. Closing the stream is not enough, because the
+/// server's connection list holds a duplicate of the socket.
 struct Closing<'a>(&'a Stream);
 
 impl Drop for Closing<'_> {
     fn drop(&mut self) {
-        // It may have closed first.
+        // The peer may already have closed the connection.
         drop(self.0.shutdown(std::net::Shutdown::Both));
     }
 }
@@ -396,7 +402,8 @@ fn talk<H: Host>(shared: &Shared<H>, stream: &Stream, caller: Caller) -> io::Res
 }
 
 impl<H: Host> Shared<H> {
-    /// Whether somebody who speaks otherwise has not been met yet, as far as is remembered.
+    /// Records a peer with an incompatible version. Returns true if it was not seen recently, and so should
+    /// be logged.
     pub(crate) fn is_new_stranger(&self, caller: Caller) -> bool {
         let mut strangers = lock(&self.strangers);
         if strangers.len() >= STRANGERS_MAX {
@@ -408,11 +415,12 @@ impl<H: Host> Shared<H> {
         })
     }
 
-    /// Ask every connection to end after its present request, and wait for that.
+    /// Closes every connection after its current request, and waits for the connection threads to finish.
     fn end_connections(&self) -> Result<()> {
         let until = Instant::now() + ANSWER_DEADLINE;
         for (socket, thread) in lock(&self.connections).drain(..) {
-            // What has been sent is still read. It may have ended by itself.
+            // Requests that have already arrived can still be read. An error means that the connection is
+            // already closed.
             _ = shutdown(&socket, Shutdown::Read);
             while !thread.is_finished() {
                 if Instant::now() > until {

@@ -1,17 +1,20 @@
-//! A machine that wants to join has no certificate to ask others by where the leader is: any node tells it, in the clear. The
-//! answer need not be believed, as the token says whom to trust there.
+//! Redirects a joining machine to the leader.
+//!
+//! A joining machine has no certificate yet, so any node tells it the leader's address in plaintext. The
+//! reply need not be trusted, because the join token authenticates the leader.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
 use crate::limits::FRAME_DEADLINE;
 
-/// No record of TLS begins so.
+/// The byte that requests the leader's address. No TLS record starts with it, so both protocols can share a
+/// port.
 const QUESTION: [u8; 1] = *b"?";
-/// More than the longest address has.
+/// The maximum length of the reply, which exceeds that of any socket address.
 const ANSWER_BYTES: u64 = 64;
 
-/// Where the leader is, as the node at the other end knows.
+/// Asks the connected node for the leader's address.
 pub(crate) fn ask(mut node: TcpStream) -> io::Result<SocketAddr> {
     let mut answer = String::new();
     node.set_read_timeout(Some(FRAME_DEADLINE))?;
@@ -20,7 +23,8 @@ pub(crate) fn ask(mut node: TcpStream) -> io::Result<SocketAddr> {
     answer.parse().map_err(|_| io::Error::new(io::ErrorKind::NotConnected, "that machine knows of no leader"))
 }
 
-/// Answer, if that is what a new connection is for; says whether it was.
+/// Replies with the leader's address if a new connection asks for it. Otherwise returns false without
+/// consuming any input.
 pub(crate) fn answer(
     mut stream: &TcpStream,
     leader: impl FnOnce() -> Option<SocketAddr>,
@@ -31,7 +35,7 @@ pub(crate) fn answer(
     if first != QUESTION {
         return Ok(false);
     }
-    // What is not read has the connection reset at its end.
+    // Consume the peeked byte, because closing a socket with unread data resets the connection.
     stream.read_exact(&mut first)?;
     stream.write_all(leader().map(|addr| addr.to_string()).unwrap_or_default().as_bytes())?;
     Ok(true)

@@ -1,4 +1,6 @@
-//! What a first node has beside its tables, in one piece: who belongs to its cluster, and by what they prove it.
+//! The cluster files: the member list, certificates and other files that a leader needs in addition to the
+//! metadata store. This module packs them into one blob for replication, and names the marker files of a data
+//! directory.
 
 use std::fs;
 use std::io;
@@ -14,59 +16,67 @@ use crate::rights::GUESTS;
 use crate::tls::{CERTIFICATE, DIR, KEY, ROOT};
 use crate::token::TOKENS;
 
-/// Says that a directory is a state.
+/// The marker file that identifies a kosfs data directory.
 pub const MARKER: &str = "kosfs-state";
-/// Says that the first node which ran in this state is none any more: another machine has taken its place.
+/// A marker file which indicates that another machine has replaced the leader that used this data directory.
 pub const REPLACED: &str = "over";
 
-/// Names of those that are to have no data and no jobs, a line each.
+/// The file that lists the drained nodes, one per line. Drained nodes get no data and no jobs.
 pub const DRAINED: &str = "drained";
 
-/// Which sessions of mounts are on the leader's machine, and end with its lease: its term, its number, and theirs.
+/// The file that lists the sessions of mounts on the leader's machine, which expire with the leader's lease.
+/// It holds the term, the leader's node ID and the session IDs.
 pub const BESIDE: &str = "beside";
 
-/// Says how the machine with this state belongs to the cluster of another one.
+/// The file with the settings under which this machine joined its cluster.
 pub const JOINED: &str = "joined.toml";
 
-/// Says there, in a line, why it runs no jobs; absent while it does.
+/// The file that explains in one line why this machine runs no jobs. It is absent while jobs are enabled.
 pub const NO_JOBS: &str = "no-jobs";
 
-/// Names the program that its agent takes as soon as it runs nothing.
+/// The file that names the binary to which the job agent upgrades once it is idle.
 pub const NEXT_AGENT: &str = "next-agent";
 
-/// Says of a first machine that nobody goes back to a program from before the cluster's record.
+/// A marker file on the leader which finalizes the upgrade to Raft, and so rules out a rollback to a version
+/// without Raft.
 pub const FINISHED: &str = "finished";
-/// Its daemon has left it to go on as one of several machines that are alike.
+/// A marker file which indicates that the daemon has exited in order to restart as a member of a Raft
+/// cluster.
 pub const ALIKE: &str = "alike";
-/// Says beside the metadata that this machine's mount has not yet taken over what that daemon's had buffered and locked.
+/// A marker file next to the metadata store. It exists until this machine's mount process has taken over the
+/// buffered writes and locks of the standalone daemon's mount.
 pub const TAKES_OVER: &str = "takes-over";
-/// Says there that the cluster begins with these tables; with this record, if there is one.
+/// A marker file which makes a new Raft cluster start from the metadata store next to it. If not empty, it
+/// contains the initial cluster state.
 pub const BEGINS: &str = "begins";
 
-/// Where a node has a copy of what the first one has, in its state directory.
+/// The subdirectory of a data directory that holds the node's metadata replica and cluster files.
 pub const COPY: &str = "first";
 
-/// Files and directories of which some may change while it leads.
+/// The cluster files and directories that can change during a leader's term, and are therefore watched for
+/// modifications.
 pub const CHANGES: [&str; 5] = [FILE, DRAINED, "tls", "tls/guests", "tls/tokens"];
 
-/// The entry with the leader's newest events. It is no file; 0.1.0 unpacks it as one, and never reads it.
+/// The name of the packed entry that holds the leader's latest events. It is not a real file; release 0.1.0
+/// unpacks it as one but never reads it.
 const EVENTS: &str = "inherited-events";
 
-/// Files by their names in the state directory.
+/// A list of files, each as (path relative to the data directory, contents).
 type Files = Vec<(String, String)>;
 
-/// Those of a state directory.
+/// Packs the cluster files of a data directory into one blob.
 ///
 /// # Errors
-/// When one cannot be read.
+/// If a file cannot be read.
 pub fn pack(state: &Path) -> io::Result<Vec<u8>> {
     encode(&files(state)?).map_err(io::Error::other)
 }
 
-/// The same for machines that lead as themselves: without what this one proves itself with.
+/// Like `pack`, but omits this machine's own key and certificate, for replicas that use their own credentials
+/// as leader.
 ///
 /// # Errors
-/// When one cannot be read.
+/// If a file cannot be read.
 pub fn pack_for_others(state: &Path) -> io::Result<Vec<u8>> {
     encode(&files_for_others(state)?).map_err(io::Error::other)
 }
@@ -105,7 +115,7 @@ fn files(state: &Path) -> io::Result<Files> {
         Ok::<_, io::Error>(())
     };
     add(FILE.to_owned())?;
-    // By the first `kos` knows it.
+    // `MARKER` is included so that `kos` recognizes the unpacked directory as a data directory.
     for name in [MARKER, DRAINED, BESIDE] {
         if state.join(name).exists() {
             add(name.to_owned())?;
@@ -120,7 +130,7 @@ fn files(state: &Path) -> io::Result<Files> {
             .iter()
             .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()))
             .filter_map(|entry| entry.file_name().into_string().ok())
-            // One that is just being written.
+            // Skip the temporary files of writes in progress.
             .filter(|name| !name.ends_with(".new"))
             .collect();
         names.sort_unstable();
@@ -129,20 +139,21 @@ fn files(state: &Path) -> io::Result<Files> {
     Ok(files)
 }
 
-/// Have a cluster that keeps a record begin in `copy`, with what the first node had in `state`.
+/// Prepares the replica directory `copy` to bootstrap a Raft cluster, with the cluster files from the data
+/// directory `state`.
 ///
 /// # Errors
-/// When a file cannot be read or written.
+/// If a file cannot be read or written.
 pub fn begin(state: &Path, copy: &Path) -> io::Result<()> {
     write(copy, SITE, pack_for_others(state)?)?;
     write(copy, BEGINS, b"")
 }
 
-/// Have a state directory be one of a machine that joined: what [`pack`] took is with the copy of the metadata, but for what the
-/// machine proves itself with.
+/// Converts a former leader's data directory to that of an ordinary member. Removes the cluster files, which
+/// are now stored with the metadata replica, and keeps the machine's own TLS credentials.
 ///
 /// # Errors
-/// When one cannot be removed.
+/// If a file cannot be removed.
 pub fn leave(state: &Path) -> io::Result<()> {
     for name in [FILE, DRAINED, FINISHED, ALIKE] {
         gone(fs::remove_file(state.join(name)))?;
@@ -159,7 +170,7 @@ pub fn leave(state: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The cluster that they tell of.
+/// Extracts the member list from packed cluster files.
 ///
 /// # Errors
 /// `Invalid`, `Io`.
@@ -169,16 +180,17 @@ pub fn cluster(bytes: &[u8]) -> Result<Cluster> {
     Cluster::parse(text).map_err(|e| Error::new(Kind::Invalid, format!("{FILE}: {e}")))
 }
 
-/// The nodes that the first one had when it told this one of them, if it did.
+/// Returns the members listed in the cluster files that this node last received from a leader. Empty if it
+/// has received none.
 pub(crate) fn told(state: &Path) -> Vec<Member> {
     let cluster = fs::read(state.join(COPY).join(SITE)).ok().and_then(|bytes| cluster(&bytes).ok());
     cluster.map_or_else(Vec::new, |cluster| cluster.members)
 }
 
-/// Write them to another state directory.
+/// Writes packed cluster files into a data directory.
 ///
 /// # Errors
-/// When one cannot be written, or the bytes are none of [`pack`].
+/// If a file cannot be written, or if `bytes` was not produced by [`pack`].
 pub fn unpack(bytes: &[u8], state: &Path) -> io::Result<()> {
     let files: Files = decode(bytes).map_err(io::Error::other)?;
     for (name, text) in files.into_iter().filter(|(name, _)| name != EVENTS) {

@@ -1,4 +1,5 @@
-//! Where the socket is, also below paths that are longer than a socket's address may be.
+//! Binds and connects Unix sockets, even if the path is too long for a socket address or the filesystem does
+//! not support sockets.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -15,7 +16,7 @@ fn dir_of(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
-/// Run `act` with a short name of `path`, through its open directory.
+/// Calls `act` with an alias of `path` under `/proc/self/fd`, which is short enough for a socket address.
 fn short<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let Some(name) = path.file_name() else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a valid socket path"));
@@ -24,10 +25,10 @@ fn short<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result
     act(&PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name))
 }
 
-/// Where the socket is whose own filesystem has none.
+/// Returns the fallback path under `/run`, used if the filesystem of `path` does not support sockets.
 fn beside(path: &Path) -> io::Result<PathBuf> {
     let (about, user) = (fs::metadata(dir_of(path))?, rustix::process::geteuid());
-    // Nobody else can make files there.
+    // Other users cannot create files in these directories.
     let run = if user.is_root() { "/run".to_owned() } else { format!("/run/user/{}", user.as_raw()) };
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     Ok(PathBuf::from(run).join(format!("kosfs-{:x}-{:x}-{name}", about.dev(), about.ino())))
@@ -43,11 +44,11 @@ pub(crate) fn connect(path: &Path) -> io::Result<UnixStream> {
     }
 }
 
-/// Listen at `path` in the place of whatever was there, or where [`connect`] looks for it too; only the owner may connect, from the
-/// first moment on. Answers where it is.
+/// Listens on `path`, replacing any existing socket, or on the fallback path that [`connect`] also tries. The
+/// socket has mode 0600 before it appears under that name. Returns the listener and the path used.
 pub(crate) fn listen(path: &Path) -> io::Result<(UnixListener, PathBuf)> {
     match listen_at(path) {
-        // A filesystem without sockets says one or the other.
+        // Filesystems that do not support sockets return one of these errors.
         Err(e) if matches!(Errno::from_io_error(&e), Some(Errno::NOSYS | Errno::OPNOTSUPP | Errno::PERM)) => {
             let beside = beside(path)?;
             listen_at(&beside).map(|listener| (listener, beside)).map_err(|_| e)

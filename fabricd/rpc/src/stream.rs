@@ -1,4 +1,5 @@
-//! A connection within this machine or to another one, as threads share it: some write while one reads.
+//! A common interface for Unix socket and TLS connections. Threads can write to a connection while another
+//! thread reads from it.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -13,7 +14,7 @@ use crate::frame::{self, Header};
 use crate::tls::Who;
 use crate::tls_stream::TlsStream;
 
-/// One end of it.
+/// A cloneable handle to a Unix socket or TLS connection.
 #[derive(Debug, Clone)]
 pub(crate) enum Stream {
     Local(Arc<UnixStream>),
@@ -25,12 +26,12 @@ impl Stream {
         matches!(self, Self::Remote(_))
     }
 
-    /// Its socket, between machines.
+    /// Returns the underlying TCP socket, or `None` for a Unix socket.
     pub(crate) fn as_remote(&self) -> Option<&TcpStream> {
         if let Self::Remote(stream) = self { Some(stream.socket()) } else { None }
     }
 
-    /// The node whose machine is at the other end, if that is another machine and has one.
+    /// Returns the peer's node ID, if it authenticated over TLS with a node certificate.
     pub(crate) fn node(&self) -> Option<NodeId> {
         let Self::Remote(stream) = self else { return None };
         match Who::of(&stream.peer()?) {
@@ -46,7 +47,7 @@ impl Stream {
         }
     }
 
-    /// How long a read waits for the first byte.
+    /// Sets how long a read waits for its first byte.
     pub(crate) fn set_read_timeout(&self, time: Option<Duration>) -> io::Result<()> {
         match self {
             Self::Local(stream) => stream.set_read_timeout(time),
@@ -54,7 +55,7 @@ impl Stream {
         }
     }
 
-    /// [`frame::receive`], with the file that comes with it; from another machine none does.
+    /// Like [`frame::receive`], but on a Unix socket also receives a passed file descriptor.
     pub(crate) fn receive_file(
         &self,
         message: &mut Vec<u8>,
@@ -66,7 +67,7 @@ impl Stream {
         }
     }
 
-    /// [`frame::send`], with a file where both ends are on this machine.
+    /// Like [`frame::send`], but on a Unix socket also passes `file`. A TLS connection ignores `file`.
     pub(crate) fn send_file(
         &self,
         message: &[u8],

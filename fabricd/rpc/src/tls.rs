@@ -1,4 +1,4 @@
-//! Who may speak over the network: TLS 1.3 with certificates of the cluster's own authority at both ends.
+//! Mutual authentication between machines, using TLS 1.3 and certificates from the cluster's own CA.
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -20,22 +20,23 @@ use crate::authority::Authority;
 use crate::roster::Roster;
 use crate::tls_stream::TlsStream;
 
-/// Where a state directory has what its node proves itself with.
+/// The subdirectory of a data directory that holds the TLS credentials.
 pub(crate) const DIR: &str = "tls";
-/// The certificate of the cluster's authority.
+/// The file with the certificates of the cluster's CA.
 pub(crate) const ROOT: &str = "ca.pem";
 pub(crate) const CERTIFICATE: &str = "cert.pem";
 pub(crate) const KEY: &str = "key.pem";
-/// The name in the certificate of each node.
+/// The DNS name that every node certificate contains in addition to the node's own name.
 const ANY_NODE: &str = "node.kosfs";
-/// No node has this number: whoever is called by it may be any of them.
+/// A wildcard node ID. A connection made with it accepts any node's certificate.
 pub(crate) const ANYBODY: NodeId = NodeId(0);
-/// The name in the certificate of a machine that only mounts.
+/// The DNS name in the certificate of a mount-only machine.
 const MOUNT: &str = "mount.kosfs";
-/// The same of one that is let in to a part, as a file beside the authority says.
+/// The DNS name in a guest's certificate. The guest's permissions are stored separately, in the CA's
+/// directory.
 const GUEST: &str = "guest.kosfs";
 
-/// For whom a certificate is.
+/// The role that a certificate gives its holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Who {
     Node(NodeId),
@@ -44,9 +45,9 @@ pub(crate) enum Who {
 }
 
 impl Who {
-    /// Whoever proves himself with this.
+    /// Determines the role from the names in a certificate chain.
     pub(crate) fn of(chain: &[CertificateDer<'_>]) -> Self {
-        // A node's own number ends the search.
+        // Try the node IDs in order. The search runs only for node certificates, so it ends at the node's ID.
         let mut nodes = (1..=u16::MAX).map(|node| Self::Node(NodeId(node)));
         match is_node(Some(chain)).then(|| nodes.find(|&node| is_a(Some(chain), node))).flatten() {
             Some(node) => node,
@@ -56,23 +57,24 @@ impl Who {
     }
 }
 
-/// How the end greets that is asked, and who may ask it.
+/// A server's TLS configuration, and the allowlist of peers that may connect.
 #[derive(Debug)]
 pub(crate) struct ServerConfig {
     state: PathBuf,
     protocols: Vec<Vec<u8>>,
     for_all: bool,
-    /// When its certificate was written: it may get another one meanwhile.
+    /// The cached rustls configuration, with the certificate file's mtime, which is used to detect a renewal.
     current: Mutex<(Option<SystemTime>, Arc<rustls::ServerConfig>)>,
     pub(crate) roster: Arc<Roster>,
 }
 
 impl ServerConfig {
-    /// As its state directory has it now.
+    /// Returns the rustls configuration, reloading it if the certificate file has changed.
     pub(crate) fn current(&self) -> Arc<rustls::ServerConfig> {
         let written = written(&self.state);
         let mut current = lock(&self.current);
-        // While another one is being made there is none.
+        // The certificate file is briefly missing during a key rotation. Keep the old configuration in that
+        // case.
         if written.is_some() && written != current.0 {
             match Identity::of(&self.state).and_then(|own| own.server_of(&self.protocols, self.for_all)) {
                 Ok(next) => *current = (written, next),
@@ -83,12 +85,12 @@ impl ServerConfig {
     }
 }
 
-/// When a certificate was written.
+/// Returns the mtime of the machine's certificate file.
 fn written(state: &Path) -> Option<SystemTime> {
     std::fs::metadata(state.join(DIR).join(CERTIFICATE)).and_then(|about| about.modified()).ok()
 }
 
-/// Who this end is, and whom it believes.
+/// A machine's TLS credentials: its key, its certificate chain and the CA certificates that it trusts.
 pub struct Identity {
     provider: Arc<CryptoProvider>,
     root: CertificateDer<'static>,
@@ -109,14 +111,14 @@ fn invalid(what: &str, e: impl fmt::Display) -> Error {
 }
 
 impl Identity {
-    /// What a state directory has for its node.
+    /// Loads the TLS credentials from a data directory.
     ///
     /// # Errors
-    /// `Invalid` with the file that is missing or damaged.
+    /// `Invalid`, naming the file that is missing or corrupted.
     pub fn of(state: &Path) -> Result<Self> {
         let dir = &state.join(DIR);
         if Authority::is_of(state) && !dir.join(CERTIFICATE).exists() {
-            // It was to have another one.
+            // An interrupted key rotation removed the certificate, so issue a new one.
             let made = Authority::of(state).and_then(|authority| authority.admit(NodeId::FIRST, state));
             made.map_err(|e| invalid(&at(dir, CERTIFICATE), e))?;
         }
@@ -127,26 +129,26 @@ impl Identity {
         }
         let key = PrivateKeyDer::from_pem_file(dir.join(KEY)).map_err(|e| invalid(&at(dir, KEY), e))?;
         let mut provider = default_provider();
-        // With a key of 256 bits, which would come first, each byte takes a quarter more of the processors' time.
+        // Prefer AES-128. The default, AES-256, takes about 25% more CPU time per byte.
         provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
         let provider = Arc::new(provider);
         let (roots, chain) = (Arc::new(roots), certificates(dir, CERTIFICATE)?);
         Ok(Self { provider, root: trusted[0].clone(), roots, chain, key, state: state.to_owned() })
     }
 
-    /// What it proves itself with.
+    /// Returns this machine's certificate chain.
     pub(crate) fn chain(&self) -> &[CertificateDer<'static>] {
         &self.chain
     }
 
-    /// Which node it is, if it is one.
+    /// Returns the node ID in this machine's certificate, or `None` if it is not a node certificate.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
-        // A node's own name is the first.
+        // `is_a` checks the node-specific name, so only this node's ID matches.
         (1..=u16::MAX).map(NodeId).find(|&node| is_a(Some(&self.chain), Who::Node(node)))
     }
 
-    /// The state directory it is of.
+    /// Returns the data directory from which the credentials were loaded.
     pub(crate) fn state(&self) -> &Path {
         &self.state
     }
@@ -155,12 +157,13 @@ impl Identity {
         fingerprint(&self.root)
     }
 
-    /// For who is asked: only members of the cluster get through.
+    /// Builds a server configuration that requires a client certificate from the cluster's CA.
     pub(crate) fn server(&self, protocols: &[&[u8]]) -> Result<Arc<ServerConfig>> {
         self.served_by(protocols, false)
     }
 
-    /// The same of the leader, also for machines without a certificate, which want to join. They are shown who signs.
+    /// Builds the leader's server configuration. It also accepts clients without a certificate, so that they
+    /// can join, and sends them the CA certificate.
     pub(crate) fn server_for_all(&self, protocols: &[&[u8]]) -> Result<Arc<ServerConfig>> {
         Roster::of(&self.state)?.lead()?;
         self.served_by(protocols, true)
@@ -191,18 +194,19 @@ impl Identity {
         .with_single_cert(chain, self.key.clone_key())
         .map_err(|e| failed(&e))?;
         config.alpn_protocols = protocols.to_vec();
-        // Connections are kept: there is nothing to resume.
+        // Connections are long-lived, so session resumption is not needed.
         config.send_tls13_tickets = 0;
         config.enable_secret_extraction = true;
         Ok(Arc::new(config))
     }
 
-    /// For who asks.
+    /// Builds a client configuration for the given ALPN protocol.
     pub(crate) fn client(&self, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
         let failed = |e: rustls::Error| invalid("TLS", e);
         let mut roots = Arc::clone(&self.roots);
         if !Authority::is_of(&self.state) {
-            // Who belongs to the cluster no more may have an earlier key of it. Only the leader knows whom it calls.
+            // Trust only the newest CA key, because a revoked machine may know an older key. Only the leader,
+            // which has the authoritative allowlist, can safely accept older keys.
             let mut newest = RootCertStore::empty();
             newest.add(self.root.clone()).map_err(failed)?;
             roots = Arc::new(newest);
@@ -238,14 +242,14 @@ pub(crate) fn key_in(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     Some(parsed.subject_public_key_info().to_vec())
 }
 
-/// A short name of bytes that nobody finds others for.
+/// Returns the first 128 bits of the BLAKE3 hash of `bytes`.
 pub(crate) fn fingerprint(bytes: &[u8]) -> [u8; 16] {
     let mut name = [0; 16];
     name.copy_from_slice(&blake3::hash(bytes).as_bytes()[..16]);
     name
 }
 
-/// Those in a file, one at least.
+/// Reads all certificates from a PEM file. Fails if the file contains none.
 pub(crate) fn certificates(dir: &Path, name: &str) -> Result<Vec<CertificateDer<'static>>> {
     let found = CertificateDer::pem_file_iter(dir.join(name))
         .and_then(Iterator::collect::<std::result::Result<Vec<_>, _>>);
@@ -259,7 +263,8 @@ fn at(dir: &Path, name: &str) -> String {
     dir.join(name).display().to_string()
 }
 
-/// The names in a certificate; a node has its own and that of any.
+/// Returns the DNS names for a certificate with this role. A node gets its own name, followed by the name
+/// that all nodes share.
 pub(crate) fn names_of(who: Who) -> Vec<String> {
     match who {
         Who::Node(node) => vec![own_name(node), ANY_NODE.to_owned()],
@@ -272,13 +277,13 @@ fn own_name(node: NodeId) -> String {
     format!("node-{}.kosfs", node.0)
 }
 
-/// The name by which a node is believed to be that one.
+/// Returns the DNS name that a node's certificate must contain.
 pub(crate) fn name_of(node: NodeId) -> Result<ServerName<'static>> {
     let name = if node == ANYBODY { ANY_NODE.to_owned() } else { own_name(node) };
     ServerName::try_from(name).map_err(|e| invalid("TLS", e))
 }
 
-/// What it takes to call a node, which must prove that it is that one.
+/// Opens TLS connections to one node, and verifies the node's identity.
 pub(crate) struct Caller {
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
@@ -290,7 +295,8 @@ impl Caller {
         Ok(Self { config: own.client(protocol)?, name: name_of(node)?, roster: Roster::of(&own.state)? })
     }
 
-    /// Call it at an address, which takes the connection within `limit`; for `patience` see [`TlsStream::connect`].
+    /// Connects to `addr` and checks the peer against the allowlist. `limit` is the TCP connect timeout, and
+    /// `patience` is the timeout passed to [`TlsStream::connect`].
     pub(crate) fn call(
         &self,
         addr: SocketAddr,
@@ -306,18 +312,18 @@ impl Caller {
     }
 }
 
-/// Whether the other end is a node: other certificates of the authority are for mounts.
+/// Whether the certificate chain belongs to a storage node, rather than to a mount-only machine or a guest.
 pub(crate) fn is_node(chain: Option<&[CertificateDer<'_>]>) -> bool {
     ServerName::try_from(ANY_NODE).is_ok_and(|name| is_named(chain, &name))
 }
 
-/// Whether the other end is this.
+/// Whether the certificate chain has the given role.
 pub(crate) fn is_a(chain: Option<&[CertificateDer<'_>]>, who: Who) -> bool {
     let name = names_of(who).swap_remove(0);
     ServerName::try_from(name).is_ok_and(|name| is_named(chain, &name))
 }
 
-/// Whether a certificate has this name.
+/// Whether the chain's leaf certificate is valid for this DNS name.
 pub(crate) fn is_named(chain: Option<&[CertificateDer<'_>]>, name: &ServerName<'_>) -> bool {
     let certificate = chain.and_then(<[_]>::first).and_then(|first| ParsedCertificate::try_from(first).ok());
     certificate.is_some_and(|certificate| verify_server_name(&certificate, name).is_ok())

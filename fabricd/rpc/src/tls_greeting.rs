@@ -1,5 +1,5 @@
-//! How the two ends of a TLS connection greet. What they agree on goes to [`crate::tls_stream`], which seals and opens the
-//! records that follow by itself.
+//! Runs the TLS handshake with rustls. The negotiated keys go to [`crate::tls_stream`], which encrypts and
+//! decrypts all later records itself.
 
 use std::io::{self, ErrorKind, Write};
 use std::net::TcpStream;
@@ -16,24 +16,24 @@ use rustls::{ConnectionTrafficSecrets, Error, ExtractedSecrets};
 use crate::frame;
 use crate::tls_records::{HEADER_BYTES, SEALED_BYTES_MAX, broken, len_of};
 
-/// What the two ends agreed on.
+/// The result of a completed TLS handshake.
 pub(crate) struct Greeted {
-    /// What the other end has proved itself with.
+    /// The peer's certificate chain, if it presented one.
     pub(crate) peer: Option<Vec<CertificateDer<'static>>>,
-    /// What they will speak.
+    /// The negotiated ALPN protocol.
     pub(crate) protocol: Vec<u8>,
     pub(crate) secrets: ExtractedSecrets,
     pub(crate) keys: Keys,
 }
 
-/// Where new keys come from when those in use have sealed much.
+/// Derives new traffic secrets for TLS key updates.
 pub(crate) enum Keys {
     Client(KernelConnection<ClientConnectionData>),
     Server(KernelConnection<ServerConnectionData>),
 }
 
 impl Keys {
-    /// The next ones for what this end says.
+    /// Derives the next traffic secrets for sending.
     pub(crate) fn next_to_seal(&mut self) -> Result<ConnectionTrafficSecrets, Error> {
         let next = match self {
             Self::Client(keys) => keys.update_tx_secret(),
@@ -42,7 +42,7 @@ impl Keys {
         next.map(|(_, secrets)| secrets)
     }
 
-    /// The next ones for what it hears.
+    /// Derives the next traffic secrets for receiving.
     pub(crate) fn next_to_open(&mut self) -> Result<ConnectionTrafficSecrets, Error> {
         let next = match self {
             Self::Client(keys) => keys.update_rx_secret(),
@@ -52,11 +52,11 @@ impl Keys {
     }
 }
 
-/// One end while it greets.
+/// A rustls client or server connection whose handshake is in progress.
 pub(crate) trait Greeting: Deref<Target = UnbufferedConnectionCommon<Self::Data>> + Sized {
     type Data;
 
-    /// Go on with the records that came.
+    /// Advances the handshake with the records received so far.
     fn step<'a, 'b>(&'a mut self, heard: &'b mut [u8]) -> UnbufferedStatus<'a, 'b, Self::Data>;
 
     fn finish(self) -> Result<(ExtractedSecrets, Keys), Error>;
@@ -86,7 +86,7 @@ impl Greeting for UnbufferedServerConnection {
     }
 }
 
-/// Greet the other end, until `until` at the latest.
+/// Performs the TLS handshake, failing after the deadline `until`.
 pub(crate) fn greet(mut socket: &TcpStream, mut own: impl Greeting, until: Instant) -> io::Result<Greeted> {
     let (mut heard, mut said) = (Vec::new(), Vec::new());
     loop {
@@ -123,10 +123,10 @@ pub(crate) fn greet(mut socket: &TcpStream, mut own: impl Greeting, until: Insta
     Ok(Greeted { peer, protocol, secrets, keys })
 }
 
-/// Say why there is no connection, if the other end still listens.
+/// Tries to send the TLS alert that tells the peer why the handshake failed.
 fn refuse(mut socket: &TcpStream, own: &mut impl Greeting, heard: &mut [u8]) {
     let mut said = Vec::new();
-    // The reason may come behind the first words of an answer.
+    // The alert may be queued behind other handshake records, so encode all pending records.
     while own.wants_write()
         && let Ok(ConnectionState::EncodeTlsData(data)) = own.step(heard).state
         && encode(data, &mut said).is_ok()
@@ -142,7 +142,8 @@ fn encode<Data>(mut data: EncodeTlsData<'_, Data>, said: &mut Vec<u8>) -> io::Re
     Ok(())
 }
 
-/// Read one record, and nothing of what follows it: after the greeting that is not rustls's.
+/// Reads exactly one record. Reading ahead could consume application data, which rustls does not process
+/// here.
 fn hear(socket: &TcpStream, heard: &mut Vec<u8>, until: Instant) -> io::Result<()> {
     let mut header = [0; HEADER_BYTES];
     frame::fill(socket, &mut header, until)?;

@@ -1,5 +1,6 @@
-//! The records of a TLS 1.3 connection after its greeting, sealed and opened with the keys that rustls has agreed on:
-//! from where the bytes are, and to where they are read. Its own buffers would copy each byte twice more at both ends.
+//! The TLS 1.3 record layer after the handshake, using the keys that rustls negotiated. It encrypts from and
+//! decrypts into the caller's buffers. The record layer of rustls would copy each byte twice more on both
+//! sides.
 
 use std::io::{self, ErrorKind, IoSlice, Read};
 use std::net::TcpStream;
@@ -10,21 +11,23 @@ use kos_types::limits::BLOCK_BYTES;
 use rustls::crypto::cipher::{self, Iv, make_tls13_aad};
 use rustls::{AlertDescription, ConnectionTrafficSecrets, ContentType, Error};
 
-/// The type of a record, a version that is always the same, and the length of what follows.
+/// The size of a record header: the content type, a fixed version and the length of the body.
 pub(crate) const HEADER_BYTES: usize = 5;
-/// What is said in one record at most, and how long it may be behind its header then.
+/// The maximum plaintext length of one TLS record.
 pub(crate) const PLAIN_BYTES_MAX: usize = 16 << 10;
 pub(crate) const SEALED_BYTES_MAX: usize = PLAIN_BYTES_MAX + 256;
-/// At the end of each.
+/// The size of the authentication tag at the end of each record.
 const TAG_BYTES: usize = 16;
-/// What is read of the socket at once, and fits a processor's cache.
+/// The maximum size of one socket read, chosen to fit in the CPU cache.
 const READ_BYTES: usize = 256 << 10;
-/// Half of the records that AES-GCM may seal with one key; few in tests, so that they see new ones.
+/// The number of records after which the key is updated: half of the safe limit for AES-GCM. Tests use a
+/// small value to exercise key updates.
 const RECORDS_MAX: u64 = if cfg!(test) { 50 } else { 1 << 23 };
-/// Says that the records that follow have the next key. With a 1 at its end it asks for the same.
+/// The TLS KeyUpdate message, which announces that later records use the next key. A final byte of 1 would
+/// ask the peer to update its key too.
 const KEY_UPDATE: [u8; 5] = [24, 0, 0, 1, 0];
 
-/// How an alert begins after which nothing comes.
+/// The level byte of a fatal TLS alert.
 const FATAL: u8 = 2;
 
 pub(crate) fn broken(e: Error) -> io::Error {
@@ -32,20 +35,21 @@ pub(crate) fn broken(e: Error) -> io::Error {
         e,
         Error::AlertReceived(AlertDescription::NoApplicationProtocol) | Error::NoApplicationProtocol
     );
-    // Such a node does not lead now, and may at any time.
+    // A failed ALPN negotiation means that the node is not the leader. The error must be retryable, because
+    // the node may be elected later.
     if is_elsewhere {
         return io::Error::new(ErrorKind::NotConnected, "that machine is not the leader");
     }
     io::Error::new(ErrorKind::InvalidData, e)
 }
 
-/// How long a record is behind its header.
+/// Returns the body length from a record header, rejecting oversized records.
 pub(crate) fn len_of([_, _, _, high, low]: [u8; HEADER_BYTES]) -> io::Result<usize> {
     let len = usize::from(u16::from_be_bytes([high, low]));
     if len > SEALED_BYTES_MAX { Err(ErrorKind::InvalidData.into()) } else { Ok(len) }
 }
 
-/// A key for one direction, and how many records it has sealed.
+/// The traffic key for one direction, and the number of records processed with it.
 struct Key {
     key: LessSafeKey,
     iv: Iv,
@@ -64,7 +68,7 @@ impl Key {
         Ok(Self { key: LessSafeKey::new(key), iv, count })
     }
 
-    /// Of the next record: no two have the same.
+    /// Returns the unique nonce for the next record.
     fn nonce(&mut self) -> Nonce {
         let nonce = cipher::Nonce::new(&self.iv, self.count);
         self.count += 1;
@@ -72,12 +76,12 @@ impl Key {
     }
 }
 
-/// Seals what one end says.
+/// Encrypts outgoing data into TLS records.
 pub(crate) struct Sealer {
     key: Key,
-    /// Whole records, to be sent.
+    /// Encrypted records that are ready to be sent.
     pub(crate) sealed: Vec<u8>,
-    /// For a record whose bytes are in several places.
+    /// Scratch space for assembling a record's plaintext from several buffers.
     gathered: Vec<u8>,
 }
 
@@ -86,26 +90,26 @@ impl Sealer {
         Ok(Self { key: Key::new(secrets)?, sealed: Vec::new(), gathered: Vec::new() })
     }
 
-    /// Whether it is time for a new key.
+    /// Whether the key has encrypted so many records that it must be updated.
     pub(crate) const fn is_worn(&self) -> bool {
         self.key.count >= RECORDS_MAX
     }
 
-    /// Go on with the next key, and say so with this one.
+    /// Queues a KeyUpdate message under the current key, and then switches to the next key.
     pub(crate) fn renew(&mut self, next: ConnectionTrafficSecrets) -> io::Result<()> {
         self.seal(ContentType::Handshake, &KEY_UPDATE)?;
         self.key = Key::new((0, next))?;
         Ok(())
     }
 
-    /// Say that the other end's certificate counts no more: nothing follows.
+    /// Replaces the pending output with a fatal alert that tells the peer that its certificate is revoked.
     pub(crate) fn refuse(&mut self) -> io::Result<()> {
         self.sealed.clear();
         self.seal(ContentType::Alert, &[FATAL, AlertDescription::CertificateRevoked.into()])
     }
 
     fn seal(&mut self, typ: ContentType, said: &[u8]) -> io::Result<()> {
-        // It begins with its header.
+        // In TLS 1.3, the additional authenticated data is also the record header.
         let aad = make_tls13_aad(said.len() + 1 + TAG_BYTES);
         self.sealed.extend_from_slice(&aad);
         let (nonce, aad) = (self.key.nonce(), Aad::from(aad));
@@ -113,7 +117,8 @@ impl Sealer {
         done.map_err(|_| broken(Error::EncryptError))
     }
 
-    /// Seal one record of the first bytes of `parts`, and go past them; answers how many.
+    /// Encrypts one record from the start of `parts`, and advances `parts`. Returns the number of bytes
+    /// consumed.
     pub(crate) fn seal_next(&mut self, parts: &mut &mut [IoSlice<'_>]) -> io::Result<usize> {
         let len = match parts.first().and_then(|first| first.get(..PLAIN_BYTES_MAX)) {
             Some(whole) => self.seal(ContentType::ApplicationData, whole).map(|()| whole.len())?,
@@ -133,27 +138,29 @@ impl Sealer {
     }
 }
 
-/// What the next record had.
+/// The result of decrypting one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Opened {
-    /// So many bytes were read; there may be more to take.
+    /// Application data, of which this many bytes were written to the caller's buffer. Data that did not fit
+    /// is available from `Opener::take`.
     Data(usize),
-    /// The records that follow have the next key. The other end may ask for the same.
+    /// The peer has switched to its next key. If `asks` is set, this side must update its key too.
     KeyUpdate { asks: bool },
-    /// The other end says no more.
+    /// The peer sent close_notify, and will send no more data.
     End,
 }
 
-/// Opens what one end hears.
+/// Buffers and decrypts incoming TLS records.
 pub(crate) struct Opener {
     key: Key,
     bytes: Box<[u8]>,
-    /// Where in `bytes` a page begins, with room for a record before it: what the socket has goes there, as some
-    /// processors copy slowly to elsewhere.
+    /// The page-aligned offset in `bytes` at which socket reads are placed, because some CPUs copy slowly to
+    /// unaligned addresses. The space before it can hold one partial record.
     page: usize,
-    /// The records that came, the last of which may not be whole.
+    /// The range of `bytes` that holds records not yet decrypted. The last record may be incomplete.
     sealed: Range<usize>,
-    /// One that was opened and did not fit where it was to be read to, and what of it is still to be taken.
+    /// The plaintext of a record that did not fit in the caller's buffer. `rest` is the part that has not
+    /// been read yet.
     plain: Box<[u8]>,
     rest: Range<usize>,
 }
@@ -167,13 +174,13 @@ impl Opener {
         Ok(Self { key: Key::new(secrets)?, bytes, page, sealed: 0..0, plain, rest: 0..0 })
     }
 
-    /// Go on with the next key.
+    /// Switches to the next key after the peer's KeyUpdate.
     pub(crate) fn renew(&mut self, next: ConnectionTrafficSecrets) -> io::Result<()> {
         self.key = Key::new((0, next))?;
         Ok(())
     }
 
-    /// Fill the head of `out` with what was opened; answers how many bytes.
+    /// Copies buffered plaintext into `out`, and returns the number of bytes copied.
     pub(crate) fn take(&mut self, out: &mut [u8]) -> usize {
         let count = self.rest.len().min(out.len());
         out[..count].copy_from_slice(&self.plain[self.rest.start..self.rest.start + count]);
@@ -181,8 +188,8 @@ impl Opener {
         count
     }
 
-    /// Open the next record, if all of it is there: to `out` where that has room for it. What was opened before has been
-    /// taken.
+    /// Decrypts the next record, directly into `out` if it fits. Returns `None` if no complete record has
+    /// arrived. The caller must first drain buffered plaintext with `take`.
     pub(crate) fn open(&mut self, out: &mut [u8]) -> io::Result<Option<Opened>> {
         let Some((&header, rest)) = self.bytes[self.sealed.clone()].split_first_chunk() else {
             return Ok(None);
@@ -197,7 +204,7 @@ impl Opener {
         let opened =
             self.key.key.open_separate_gather(nonce, Aad::from(make_tls13_aad(len)), sealed, tag, plain);
         opened.map_err(|_| broken(Error::DecryptError))?;
-        // Behind what is said is its type, and then there may be zeros.
+        // The plaintext consists of the content, one byte for the content type, and optional zero padding.
         let end = plain.iter().rposition(|&byte| byte != 0).ok_or(ErrorKind::InvalidData)?;
         let (said, typ) = (&plain[..end], ContentType::from(plain[end]));
         Ok(Some(match (typ, said) {
@@ -215,7 +222,8 @@ impl Opener {
         }))
     }
 
-    /// Read more records; answers how many bytes. All that are whole have been opened.
+    /// Reads more ciphertext from the socket, and returns the number of bytes read. All complete records must
+    /// already have been decrypted.
     pub(crate) fn hear(&mut self, mut socket: &TcpStream) -> io::Result<usize> {
         let begun = self.page - self.sealed.len();
         self.bytes.copy_within(self.sealed.clone(), begun);

@@ -1,4 +1,5 @@
-//! A TLS connection as threads use a socket: some write while one reads.
+//! A TLS connection that threads can share like a socket: writes can proceed while another thread is blocked
+//! in a read.
 
 use std::fmt;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
@@ -22,25 +23,25 @@ use crate::tls::ServerConfig;
 use crate::tls_greeting::{Greeted, Greeting, Keys, greet};
 use crate::tls_records::{Opened, Opener, PLAIN_BYTES_MAX, Sealer, broken};
 
-/// What is sealed and written to the socket at once, and fits a processor's cache.
+/// The amount of data that is encrypted for one socket write, chosen to fit in the CPU cache.
 const WRITE_BYTES: usize = 8 * PLAIN_BYTES_MAX;
-/// The other machine is asked whether it lives when it said nothing for so long, and then each second.
+/// The idle time after which TCP keepalive probes start. They then repeat every second.
 const QUIET: Duration = Duration::from_secs(5);
-/// So long it may acknowledge nothing before the connection counts as lost.
+/// The TCP user timeout: the connection fails if the peer acknowledges nothing for this long.
 const SILENT: Duration = Duration::from_secs(10);
 
-/// One end of it, once both have proved who they are.
+/// A TLS connection whose handshake is complete.
 pub(crate) struct TlsStream {
-    /// Whoever ends it may have it, too.
+    /// Shared with the allowlist, which shuts the socket down if the peer is revoked.
     socket: Arc<TcpStream>,
     peer: Option<Vec<CertificateDer<'static>>>,
     protocol: Vec<u8>,
     keys: Mutex<Keys>,
-    /// Whoever reads holds it.
+    /// The receive state, locked for the duration of each read.
     incoming: Mutex<Opener>,
-    /// Whoever writes holds it: records go out in the order of their numbers.
+    /// The send state, locked for the duration of each write so that records are sent in sequence order.
     outgoing: Mutex<Sealer>,
-    /// The other end asked for records with a new key.
+    /// True if the peer has requested a key update that has not been sent yet.
     owes_update: AtomicBool,
 }
 
@@ -50,7 +51,8 @@ impl fmt::Debug for TlsStream {
     }
 }
 
-/// A machine that is gone for the kernel has closed the connection: that is no answer that is only late.
+/// Converts ETIMEDOUT to a connection reset. The kernel has given up on the connection, so callers must not
+/// mistake the error for a slow response.
 fn lost(e: io::Error) -> io::Error {
     if e.raw_os_error() == Some(Errno::TIMEDOUT.raw_os_error()) {
         return io::Error::new(ErrorKind::ConnectionReset, "the other machine does not answer");
@@ -59,7 +61,8 @@ fn lost(e: io::Error) -> io::Error {
 }
 
 impl TlsStream {
-    /// The asking end of a new connection. The greeting ends within `limit`, and so long each read and write may wait later.
+    /// Performs the client side of the handshake. `limit` is the timeout for the handshake, and for each
+    /// later read and write.
     pub(crate) fn connect(
         socket: TcpStream,
         config: &Arc<ClientConfig>,
@@ -72,7 +75,8 @@ impl TlsStream {
         Self::open(socket, own, limit)
     }
 
-    /// The asked end. Whoever belongs to the cluster no more hears that, and nothing else.
+    /// Performs the server side of the handshake. A peer that the allowlist refuses gets a revocation alert
+    /// and is disconnected.
     pub(crate) fn accept(socket: TcpStream, config: &Arc<ServerConfig>, limit: Duration) -> io::Result<Self> {
         let own = UnbufferedServerConnection::new(config.current()).map_err(broken)?;
         let stream = Self::open(socket, own, limit)?;
@@ -86,7 +90,8 @@ impl TlsStream {
         Err(ErrorKind::UnexpectedEof.into())
     }
 
-    /// Whether the other end is on the list of those who may come in, or be called. The connection ends when it is no more.
+    /// Checks the peer against the allowlist, which also closes this connection if the peer is revoked later.
+    /// `calls` is true if the peer initiated the connection.
     pub(crate) fn is_known(&self, roster: &Arc<Roster>, calls: bool) -> bool {
         roster.meet(self.peer.as_deref().unwrap_or_default(), &self.socket, calls)
     }
@@ -111,22 +116,24 @@ impl TlsStream {
         &self.socket
     }
 
-    /// What the other end has proved itself with.
+    /// Returns the peer's certificate chain, if it presented one.
     pub(crate) fn peer(&self) -> Option<Vec<CertificateDer<'static>>> {
         self.peer.clone()
     }
 
-    /// What both have agreed to speak.
+    /// Returns the negotiated ALPN protocol.
     pub(crate) fn protocol(&self) -> Vec<u8> {
         self.protocol.clone()
     }
 
-    /// Nothing can follow what went wrong.
+    /// Shuts the socket down if `result` is an error, because the record stream cannot continue after a
+    /// failure.
     fn close<T>(&self, result: io::Result<T>) -> io::Result<T> {
         result.inspect_err(|_| drop(self.socket.shutdown(Shutdown::Both)))
     }
 
-    /// Open the next record that is there; answers how many bytes of `out` it filled, or none without one.
+    /// Decrypts the next buffered record. Returns the number of bytes written to `out`, or `None` if no
+    /// complete record is buffered.
     fn open_next(&self, incoming: &mut Opener, out: &mut [u8]) -> io::Result<Option<usize>> {
         match incoming.open(out)? {
             Some(Opened::Data(count)) => return Ok(Some(count)),
@@ -134,14 +141,14 @@ impl TlsStream {
                 incoming.renew(lock(&self.keys).next_to_open().map_err(broken)?)?;
                 self.owes_update.fetch_or(asks, Ordering::Relaxed);
             }
-            // What is read from now on is nothing.
+            // The peer sent close_notify, so make further reads return end-of-file.
             Some(Opened::End) => drop(self.socket.shutdown(Shutdown::Read)),
             None => return Ok(None),
         }
         Ok(Some(0))
     }
 
-    /// Seal the first bytes of `parts` and send them; answers how many.
+    /// Encrypts and sends a prefix of `parts`, and returns the length of that prefix.
     fn say(&self, outgoing: &mut Sealer, mut parts: &mut [IoSlice<'_>]) -> io::Result<usize> {
         outgoing.sealed.clear();
         if self.owes_update.swap(false, Ordering::Relaxed) || outgoing.is_worn() {
@@ -155,7 +162,8 @@ impl TlsStream {
         Ok(count)
     }
 
-    /// All of it within the socket's time for a write. That sends a part when its time is over, and the rest would wait as long again.
+    /// Writes all of `bytes` within one write timeout. `write_all` would not do, because a write that times
+    /// out after partial progress succeeds, and the next write restarts the timeout.
     fn send(&self, mut bytes: &[u8]) -> io::Result<()> {
         let began = Instant::now();
         loop {
@@ -165,7 +173,7 @@ impl TlsStream {
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
                 Err(e) => return Err(e),
             }
-            // The kernel counts by ticks, and may be early.
+            // Allow some slack, because the kernel measures the timeout in ticks and may return early.
             if self.socket.write_timeout()?.is_some_and(|limit| began.elapsed() >= limit - limit / 16) {
                 return Err(ErrorKind::WouldBlock.into());
             }
@@ -194,7 +202,7 @@ impl Write for &TlsStream {
     }
 
     fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        // Half a record may have gone out.
+        // Close the connection after an error, because a partial record may have been sent.
         self.close(self.say(&mut lock(&self.outgoing), &mut parts.to_vec()))
     }
 
@@ -215,7 +223,7 @@ pub(crate) mod tests {
     use crate::tls::{Identity, name_of};
     use kos_types::NodeId;
 
-    /// What the first two nodes of a cluster prove themselves with.
+    /// Issues TLS credentials for nodes 1 and 2 of a test cluster.
     fn identities() -> [Identity; 2] {
         let dir = tempfile::tempdir().expect("a directory");
         [1, 2].map(|node| {
@@ -226,7 +234,7 @@ pub(crate) mod tests {
         })
     }
 
-    /// Both ends of a connection on this machine; `connect` makes the asking one.
+    /// Returns both ends of a loopback TLS connection. `connect` creates the client end.
     fn pair_by<T>(
         connect: impl FnOnce(TcpStream, Arc<ClientConfig>, ServerName<'static>) -> T,
     ) -> (T, TlsStream) {
@@ -245,7 +253,7 @@ pub(crate) mod tests {
         })
     }
 
-    /// The same, both of this version.
+    /// Returns a loopback connection with a `TlsStream` at both ends.
     pub(crate) fn pair() -> (TlsStream, TlsStream) {
         pair_by(|socket, config, name| TlsStream::connect(socket, &config, name, SILENT).expect("greets"))
     }
@@ -267,7 +275,7 @@ pub(crate) mod tests {
             for byte in 1..4 {
                 let (said, mut heard) = (vec![byte; 1 << 20], vec![0; 1 << 20]);
                 other.write_all(&said).expect("writes");
-                // It asks for new keys, too.
+                // Update the peer's key, which also requests a key update from the `TlsStream`.
                 other.conn.refresh_traffic_keys().expect("updates");
                 other.read_exact(&mut heard).expect("reads");
                 assert!(heard == said);

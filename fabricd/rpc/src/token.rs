@@ -1,4 +1,5 @@
-//! What lets machines join a cluster. Each token is a file of the authority for a day, which counts how many may still use it.
+//! Join tokens, which let machines join a cluster. A token is valid for one day. The leader stores a file for
+//! each token, with its number of remaining uses.
 
 use std::fmt;
 use std::fs;
@@ -14,31 +15,33 @@ use crate::authority::secret;
 use crate::rights::Rights;
 use crate::tls::{DIR, Identity, fingerprint};
 
-/// Where the authority has them.
+/// The subdirectory of `tls/` that holds the token files.
 pub(crate) const TOKENS: &str = "tokens";
-/// How long a token is good.
+/// How long a join token is valid.
 const TOKEN_TIME: Duration = Duration::from_hours(24);
-/// For what the key of the authority is asked: a machine that has it, as one that was the first, needs no token of the others.
+/// The context string for deriving the rejoin secret from the CA key. A machine that has the CA key, such as
+/// a former leader, uses this secret instead of a token.
 const OWN: &str = "kosfs 2026-12-20 joining again";
 pub(crate) const PART: usize = 16;
-/// The first line of a token's file says how many of how many machines may still join by it; without, that is one.
+/// The prefix of a token file's first line, `left = N of M`, which counts the remaining uses. A file without
+/// this line allows one use.
 const LEFT: &str = "left = ";
 const OF: &str = " of ";
 
-/// Lets machines join one cluster.
+/// A credential that lets machines join one cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Token {
-    /// Of the authority's certificate: by it the cluster is believed.
+    /// The fingerprint of the CA certificate, with which the joining machine authenticates the cluster.
     pub(crate) root: [u8; PART],
     pub(crate) secret: [u8; PART],
 }
 
-/// What is known of a token.
+/// The contents of a token's file on the leader.
 #[derive(Debug, PartialEq, Eq)]
 struct Waiting {
     left: u32,
     joins: u32,
-    /// Of a guest; a member has all rights.
+    /// The permissions that a guest token grants, or `None` for a token that admits full members.
     guest: Option<Rights>,
 }
 
@@ -84,7 +87,7 @@ impl Waiting {
         format!("{LEFT}{left}{OF}{joins}\n{}", guest.as_ref().map(Rights::text).unwrap_or_default())
     }
 
-    /// Write it where its token waits.
+    /// Atomically writes this record to the token's file.
     fn keep(&self, path: &Path) -> io::Result<()> {
         let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
             return Err(ErrorKind::InvalidInput.into());
@@ -93,17 +96,18 @@ impl Waiting {
     }
 }
 
-/// Where a token waits to be used. Whoever reads the directory cannot use it.
+/// Returns the path of a token's file. The name is a hash of the secret, so listing the directory does not
+/// reveal the token.
 fn file_of(state: &Path, secret: [u8; PART]) -> PathBuf {
     state.join(DIR).join(TOKENS).join(format!("{:032x}", u128::from_be_bytes(fingerprint(&secret))))
 }
 
 impl Token {
-    /// A new one, by which so many machines may join the cluster whose leader has this state directory; for guests, with
-    /// their rights. Those that are too old go.
+    /// Creates a token for up to `joins` machines in the leader's data directory, and deletes expired tokens.
+    /// With `guest`, the machines join as guests with those permissions.
     ///
     /// # Errors
-    /// `Io`, `Invalid` where there is no authority.
+    /// `Io`, or `Invalid` if the data directory has no TLS credentials.
     pub fn issue(state: &Path, joins: u32, guest: Option<Rights>) -> Result<Self> {
         let failed = |e: io::Error| Error::io("token", &e);
         let mut secret = [0; PART];
@@ -115,7 +119,7 @@ impl Token {
             match time_left(&old) {
                 Ok(Some(_)) => {}
                 Ok(None) => fs::remove_file(old).map_err(failed)?,
-                // It was a draft of one that is used just now.
+                // The entry was the temporary file of a token that is being redeemed concurrently.
                 Err(e) if e.kind() == ErrorKind::NotFound => {}
                 Err(e) => return Err(failed(e)),
             }
@@ -123,10 +127,10 @@ impl Token {
         Ok(Self { root: Identity::of(state)?.root_fingerprint(), secret })
     }
 
-    /// Tokens for several machines that are not used up, for people.
+    /// Returns a human-readable line for each multi-use token that is still valid.
     ///
     /// # Errors
-    /// When the directory cannot be read.
+    /// If the token directory cannot be read.
     pub fn remarks(state: &Path) -> io::Result<Vec<String>> {
         let say = |(left, joins, time): (u32, u32, Duration)| {
             let hours = time.as_secs().div_ceil(3600);
@@ -138,13 +142,13 @@ impl Token {
         Ok(Self::waiting(state)?.into_iter().map(say).collect())
     }
 
-    /// Of each token for several machines by which some may still join: how many of how many, and for how long.
+    /// Returns (remaining uses, total uses, time until expiry) for each multi-use token that is still valid.
     fn waiting(state: &Path) -> io::Result<Vec<(u32, u32, Duration)>> {
         let entries = match fs::read_dir(state.join(DIR).join(TOKENS)) {
             Err(e) if e.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?.collect::<io::Result<Vec<_>>>()?,
         };
-        // One that is used or too old meanwhile is none.
+        // Skip tokens that have expired or were used up.
         let known = entries.iter().filter_map(|entry| {
             let token = Waiting::parse(&fs::read_to_string(entry.path()).ok()?).ok()?;
             let time = time_left(&entry.path()).ok()??;
@@ -154,24 +158,25 @@ impl Token {
     }
 }
 
-/// The secret of whoever has the authority's key.
+/// Derives the secret with which a holder of the CA key can rejoin without a token.
 pub(crate) fn own_secret(state: &Path) -> io::Result<[u8; PART]> {
     secret(state, OWN).map(|secret| fingerprint(&secret))
 }
 
-/// How long a token is still good.
+/// Returns the time until a token expires, or `None` if it has expired.
 fn time_left(token: &Path) -> io::Result<Option<Duration>> {
     if let Ok(age) = fs::metadata(token)?.modified()?.elapsed() {
         return Ok(TOKEN_TIME.checked_sub(age).filter(|left| !left.is_zero()));
     }
-    // The clock was set back: its day begins now.
+    // The mtime is in the future, so the clock was set back. Restart the token's lifetime from now.
     fs::File::open(token)?.set_modified(SystemTime::now())?;
     Ok(Some(TOKEN_TIME))
 }
 
-/// Use a token once. Answers what it is for: to be a guest, or a member with all rights. Of a node no rights are known.
+/// Consumes one use of a token. Returns the permissions of a guest token, or `None` for a full member. A
+/// storage node cannot join with a guest token.
 pub(crate) fn redeem(state: &Path, secret: [u8; PART], is_node: bool) -> Result<Option<Rights>> {
-    // That of whoever has the key is none that is given.
+    // The rejoin secret is derived from the CA key, and has no token file.
     if own_secret(state).is_ok_and(|own| own == secret) {
         return Ok(None);
     }
@@ -266,7 +271,7 @@ mod tests {
         assert!(join(guest, false).is_err());
         let own = own_secret(dir.path()).expect("a key");
         assert_eq!([redeem(dir.path(), own, true), redeem(dir.path(), own, true)], [Ok(None), Ok(None)]);
-        // As earlier programs wrote them.
+        // Older versions wrote token files without the `left` line.
         let known = |text: &str| Waiting::parse(text).expect("known");
         assert_eq!(known(""), Waiting { left: 1, joins: 1, guest: None });
         assert_eq!(known(&rights.text()), Waiting { left: 1, joins: 1, guest: Some(rights) });

@@ -1,5 +1,6 @@
-//! Machines of different builds speak with each other: what a version of the messages says stays as it is, and more is only added.
-//! `messages-1.txt` has samples of all that is said: bytes, and what they mean.
+//! Tests that the wire format stays compatible between releases: messages may be added, but existing
+//! encodings must keep their meaning. `messages-1.txt` records sample encodings, each with a hash of the
+//! decoded value.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -13,12 +14,13 @@ use crate::message::{Hello, Outcome, Request, Welcome};
 use crate::shards::message::{MachinePart, ShardAnswer, ShardRequest, TablesRequest};
 
 const KNOWN: &str = include_str!("messages-1.txt");
-/// Far more than a message has whose lists are short.
+/// The size of each generated input, far more than a message with short lists needs.
 const BYTES: usize = 1024;
-/// Variants of an enum that may be there.
+/// The number of enum discriminants to try, which must cover the largest message enum.
 const VARIANTS: u8 = 96;
 
-/// What bytes mean, in a line: how many they are, and a hash of the words.
+/// Decodes a message from the start of `bytes`. Returns a sample line with `name`, the consumed bytes in
+/// hexadecimal, and a hash of the message's `Debug` text.
 fn line<M: DeserializeOwned + Debug>(name: &str, bytes: &[u8]) -> Option<String> {
     let (message, rest) = postcard::take_from_bytes::<M>(bytes).ok()?;
     let (said, used) = (blake3::hash(format!("{message:?}").as_bytes()).to_hex(), bytes.len() - rest.len());
@@ -26,7 +28,8 @@ fn line<M: DeserializeOwned + Debug>(name: &str, bytes: &[u8]) -> Option<String>
     Some(format!("{name} {text} {}", &said[..12]))
 }
 
-/// Messages of each kind; and at this place, in the first ones, is what has many kinds itself.
+/// Generates a sample for each variant of `M`. For the first variant, also varies the byte at offset
+/// `within`, which is the discriminant of a nested enum.
 fn samples<M: DeserializeOwned + Debug>((name, within): (&str, usize), all: &mut BTreeSet<String>) {
     for fill in [0, 1] {
         let mut bytes = vec![fill; BYTES];

@@ -1,4 +1,4 @@
-//! The list of those who may come in.
+//! The contents of the allowlist: its file format, and the rules for admitting and revoking machines.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,37 +15,38 @@ use serde::{Deserialize, Serialize};
 
 use crate::tls::{Who, is_a};
 
-/// A machine that has, or had, a certificate.
+/// The allowlist entry of a current or revoked machine.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(super) struct Known {
-    /// `node-3`, `mount` or `guest`.
+    /// The machine's role: a node name such as `node-3`, or `mount` or `guest`.
     pub(super) who: String,
-    /// Where it came from last.
+    /// The IP address from which the machine last connected.
     pub(super) at: Option<IpAddr>,
-    /// It is let in no more.
+    /// True if the machine's access was revoked.
     #[serde(default)]
     pub(super) forgotten: bool,
 }
 
-/// The list, by the hashes of their keys.
+/// The stored allowlist. Machines are keyed by the fingerprint of their public key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub(super) struct List {
-    /// Nobody else comes in, but for those that `signer` has signed for.
+    /// If true, unlisted machines are refused unless `signer` signed their certificate.
     #[serde(default)]
     pub(super) closed: bool,
-    /// Certificate of the signing key that the cluster has since the list was closed: nobody had it who was forgotten.
+    /// The certificate of the CA key that was created after the last node was revoked. No revoked machine
+    /// knows this key.
     #[serde(default)]
     pub(super) signer: Option<String>,
     #[serde(default)]
     pub(super) machine: BTreeMap<String, Known>,
 }
 
-/// Who is to be let in no more.
+/// Selects the machines whose access is to be revoked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Leaver {
-    /// The machine of a node.
+    /// The machine that runs this storage node.
     Node(NodeId),
-    /// Those that only mount, from this address.
+    /// All mount-only machines and guests that last connected from this address.
     Mounts(IpAddr),
 }
 
@@ -80,8 +81,8 @@ impl List {
         self.machine.get(key).map_or(!self.closed, |known| !known.forgotten)
     }
 
-    /// Whether somebody who is not on it may have come since it was closed: another copy of it may be a second older. Who has the
-    /// first node is on it from the start.
+    /// Whether `signer` signed the peer's certificate. This admits a machine that joined so recently that
+    /// this copy of the list lacks it. Node 1 is excluded, because its key is always listed.
     pub(super) fn has_signed(&self, peer: &[CertificateDer<'_>]) -> bool {
         let signer =
             self.signer.as_ref().and_then(|text| CertificateDer::from_pem_slice(text.as_bytes()).ok());
@@ -96,19 +97,20 @@ impl List {
         is_signed && !is_a(Some(peer), Who::Node(NodeId::FIRST))
     }
 
-    /// Take somebody off it.
+    /// Marks the selected machines as revoked. Revoking a node also closes the list to unlisted machines.
     pub(super) fn forget(&mut self, leaver: Leaver) -> Result<()> {
         let mut count = 0;
         for known in self.machine.values_mut().filter(|known| !known.forgotten) {
             known.forgotten = match leaver {
-                // This one goes by that name until it has a new key.
+                // Skip node 1, because the current leader uses that name until it gets a new key.
                 Leaver::Node(node) => node != NodeId::FIRST && known.who == node.name(),
                 Leaver::Mounts(at) => known.at == Some(at) && !known.who.starts_with("node"),
             };
             count += usize::from(known.forgotten);
         }
         match leaver {
-            // Whoever had a copy of the metadata could sign for others.
+            // A node with a metadata replica knows the CA key and could issue certificates, so stop admitting
+            // unlisted machines.
             Leaver::Node(_) => (self.closed, self.signer) = (true, None),
             Leaver::Mounts(at) if count == 0 => {
                 let others =

@@ -1,5 +1,5 @@
-//! The asking end: one node as others see it. A connection carries one request at a time, so that many nodes are asked
-//! by sending to each and then hearing each, without a thread for any.
+//! The client of the shard protocol. Each connection carries one request at a time. Sending and receiving are
+//! separate steps, so that one thread can query many nodes in parallel.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -24,12 +24,12 @@ use crate::message::{decode, encode};
 use crate::tls::{ANYBODY, Caller, Identity};
 use crate::tls_stream::TlsStream;
 
-/// For a node to take a connection: one packet may be lost.
+/// The TCP connect timeout. It allows for one lost packet.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
-/// For it to say who it is, however long it may take for an answer.
+/// The maximum duration of the TLS handshake, even if the request's own timeout is longer.
 const GREETING_LIMIT: Duration = Duration::from_secs(5);
 
-/// A node that keeps shards.
+/// A client for one storage node, with a pool of connections to it.
 pub struct ShardClient {
     node: NodeId,
     addr: SocketAddr,
@@ -38,10 +38,10 @@ pub struct ShardClient {
     epochs: Epochs,
 }
 
-/// A connection that nobody uses.
+/// An idle connection in the pool.
 struct Idle {
     stream: TlsStream,
-    /// How long a read or write of it may wait.
+    /// The read and write timeout that is currently set on the socket.
     patience: Duration,
     since: Instant,
 }
@@ -55,7 +55,7 @@ impl fmt::Debug for ShardClient {
     }
 }
 
-/// A request whose answer is still to come.
+/// A request that has been sent, and whose response has not been read yet.
 #[derive(Debug)]
 #[must_use = "the answer is to be heard"]
 pub struct Asked<'a> {
@@ -65,8 +65,8 @@ pub struct Asked<'a> {
     until: Instant,
 }
 
-/// Pieces of a node's copies of sealed files, asked for on one connection: they come in the order in which they were asked for,
-/// and nothing waits between two of them.
+/// A connection for pipelined reads from a node's sealed cache. Several chunks can be requested at once, and
+/// arrive in request order.
 #[derive(Debug)]
 pub struct Pieces<'a> {
     client: &'a ShardClient,
@@ -74,26 +74,27 @@ pub struct Pieces<'a> {
 }
 
 impl ShardClient {
-    /// The node at an address, which must prove that it is that one.
+    /// Creates a client for the node at `addr`, whose certificate must match `node`.
     ///
     /// # Errors
-    /// `Invalid` where `identity` is no node's.
+    /// `Invalid` if `identity` cannot be used for TLS.
     pub fn new(node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
         Self::speaking(PROTOCOL, node, addr, identity)
     }
 
-    /// Whichever node is at an address.
+    /// Creates a client that accepts any node of the cluster at `addr`.
     ///
     /// # Errors
-    /// `Invalid` where `identity` is no node's.
+    /// `Invalid` if `identity` cannot be used for TLS.
     pub fn anybody(addr: SocketAddr, identity: &Identity) -> Result<Self> {
         Self::speaking(PROTOCOL, ANYBODY, addr, identity)
     }
 
-    /// The same for a mount, which may less.
+    /// Creates a client that uses the restricted protocol for mounts, which can only write shards, read
+    /// shards and ask for the leader.
     ///
     /// # Errors
-    /// `Invalid` where `identity` is no member's.
+    /// `Invalid` if `identity` cannot be used for TLS.
     pub(crate) fn for_mount(node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
         Self::speaking(MOUNT_PROTOCOL, node, addr, identity)
     }
@@ -108,35 +109,34 @@ impl ShardClient {
         })
     }
 
-    /// Makes this the client of an elected leader, whose requests to remove shards are fenced.
+    /// Sets the sending leader's cluster and term, so that requests to remove shards carry a fencing token.
     #[must_use]
     pub fn of_leader(self, leadership: Option<Leadership>) -> Self {
         Self { epochs: Epochs::new(leadership), ..self }
     }
 
-    /// Which it is.
     #[must_use]
     pub const fn node(&self) -> NodeId {
         self.node
     }
 
-    /// Where it listens.
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// What went wrong on the way: whoever does not answer may still have what it has.
+    /// Converts a transport error to `TimedOut`, because an unreachable node may still have its shards.
     fn lost(&self, step: &str, e: &io::Error) -> Error {
         Error::new(Kind::TimedOut, format!("node {}: {step}: {e}", self.node.0))
     }
 
-    /// The node's own word.
+    /// Converts an error response from the node, adding the node's ID to the message.
     fn refused(&self, (kind, step): (Kind, String)) -> Error {
         Error::new(kind, format!("node {}: {step}", self.node.0))
     }
 
-    /// Hear an answer, with room for as many bytes as come with it. After an error the connection is of no use.
+    /// Reads a response. `room` receives the payload's length and returns the buffer for it. After an error,
+    /// the connection must not be reused.
     fn hear<'o>(
         &self,
         stream: &TlsStream,
@@ -160,7 +160,7 @@ impl ShardClient {
         Ok(outcome)
     }
 
-    /// A connection that nobody uses and that the other end has not closed, or a new one.
+    /// Returns an idle connection that the peer has not closed, or opens a new connection.
     fn stream(&self, patience: Duration) -> Result<TlsStream> {
         let (stream, before) = loop {
             let idle = lock(&self.idle).pop();
@@ -183,7 +183,7 @@ impl ShardClient {
         Ok(stream)
     }
 
-    /// Send a request and the bytes that follow it; its answer is waited for as long as `patience` from now on.
+    /// Sends a request with the payload `data`. The timeout for the response starts now.
     fn ask(&self, request: &ShardRequest, data: &[&[u8]], patience: Duration) -> Result<Asked<'_>> {
         let (message, patience) = (encode(request)?, detection_time(patience));
         let until = Instant::now() + patience;
@@ -192,10 +192,10 @@ impl ShardClient {
         Ok(Asked { client: self, stream, patience, until })
     }
 
-    /// Have it keep a shard, whose bytes are in at most three parts.
+    /// Sends a shard for the node to store. `parts` holds the shard's bytes in at most three buffers.
     ///
     /// # Errors
-    /// `TimedOut` when it does not take it.
+    /// `TimedOut` if the request cannot be sent.
     pub fn put(
         &self,
         shard: ShardName,
@@ -206,45 +206,46 @@ impl ShardClient {
         self.ask(&ShardRequest::Put { shard, class, pin }, parts, patience)
     }
 
-    /// Have shards survive a power cut.
+    /// Asks the node to make shards durable. The response lists the shards that it does not have.
     ///
     /// # Errors
-    /// `TimedOut` when it does not hear.
+    /// `TimedOut` if the request cannot be sent.
     pub fn sync(&self, shards: Vec<ShardName>, patience: Duration) -> Result<Asked<'_>> {
         self.ask(&ShardRequest::Sync(shards), &[], patience)
     }
 
-    /// Ask for `len` bytes of a shard. Its node may say nothing for as long as `patience`; many such answers share the way, and
-    /// each takes its time.
+    /// Requests `len` bytes of a shard. `patience` limits only how long the node may send nothing. The whole
+    /// transfer may take longer, because many reads share the network.
     ///
     /// # Errors
-    /// `TimedOut` when it does not hear.
+    /// `TimedOut` if the request cannot be sent.
     pub fn read(&self, shard: ShardName, at: u64, len: usize, patience: Duration) -> Result<Asked<'_>> {
         let len = u32::try_from(len).map_err(|_| Error::new(Kind::Invalid, "read: longer than a shard"))?;
         let asked = self.ask(&ShardRequest::Read { shard, at, len }, &[], patience)?;
         Ok(Asked { until: Instant::now() + FRAME_DEADLINE, ..asked })
     }
 
-    /// Ask for the [`super::server::SUMS_BYTES`] before and behind the bytes of a shard.
+    /// Requests a shard's header and checksum table, which total [`super::server::SUMS_BYTES`].
     ///
     /// # Errors
-    /// `TimedOut` when it does not hear.
+    /// `TimedOut` if the request cannot be sent.
     pub(crate) fn sums(&self, shard: ShardName, patience: Duration) -> Result<Asked<'_>> {
         self.ask(&ShardRequest::Sums(shard), &[], patience)
     }
 
-    /// Give shards up, any number.
+    /// Deletes shards from the node, using several requests if necessary.
     ///
     /// # Errors
-    /// `TimedOut`: it may have them still. `Io` when it cannot. `Stale` if this leader is superseded.
+    /// `TimedOut` if the outcome is unknown; `Io` if the deletion fails; `Stale` if this leader is
+    /// superseded.
     pub fn free(&self, shards: &[ShardName], patience: Duration) -> Result<()> {
         shards.chunks(SHARDS_NAMED_MAX).try_for_each(|shards| self.send_free(shards, patience))
     }
 
-    /// Has the node keep these shards for `kos rescue` only.
+    /// Takes shards out of use, but has the node retain their data for `kos rescue`.
     ///
     /// # Errors
-    /// `TimedOut`; the node's error.
+    /// `TimedOut`, or the error that the node returns.
     pub fn set_aside(&self, shards: &[ShardName], patience: Duration) -> Result<()> {
         self.epochs.send(|epoch| self.remove(epoch, Removal::SetAside, shards, patience))
     }
@@ -259,7 +260,7 @@ impl ShardClient {
 
     fn send_free(&self, shards: &[ShardName], patience: Duration) -> Result<()> {
         self.epochs.send(|epoch| match self.remove(epoch, Removal::Free, shards, patience) {
-            // Release 0.1.0 has no epochs.
+            // Release 0.1.0 rejects `Remove` requests, so fall back to the unfenced `Free`.
             Err(e) if e.kind() == Kind::Invalid => {
                 self.ask(&ShardRequest::Free(shards.to_vec()), &[], patience)?.done()
             }
@@ -285,7 +286,7 @@ impl ShardClient {
         self.ask(&ShardRequest::ListUnreadable, &[], patience)?.shards()
     }
 
-    /// Describes the node's set-aside data, one line for each directory.
+    /// Describes the shards that the node retains for `kos rescue`, with one line for each directory.
     ///
     /// # Errors
     /// `TimedOut`; `Invalid` from release 0.1.0.
@@ -296,17 +297,17 @@ impl ShardClient {
         }
     }
 
-    /// At most `max` of the shards that it has after one, in order.
+    /// Lists up to `max` of the node's shards in sorted order, starting after the shard `after`.
     ///
     /// # Errors
     /// `TimedOut`, `Io`.
     pub fn list(&self, after: Option<ShardName>, max: usize, patience: Duration) -> Result<Vec<ShardName>> {
-        // The most is far below.
+        // The limit is far below `u32::MAX`, so the cast is safe.
         let max = max.min(SHARDS_NAMED_MAX) as u32;
         self.ask(&ShardRequest::List { after, max }, &[], patience)?.shards()
     }
 
-    /// How it is.
+    /// Returns the node's capacity and health.
     ///
     /// # Errors
     /// `TimedOut`, `Io`.
@@ -317,10 +318,10 @@ impl ShardClient {
         }
     }
 
-    /// For how long it has been at the oldest shard that it is to keep.
+    /// Returns how long the node's oldest unfinished shard write has been running.
     ///
     /// # Errors
-    /// `TimedOut`, `Io`; as the node says, where it is of an earlier build.
+    /// `TimedOut`, `Io`, or a rejection from an older version.
     pub fn owed(&self, patience: Duration) -> Result<Duration> {
         match self.ask(&ShardRequest::Owed, &[], patience)?.answer(&mut [])? {
             ShardAnswer::Owed(millis) => Ok(Duration::from_millis(millis.into())),
@@ -328,7 +329,7 @@ impl ShardClient {
         }
     }
 
-    /// What its machine is like.
+    /// Returns a human-readable description of one part of the node's hardware.
     ///
     /// # Errors
     /// `TimedOut`, `Io`.
@@ -339,10 +340,10 @@ impl ShardClient {
         }
     }
 
-    /// What its machine is called.
+    /// Returns the host name of the node's machine.
     ///
     /// # Errors
-    /// `TimedOut`, `Io`; as the node says, where it is of an earlier build.
+    /// `TimedOut`, `Io`, or a rejection from an older version.
     pub fn host(&self, patience: Duration) -> Result<String> {
         match self.ask(&ShardRequest::Host, &[], patience)?.answer(&mut [])? {
             ShardAnswer::Text(name) if is_host(&name) => Ok(name),
@@ -350,25 +351,25 @@ impl ShardClient {
         }
     }
 
-    /// Have its machine let a GPU go, or take something there again.
+    /// Drains the GPU with this minor device number, or puts it back into use if `drains` is false.
     ///
     /// # Errors
-    /// `TimedOut`, `Io`; as the machine says.
+    /// `TimedOut`, `Io`, or the error that the node returns.
     pub fn drain_gpu(&self, minor: u32, drains: bool, patience: Duration) -> Result<()> {
         self.ask(&ShardRequest::DrainGpu { minor, drains }, &[], patience)?.done()
     }
 
-    /// Tell it that this is the leader, which listens at `port` for other machines.
+    /// Tells the node that this machine is the leader and listens on `port`.
     ///
     /// # Errors
-    /// `TimedOut`; as the node says.
+    /// `TimedOut`, or the error that the node returns.
     pub fn lead(&self, port: u16, patience: Duration) -> Result<()> {
         let stream = self.stream(patience)?;
         let own = stream.socket().local_addr().map_err(|e| self.lost("own address", &e))?;
         self.ask(&ShardRequest::Follow((own.ip(), port).into()), &[], patience)?.done()
     }
 
-    /// Where it was told that the leader is.
+    /// Asks the node for the leader's address.
     pub(crate) fn first(&self, patience: Duration) -> Option<SocketAddr> {
         match self.ask(&ShardRequest::First, &[], patience).ok()?.answer(&mut []) {
             Ok(ShardAnswer::Text(addr)) => addr.parse().ok(),
@@ -376,10 +377,11 @@ impl ShardClient {
         }
     }
 
-    /// Ask for something of its copy of the first node's tables; `data` is what follows.
+    /// Sends a request of the legacy (pre-Raft) replication protocol to the node's metadata replica, with the
+    /// payload `data`.
     ///
     /// # Errors
-    /// `TimedOut`; `NotPermitted` where another machine has gone on as the leader; as the node says.
+    /// `TimedOut`; `NotPermitted` if another leader has taken over; or the error that the node returns.
     pub fn tables(
         &self,
         life: u64,
@@ -393,10 +395,11 @@ impl ShardClient {
         }
     }
 
-    /// What its copy of the first node's tables was told behind a change, by its own count.
+    /// Fetches the changes that the node's legacy metadata replica has received after its local sequence
+    /// number `after`.
     ///
     /// # Errors
-    /// `TimedOut`; as the node says.
+    /// `TimedOut`, or the error that the node returns.
     pub fn changes(&self, after: u64, patience: Duration) -> Result<Vec<u8>> {
         let mut changes = Vec::new();
         let asked = self.ask(&ShardRequest::Changes(after), &[], patience)?;
@@ -411,10 +414,11 @@ impl ShardClient {
         }
     }
 
-    /// Have its copy of the metadata hear something, and what comes with that; answers both.
+    /// Sends an opaque replication message and payload to the node's metadata replica. Returns the response
+    /// and its payload.
     ///
     /// # Errors
-    /// `TimedOut`; as it says.
+    /// `TimedOut`, or the error that the replica returns.
     pub fn member(&self, message: &[u8], data: &[u8], patience: Duration) -> Result<(Vec<u8>, Vec<u8>)> {
         let mut with = Vec::new();
         let asked = self.ask(&ShardRequest::Member(message.to_vec()), &[data], patience)?;
@@ -429,10 +433,10 @@ impl ShardClient {
         }
     }
 
-    /// Say that this machine is there; answers the same of the node.
+    /// Exchanges cluster IDs and known machine addresses with the node.
     ///
     /// # Errors
-    /// `TimedOut`; `Unsupported` where it has no copy of the metadata.
+    /// `TimedOut`; `Unsupported` if the node has no metadata replica.
     pub fn meet(&self, here: Here, patience: Duration) -> Result<Here> {
         match self.ask(&ShardRequest::Meet(here), &[], patience)?.answer(&mut [])? {
             ShardAnswer::Met(there) => Ok(there),
@@ -440,36 +444,38 @@ impl ShardClient {
         }
     }
 
-    /// Say which copies of sealed files it is to have, if that has changed.
+    /// Sends the list of sealed files that the node should cache, or `None` if the list is unchanged. The
+    /// response is the cache's status.
     ///
     /// # Errors
-    /// `TimedOut` when it does not hear.
+    /// `TimedOut` if the request cannot be sent.
     pub fn near(&self, files: Option<Vec<NearFile>>, patience: Duration) -> Result<Asked<'_>> {
         self.ask(&ShardRequest::Near(files), &[], patience)
     }
 
-    /// Begin to ask for pieces of its copies. It may say nothing for as long as `patience`.
+    /// Opens a connection for pipelined reads from the node's sealed cache. `patience` is the socket timeout.
     ///
     /// # Errors
-    /// `TimedOut` when it does not hear.
+    /// `TimedOut` if the node is unreachable.
     pub fn pieces(&self, patience: Duration) -> Result<Pieces<'_>> {
         Ok(Pieces { client: self, stream: self.stream(patience)? })
     }
 
-    /// Have it keep the next bytes of a backup of the metadata.
+    /// Sends the next chunk of a metadata backup for the node to store.
     ///
     /// # Errors
-    /// `TimedOut`; `Exists` where it has that one; as the node says, also where it is of an earlier build.
+    /// `TimedOut`; `Exists` if the node already has the backup; or the error that the node returns, including
+    /// a rejection from an older version.
     pub fn backup(&self, piece: BackupPiece, bytes: &[u8], patience: Duration) -> Result<()> {
         self.ask(&ShardRequest::Backup(piece), &[bytes], patience)?.done()
     }
 
-    /// Forget connections: the node was away.
+    /// Closes all idle connections, which may be stale after the node was down.
     pub fn hang_up(&self) {
         lock(&self.idle).clear();
     }
 
-    /// Close those that nobody has needed for so long.
+    /// Closes the connections that have been idle for at least `age`.
     pub(crate) fn tidy(&self, age: Duration) {
         lock(&self.idle).retain(|idle| idle.since.elapsed() < age);
     }
@@ -480,20 +486,21 @@ fn unexpected(answer: &ShardAnswer) -> Error {
 }
 
 impl Pieces<'_> {
-    /// Ask for `len` bytes of the copy of a sealed file.
+    /// Requests `len` bytes at offset `at` of a cached sealed file.
     ///
     /// # Errors
-    /// `TimedOut` when it does not hear.
+    /// `TimedOut` if the request cannot be sent.
     pub fn ask(&self, seal: Seal, at: u64, len: usize) -> Result<()> {
         let len = u32::try_from(len).map_err(|_| Error::new(Kind::Invalid, "read: longer than a piece"))?;
         let message = encode(&ShardRequest::Piece { seal, at, len })?;
         frame::send_parts(&self.stream, &message, &[]).map_err(|e| self.client.lost("send", &e))
     }
 
-    /// The next one, as many bytes as `out` takes. Answers their checksum as the node has it.
+    /// Reads the next chunk into `out`, which must have the requested length. Returns the node's checksum of
+    /// the chunk.
     ///
     /// # Errors
-    /// As the node says; `TimedOut` when it says nothing.
+    /// `TimedOut`, or the error that the node returns.
     pub fn hear(&self, out: &mut [u8]) -> Result<u32> {
         match self.client.hear(&self.stream, Instant::now() + FRAME_DEADLINE, |_| out)? {
             Ok(ShardAnswer::Piece(sum)) => Ok(sum),
@@ -504,21 +511,24 @@ impl Pieces<'_> {
 }
 
 impl Asked<'_> {
-    /// Whether the answer begins within this time, or the connection ends.
+    /// Waits up to `time`, and returns true if the response has started to arrive or the connection has
+    /// closed.
     #[must_use]
     pub fn wait(&self, time: Duration) -> bool {
         let socket = self.stream.socket();
         let time = Timespec { tv_sec: time.as_secs().cast_signed(), tv_nsec: time.subsec_nanos().into() };
-        // An interrupted wait is a short one.
+        // Treat an interrupted poll like an early timeout.
         poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&time)).is_ok_and(|ready| ready > 0)
     }
 
-    /// Hear the answer; bytes that come with it fill `out`. A connection on which that fails is closed.
+    /// Reads the response, with its payload into `out`. The connection returns to the pool unless reading
+    /// fails.
     fn answer(self, out: &mut [u8]) -> Result<ShardAnswer> {
         self.answer_in(|_| out)
     }
 
-    /// The same, with room for as many bytes as there are.
+    /// Reads a response whose payload length is not known in advance. `room` receives the length and returns
+    /// the buffer.
     fn answer_in<'o>(self, room: impl FnOnce(usize) -> &'o mut [u8]) -> Result<ShardAnswer> {
         let client = self.client;
         let outcome = client.hear(&self.stream, self.until, room)?;
@@ -530,12 +540,13 @@ impl Asked<'_> {
         outcome.map_err(|refused| client.refused(refused))
     }
 
-    /// It is done.
+    /// Waits for the node to acknowledge the request.
     ///
     /// # Errors
-    /// As the node says; `TimedOut` when it says nothing.
+    /// `TimedOut`, or the error that the node returns.
     pub fn done(self) -> Result<()> {
-        // A node that hangs may owe several answers: their time is over at once.
+        // Use the deadline set at send time, so that several requests to a stalled node time out together
+        // rather than one after another.
         while !self.wait(self.until.saturating_duration_since(Instant::now())) {
             if Instant::now() >= self.until {
                 return Err(self.client.lost("no answer", &ErrorKind::TimedOut.into()));
@@ -547,10 +558,10 @@ impl Asked<'_> {
         }
     }
 
-    /// The bytes that were asked for, as many as `out` takes.
+    /// Reads the requested data into `out`, which must have the requested length.
     ///
     /// # Errors
-    /// The same.
+    /// `TimedOut`, or the error that the node returns.
     pub fn bytes(self, out: &mut [u8]) -> Result<()> {
         match self.answer(out)? {
             ShardAnswer::Data => Ok(()),
@@ -558,20 +569,20 @@ impl Asked<'_> {
         }
     }
 
-    /// The shards that it names.
+    /// Reads a response that contains a list of shards.
     ///
     /// # Errors
-    /// The same.
+    /// `TimedOut`, or the error that the node returns.
     pub fn shards(self) -> Result<Vec<ShardName>> {
         match self.answer(&mut [])? {
             ShardAnswer::Shards(shards) => Ok(shards),
             other => Err(unexpected(&other)),
         }
     }
-    /// What it has of copies of sealed files.
+    /// Reads a response that contains the status of the node's sealed cache.
     ///
     /// # Errors
-    /// The same.
+    /// `TimedOut`, or the error that the node returns.
     pub fn near(self) -> Result<NearStatus> {
         match self.answer(&mut [])? {
             ShardAnswer::Near(status) => Ok(status),

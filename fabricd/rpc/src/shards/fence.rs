@@ -14,7 +14,7 @@ use super::message::RemovalEpoch;
 /// The cluster id and the term of a leader that Raft has elected.
 pub type Leadership = (u64, u64);
 
-/// The epochs of the requests to one node.
+/// Generates the fencing tokens for the leader's requests to remove shards from one node.
 pub(super) struct Epochs {
     leadership: Option<Leadership>,
     round: AtomicU64,
@@ -24,7 +24,8 @@ pub(super) struct Epochs {
 
 impl Epochs {
     pub(super) fn new(leadership: Option<Leadership>) -> Self {
-        // A leader reopens its storage within a term when the members change. The clock keeps its rounds increasing.
+        // Start the round at the monotonic clock. A leader recreates its clients within a term when the
+        // membership changes, and its rounds must keep increasing.
         let now = clock_gettime(ClockId::Monotonic);
         let round = now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64;
         Self { leadership, round: AtomicU64::new(round), accepted: AtomicU64::new(0) }

@@ -1,5 +1,5 @@
-//! What the two ends say to each other. Other builds understand it: requests and answers are added
-//! at the end, and whatever else changes raises [`PROTOCOL`].
+//! The messages of the shard protocol. To stay compatible with other releases, add new variants only at the
+//! end. Any other change requires a new version in [`PROTOCOL`].
 
 use std::net::SocketAddr;
 
@@ -8,60 +8,65 @@ use serde::{Deserialize, Serialize};
 
 use crate::backups::BackupPiece;
 
-/// The protocol and its version, which both ends must name.
+/// The ALPN name of the protocol between nodes, including its version.
 pub(crate) const PROTOCOL: &[u8] = b"kosfs-shards/1";
-/// The part of it that mounts speak, and its version: they bring and read shards, and nothing more.
+/// The ALPN name of the restricted protocol for mounts, which can only write shards, read shards and ask for
+/// the leader.
 pub(crate) const MOUNT_PROTOCOL: &[u8] = b"kosfs-shelf/1";
 
-/// A shard: its stripe, and its number there.
+/// Identifies a shard by its stripe and its index within the stripe.
 pub type ShardName = (StripeId, u8);
 
-/// What is asked of who keeps shards.
+/// A request to a storage node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ShardRequest {
-    /// Keep this shard, in the place of an older one. Its bytes follow.
+    /// Stores the request's payload as this shard, replacing any existing version.
     Put { shard: ShardName, class: Class, pin: Pin },
-    /// Have these survive a power cut. Answers those that are not there.
+    /// Makes these shards durable. The response lists the shards that the node does not have.
     Sync(Vec<ShardName>),
-    /// The bytes of a shard follow the answer.
+    /// Reads part of a shard. The data is the response's payload.
     Read { shard: ShardName, at: u64, len: u32 },
-    /// Nobody needs these any more.
+    /// Deletes these shards, without a fencing token.
     Free(Vec<ShardName>),
-    /// Which there are, in order, after this one.
+    /// Lists up to `max` shards in sorted order, starting after the shard `after`.
     List { after: Option<ShardName>, max: u32 },
-    /// How it is.
+    /// Returns the node's capacity and health.
     Status,
-    /// The blocks before and behind the bytes of a shard follow the answer: how it is coded, and its checksums.
+    /// Reads a shard's header and checksum table, as the response's payload.
     Sums(ShardName),
-    /// What its machine is like.
+    /// Returns a human-readable description of one part of the machine.
     Describe(MachinePart),
-    /// Of its copy of the first node's tables. Another machine that goes on as the first node has another number.
+    /// A request of the legacy (pre-Raft) metadata replication protocol. `life` is the sender's term.
     Tables { life: u64, request: TablesRequest },
-    /// The leader is there now.
+    /// Announces the leader's current address.
     Follow(SocketAddr),
-    /// Where is the leader?
+    /// Returns the leader's address, as far as the node knows it.
     First,
-    /// The changes of its copy of the first node's tables that are behind this one by its own count follow the answer.
+    /// Returns, as the payload, the changes in the node's legacy metadata replica after this local sequence
+    /// number.
     Changes(u64),
-    /// These copies of sealed files it is to have, if that has changed. Answers what it has.
+    /// Sets the sealed files that the node should cache; `None` keeps the current list. Returns the cache's
+    /// status.
     Near(Option<Vec<NearFile>>),
-    /// A piece of its copy of a sealed file follows the answer, which has its checksum.
+    /// Reads a chunk of a cached sealed file. The response holds the checksum, and its payload holds the
+    /// data.
     Piece { seal: Seal, at: u64, len: u32 },
-    /// Let go of what lies in the memory of its machine's GPU, and take nothing there; or take something again.
+    /// Evicts all files from a GPU's memory and stops caching there, or resumes caching if `drains` is false.
     DrainGpu { minor: u32, drains: bool },
-    /// What is its machine called?
+    /// Returns the machine's host name.
     Host,
-    /// Of those with copies of the metadata, who alone read it. Something comes with it, and with the answer.
+    /// An opaque message between metadata replicas. Both the request and the response can have a payload.
     Member(Vec<u8>),
-    /// Whoever asks is there.
+    /// Exchanges cluster IDs and known machine addresses with the node.
     Meet(Here),
-    /// Keep a backup of the metadata. Some of its bytes follow.
+    /// Stores the request's payload as the next chunk of a metadata backup.
     Backup(BackupPiece),
-    /// For how long has it been at the oldest shard that it is to keep?
+    /// Returns how long the node's oldest unfinished shard write has been running.
     Owed,
     /// Remove these shards, unless `epoch` is superseded. Release 0.1.0 rejects this request, and the shards stay.
     Remove { epoch: Option<RemovalEpoch>, how: Removal, shards: Vec<ShardName> },
-    /// Describe the set-aside data, one line for each directory. Release 0.1.0 rejects this request.
+    /// Describes the shards retained for `kos rescue`, with one line for each directory. Release 0.1.0
+    /// rejects this request.
     ListSetAside,
     /// List the unreadable shards on disks that are being drained. `List` omits them. Release 0.1.0 rejects this request.
     ListUnreadable,
@@ -70,9 +75,9 @@ pub(crate) enum ShardRequest {
 /// What happens to the bytes of a removed shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Removal {
-    /// The node deletes them.
+    /// The node deletes the shard's data.
     Free,
-    /// The node keeps them for `kos rescue` only.
+    /// The node retains the shard's data, but only for `kos rescue`.
     SetAside,
 }
 
@@ -87,140 +92,139 @@ pub struct RemovalEpoch {
     pub round: u64,
 }
 
-/// What machines with copies of the metadata tell each other when they meet.
+/// The discovery information that machines with metadata replicas exchange.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Here {
-    /// The cluster of who says it, and those that it went on from; none before there is one.
+    /// The ID of the sender's cluster, and the IDs of the clusters from which it was recovered. Empty if no
+    /// cluster exists yet.
     pub clusters: Vec<u64>,
-    /// Where he is, and then where others were.
+    /// The sender's own address, followed by the last known addresses of other machines.
     pub machines: Vec<(NodeId, SocketAddr)>,
 }
 
-/// A sealed file of which a node is to have a copy in its memory.
+/// A sealed file that a node should cache in its memory tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NearFile {
-    /// Which.
     pub seal: Seal,
-    /// How long it is.
+    /// The file's length in bytes.
     pub size: u64,
-    /// What its copy takes.
+    /// The memory that the cache entry needs.
     pub bytes: u64,
-    /// The node that it is taken from; without, from those that have its shards.
+    /// The node from whose cache to load the file, or `None` to read the file's shards.
     pub from: Option<(NodeId, SocketAddr)>,
 }
 
-/// What a node has of such copies.
+/// The contents and capacity of a node's sealed cache.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NearStatus {
-    /// Of each how many bytes are there, from the first one on.
+    /// The cached files, each with the number of bytes loaded so far.
     pub files: Vec<(Seal, u64)>,
-    /// Bytes that all of them may take now.
+    /// The cache's current capacity in bytes.
     pub room: u64,
 }
 
-/// What the first node asks of who has a copy of its tables. Texts are the first node's to read.
+/// A request from the leader to a metadata replica in the legacy (pre-Raft) replication protocol. The *notes*
+/// in it describe a replica's state, and are opaque to this crate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TablesRequest {
-    /// How far it is.
+    /// Returns the replica's current state.
     Look,
-    /// Begin an empty one in the place of an older one than this note tells of.
+    /// Replaces the replica with an empty one, if it is older than the state described by this note.
     Begin(String),
-    /// Apply changes, which follow, right behind this one by its own count.
+    /// Applies the metadata changes in the request's payload.
     Write {
-        /// Its last one.
+        /// The replica's local sequence number that the changes must directly follow.
         after: u64,
     },
-    /// Have them survive a power cut.
+    /// Makes the applied changes durable.
     Sync,
-    /// Keep this note beside it.
+    /// Stores a note that describes the replica's state.
     Note {
-        /// What it says.
         note: String,
-        /// The last change that is there; absent where the copy is of no use.
+        /// The sequence number of the replica's last change, or `None` if the replica is unusable.
         at: Option<u64>,
     },
-    /// Keep what follows beside it: all that another machine needs to begin from the copy.
+    /// Stores the cluster files in the request's payload, which a machine needs in order to take over as
+    /// leader.
     Site,
-    /// Close it: the first node ends.
+    /// Closes the replica, because the leader is stopping.
     End,
-    /// The first node lives.
+    /// A heartbeat from the leader.
     Live,
-    /// Somebody wants to take the place of a silent first node, with a `life` of his own.
+    /// Requests a vote for a candidate that wants to replace an unreachable leader in a new term.
     Vote {
-        /// Beside his copy.
+        /// The note that describes the state of the candidate's replica.
         note: String,
-        /// He only asks: nothing is promised.
+        /// True for a pre-vote, which does not bind the voter.
         know: bool,
     },
 }
 
-/// How far such a copy is.
+/// The state of a metadata replica in the legacy (pre-Raft) replication protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TablesState {
-    /// The last note.
+    /// The last state description that the leader stored with the replica.
     pub note: String,
-    /// The last change by its own count.
+    /// The replica's local sequence number of its last change.
     pub last: u64,
-    /// No first node with a lower number is heard.
+    /// The replica refuses leaders with a term lower than this.
     pub promise: u64,
-    /// The node is about to end, and waits until it is gone on without.
+    /// True if the node is stopping, and is waiting for the leader to continue without it.
     pub ends: bool,
 }
 
-/// Of a node's machine, as files show it to people.
+/// The parts of a machine that a node can describe for the status files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MachinePart {
-    /// Processors.
     Cpu,
-    /// Memory, and the tier in it.
+    /// The machine's RAM and the node's memory tier.
     Memory,
-    /// State directories.
+    /// The node's data directories.
     Disks,
-    /// How GPUs are used.
+    /// The usage of the machine's GPUs.
     Gpus,
-    /// The rack that it is in; empty where nobody has said.
+    /// The machine's rack name, which is empty if none is configured.
     Rack,
 }
 
-/// The answers.
+/// A storage node's response to a successful request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ShardAnswer {
     Done,
-    /// The bytes follow.
+    /// The requested data follows as the frame's payload.
     Data,
     Shards(Vec<ShardName>),
     Status(ShardStatus),
     Text(String),
     Tables(TablesState),
     Near(NearStatus),
-    /// The bytes follow; this is their checksum.
+    /// The checksum of a chunk of a cached file. The data follows as the frame's payload.
     Piece(u32),
-    /// To what those with copies asked; bytes follow.
+    /// An opaque response from the metadata replica, which can have a payload.
     Member(Vec<u8>),
-    /// And so is who was asked.
+    /// The responding node's cluster IDs and known machine addresses.
     Met(Here),
-    /// Milliseconds.
+    /// The age of the oldest unfinished shard write, in milliseconds.
     Owed(u32),
 }
 
-/// How a node is that keeps shards.
+/// The capacity and health of a storage node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ShardStatus {
-    /// Of this start: another number means that it was away.
+    /// Identifies this run of the node. A different value means that the node has restarted.
     pub start: u64,
-    /// Its process.
     pub pid: u32,
-    /// Bytes of its disks.
+    /// The total capacity of the node's disks.
     pub bytes_total: u64,
-    /// Of them, what shards may still take.
+    /// The disk space still available for shards.
     pub bytes_free: u64,
-    /// Bytes of its memory tier.
+    /// The size of the memory tier in bytes.
     pub ram_total: u64,
-    /// Of them, those in use.
+    /// The bytes in use in the memory tier.
     pub ram_used: u64,
-    /// State directories that take no shards.
+    /// The number of data directories that have failed and accept no shards.
     pub places_failed: u32,
 }
 
-/// An answer or an error, as it travels.
+/// The wire form of a shard request's result.
 pub(crate) type ShardOutcome = Result<ShardAnswer, (Kind, String)>;

@@ -1,4 +1,4 @@
-//! The end that keeps shards for other nodes: a thread for each of their connections.
+//! The server of the shard protocol, with one thread per connection.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -30,42 +30,43 @@ use crate::signpost;
 use crate::tls::{Identity, ServerConfig, Who, is_a, is_node};
 use crate::tls_stream::TlsStream;
 
-/// After an accept that failed, as for want of open files.
+/// The delay after a failed accept, for example when the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What [`ShardRequest::Sums`] is answered: as a stripe is bounded, the checksums of a shard fit one block.
+/// The payload size of a response to [`ShardRequest::Sums`]: the shard header plus one block, which fits the
+/// checksums of the largest shard.
 pub(crate) const SUMS_BYTES: usize = HEADER_BYTES + BLOCK_BYTES;
 const _: () = assert!(shard::table_len(STRIPE_BYTES_MAX) == BLOCK_BYTES);
 
-/// Who keeps shards that mounts code and read. Calls come from many threads.
+/// The shard operations that mounts may call directly. The methods are called from many threads.
 pub trait Shelf: Send + Sync + 'static {
-    /// Keep the bytes of a shard, in the place of an older one.
+    /// Stores a shard, replacing any existing version.
     ///
     /// # Errors
     /// `NoSpace`, `Io`.
     fn put(&self, shard: ShardName, kept: (Class, Pin), bytes: &[u8]) -> Result<()>;
 
-    /// Fill `out` with the bytes of a shard from `at` on.
+    /// Fills `out` with a shard's bytes, starting at offset `at`.
     ///
     /// # Errors
-    /// `NotFound` when it is not there; `Io`.
+    /// `NotFound` if the node does not have the shard; `Io`.
     fn read(&self, shard: ShardName, at: u64, out: &mut [u8]) -> Result<()>;
 
-    /// Where the leader is, as far as this one was told.
+    /// Returns the last leader address that was announced to this node.
     fn first(&self) -> Option<SocketAddr> {
         None
     }
 }
 
-/// Who keeps them for other nodes too, which also free them.
+/// The operations that a storage node offers only to other nodes, such as syncing and deleting shards.
 pub trait ShardHost: Shelf {
-    /// Have these survive a power cut; answers those that are not there.
+    /// Makes shards durable, and returns the shards that this node does not have.
     ///
     /// # Errors
-    /// `Io`, `TimedOut`: none of them may.
+    /// `Io` or `TimedOut`, after which none of the shards can be assumed durable.
     fn sync(&self, shards: &[ShardName]) -> Result<Vec<ShardName>>;
 
-    /// Give these up; harmless where one is not there.
+    /// Deletes shards. Shards that do not exist are ignored.
     ///
     /// # Errors
     /// `Io`.
@@ -90,83 +91,87 @@ pub trait ShardHost: Shelf {
         Vec::new()
     }
 
-    /// Describes the set-aside data, one line for each directory.
+    /// Describes the shards retained for `kos rescue`, with one line for each directory.
     fn list_set_aside(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// At most `max` after one, in order.
+    /// Lists up to `max` shards in sorted order, starting after the shard `after`.
     ///
     /// # Errors
     /// `Io`.
     fn list(&self, after: Option<ShardName>, max: usize) -> Result<Vec<ShardName>>;
 
-    /// How it is.
+    /// Returns the node's capacity and health.
     ///
     /// # Errors
     /// `Io`.
     fn status(&self) -> Result<ShardStatus>;
 
-    /// For how long it has been at the oldest shard that it is to keep; zero without one.
+    /// Returns how long the oldest unfinished shard write has been running, or zero if there is none.
     fn owed(&self) -> Duration;
 
-    /// What the machine is like.
+    /// Returns a human-readable description of one part of the machine.
     fn describe(&self, part: MachinePart) -> String;
 
-    /// Have the machine let go of what lies in a GPU's memory, and take nothing there; or have it take something again.
+    /// Evicts all files from a GPU's memory and stops caching there, or resumes caching if `drains` is false.
     ///
     /// # Errors
-    /// Why it does not.
+    /// If the GPU's state cannot be changed.
     fn drain_gpu(&self, minor: u32, drains: bool) -> Result<()>;
 
-    /// Do something to the copy of the first node's tables; `data` came with it. `life` is the first node's number.
+    /// Handles a request of the legacy (pre-Raft) replication protocol. `life` is the sender's term, and
+    /// `data` is the payload.
     ///
     /// # Errors
-    /// `NotFound` where there is none; `NotPermitted` where another first node has gone on; `Io`.
+    /// `NotFound` if the node has no replica; `NotPermitted` if another leader has taken over; `Io`.
     fn tables(&self, life: u64, request: &TablesRequest, data: &[u8]) -> Result<TablesState>;
 
-    /// What the copy of the first node's tables was told behind a change, in the form in which it came, as much as one answer
-    /// takes; nothing where nobody can tell.
+    /// Returns the changes that the legacy metadata replica received after the sequence number `after`, in
+    /// their original encoding and up to the size of one response. The result is empty if the changes are
+    /// unknown.
     ///
     /// # Errors
-    /// `Io` where there is more than can be told.
+    /// `Io` if the changes are too large to return.
     fn changes(&self, after: u64) -> Result<Vec<u8>>;
 
-    /// Hear what another machine with a copy of the metadata says, and what comes with it; answers both.
+    /// Passes a message and payload from another machine to the local metadata replica. Returns the response
+    /// and its payload.
     ///
     /// # Errors
-    /// `Unsupported` where there is no copy; as it says.
+    /// `Unsupported` if the node has no replica, or the error that the replica returns.
     fn member(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)>;
 
-    /// Another machine says that it is there; answers the same of this one.
+    /// Receives another machine's cluster IDs and known addresses, and returns this machine's.
     ///
     /// # Errors
-    /// `Unsupported` where there is no copy of the metadata.
+    /// `Unsupported` if the node has no metadata replica.
     fn meet(&self, there: &Here) -> Result<Here>;
 
-    /// Note where the leader is now.
+    /// Records the leader's current address.
     ///
     /// # Errors
     /// `Io`.
     fn follow(&self, first: SocketAddr) -> Result<()>;
 
-    /// Have copies of these sealed files and of no others, if that has changed. Answers what is there.
+    /// Sets the exact list of sealed files to cache; `None` keeps the current list. Returns the cache's
+    /// status.
     ///
     /// # Errors
-    /// `Unsupported` where there is no room for any; `Stale` when nothing has changed and it was told nothing since its start;
-    /// `Io`.
+    /// `Unsupported` if the node has no space for a cache; `Stale` if `files` is `None` but no list has
+    /// arrived since startup; `Io`.
     fn near(&self, files: Option<Vec<NearFile>>) -> Result<NearStatus>;
 
-    /// Fill `out` with the bytes of such a copy from `at` on. Answers their checksum.
+    /// Fills `out` from offset `at` of a cached sealed file, and returns the data's checksum.
     ///
     /// # Errors
-    /// `NotFound` when they are not there; `Io` when they are damaged.
+    /// `NotFound` if the range is not cached; `Io` if it is corrupted.
     fn piece(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32>;
 
-    /// Keep the next bytes of a backup of the metadata.
+    /// Stores the next chunk of a metadata backup.
     ///
     /// # Errors
-    /// `Exists` where it is there; `NoSpace`; `Io`.
+    /// `Exists` if the node already has the backup; `NoSpace`; `Io`.
     fn backup(&self, piece: BackupPiece, bytes: &[u8]) -> Result<()>;
 }
 
@@ -180,7 +185,7 @@ struct Shared<H> {
     connections: Mutex<Vec<(TcpStream, JoinHandle<()>)>>,
 }
 
-/// A server of shards; it ends when it is dropped.
+/// A running shard server, which stops when dropped.
 pub struct ShardServer {
     addr: SocketAddr,
     stop: Box<dyn Fn() + Send + Sync>,
@@ -193,11 +198,11 @@ impl fmt::Debug for ShardServer {
     }
 }
 
-/// Keep shards for the other nodes of the cluster that `identity` belongs to. A leader in this process finds those who want it in
-/// the `lobby`.
+/// Starts serving shards to the cluster that `identity` belongs to. Connections meant for a leader in this
+/// process are passed on through `lobby`.
 ///
 /// # Errors
-/// `Invalid` where it belongs to none; `Io`.
+/// `Invalid` if `identity` cannot be used for TLS; `Io`.
 pub fn serve_shards<H: ShardHost>(
     listener: TcpListener,
     identity: &Identity,
@@ -218,7 +223,7 @@ pub fn serve_shards<H: ShardHost>(
 }
 
 impl ShardServer {
-    /// Where it listens.
+    /// Returns the address on which the server listens.
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr
@@ -235,14 +240,15 @@ impl Drop for ShardServer {
 }
 
 impl<H> Shared<H> {
-    /// Let nobody in any more, and end all connections once their requests are done.
+    /// Stops accepting connections, and closes each existing connection after its current request.
     fn stop(&self) {
         self.stopping.store(true, Ordering::SeqCst);
-        // Wakes the acceptor, also where the machine has another address by now; when it fails, that one has ended.
+        // Shutting down the listener wakes the accept thread, even if the machine's address has changed. An
+        // error means that the thread has already stopped.
         _ = shutdown(&self.listener, rustix::net::Shutdown::Both);
         let connections = std::mem::take(&mut *lock(&self.connections));
         for (stream, thread) in connections {
-            // It may have closed first.
+            // The peer may already have closed the connection.
             drop(stream.shutdown(Shutdown::Read));
             if thread.join().is_err() {
                 kos_types::log!("kos-rpc: the thread of a shard connection panicked");
@@ -268,7 +274,7 @@ fn admit<H: ShardHost>(shared: &Arc<Shared<H>>, stream: TcpStream, peer: SocketA
     let mut connections = lock(&shared.connections);
     connections.retain(|(_, thread)| !thread.is_finished());
     if shared.stopping.load(Ordering::SeqCst) || connections.len() >= SHARD_CONNECTIONS_MAX {
-        // Whoever asks finds it closed, and another node.
+        // Close the connection. The client then tries another node.
         return Ok(());
     }
     let (for_stop, for_end, own) = (stream.try_clone()?, stream.try_clone()?, Arc::clone(shared));
@@ -278,21 +284,22 @@ fn admit<H: ShardHost>(shared: &Arc<Shared<H>>, stream: TcpStream, peer: SocketA
             Ok(Ended::Here) => {}
             Err(e) => kos_types::log!("kos-rpc: shards: the connection of {peer} ended: {e}"),
         }
-        // The list holds it open for longer. The other end may have closed first.
+        // Shut down explicitly, because the connection list holds a duplicate of the socket. The peer may
+        // already have closed it.
         drop(for_end.shutdown(Shutdown::Both));
     };
     connections.push((for_stop, thread::Builder::new().name("shards".into()).spawn(run)?));
     Ok(())
 }
 
-/// Who is done with a connection.
+/// Whether a connection is finished, or was passed on to the leader.
 enum Ended {
     Here,
-    /// It goes on with the leader.
+    /// The leader has taken over the connection, which must stay open.
     Elsewhere,
 }
 
-/// Serve a connection to its end.
+/// Serves a connection until it closes, or passes it on to the leader.
 fn converse<H: ShardHost>(shared: &Shared<H>, stream: TcpStream, peer: SocketAddr) -> io::Result<Ended> {
     match signpost::answer(&stream, || shared.host.first()) {
         Ok(false) => {}
@@ -302,11 +309,12 @@ fn converse<H: ShardHost>(shared: &Shared<H>, stream: TcpStream, peer: SocketAdd
     let leader = shared.lobby.open();
     let config = leader.as_ref().map_or(&shared.config, |leader| &leader.config);
     let stream = match TlsStream::accept(stream, config, FRAME_DEADLINE) {
-        // A look whether somebody listens.
+        // The peer was only probing whether the server is up.
         Err(e) if matches!(e.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => {
             return Ok(Ended::Here);
         }
-        // He looks for the leader, and hears that it is elsewhere.
+        // The client wanted the leader, and the failed protocol negotiation has told it that this node is not
+        // the leader.
         Err(e) if e.kind() == ErrorKind::NotConnected => return Ok(Ended::Here),
         other => other?,
     };
@@ -325,7 +333,8 @@ fn serve_greeted<H: ShardHost>(shared: &Shared<H>, stream: &TlsStream) -> io::Re
         ));
     }
     if stream.protocol() == MOUNT_PROTOCOL {
-        // Whoever asks finds it closed, and goes through the leader.
+        // The remaining connections are reserved for nodes. A mount that is turned away does its I/O through
+        // the leader.
         let is_full = lock(&shared.connections).len() > SHARD_CONNECTIONS_MAX - SHARD_CONNECTIONS_KEPT;
         return if is_full { Ok(()) } else { serve_mount(stream, &*shared.host) };
     }
@@ -338,14 +347,15 @@ fn serve_greeted<H: ShardHost>(shared: &Shared<H>, stream: &TlsStream) -> io::Re
     answer_all(stream, |request, data, len| answer_node(&*shared.host, &shared.fence, request, data, len))
 }
 
-/// Answer what a mount asks of who keeps shards.
+/// Serves a mount's direct shard requests until the connection closes.
 pub(crate) fn serve_mount<S: Shelf + ?Sized>(stream: &TlsStream, shelf: &S) -> io::Result<()> {
     let is_guest = is_a(stream.peer().as_deref(), Who::Guest);
     answer_all(stream, |request, data, len| {
         if is_guest && request != ShardRequest::First {
             return Err(Error::new(Kind::NotPermitted, "guests cannot access shards directly"));
         }
-        // A number that was given out twice must not cost what has it.
+        // A mount may not overwrite a shard, so that a stripe ID that was allocated twice cannot destroy
+        // existing data.
         if let ShardRequest::Put { shard, .. } = request
             && shelf.read(shard, 0, &mut [0]).map_err(|e| e.kind()) != Err(Kind::NotFound)
         {
@@ -355,7 +365,7 @@ pub(crate) fn serve_mount<S: Shelf + ?Sized>(stream: &TlsStream, shelf: &S) -> i
     })
 }
 
-/// Answer one request after the other, until the other end closes or says nothing of sense.
+/// Serves requests one at a time, until the peer disconnects or sends a malformed frame.
 fn answer_all(
     stream: &TlsStream,
     answer: impl Fn(ShardRequest, &mut Room, usize) -> Result<(ShardAnswer, usize)>,
@@ -366,7 +376,7 @@ fn answer_all(
             Ok(Some(header)) => header,
             Ok(None) => return Ok(()),
             Err(e) if is_late(&e) => continue,
-            // As a killed node leaves it.
+            // These errors are normal when the peer was killed.
             Err(e) if matches!(e.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => {
                 return Ok(());
             }
@@ -381,13 +391,13 @@ fn answer_all(
     }
 }
 
-/// Room for the bytes of a shard, which is used again: to clear it costs as much as to fill it. They begin at a page, as
-/// some processors copy slowly to where an allocator puts them.
+/// A buffer for shard data. It is reused, because zeroing a new buffer costs as much as filling it. It is
+/// page-aligned, because some CPUs copy slowly to unaligned addresses.
 #[derive(Default)]
 pub(crate) struct Room(Vec<u8>);
 
 impl Room {
-    /// The first `len` bytes, whatever is in them.
+    /// Returns a page-aligned slice of `len` bytes, which may still contain earlier data.
     fn head(&mut self, len: usize) -> &mut [u8] {
         if self.0.len() < len + BLOCK_BYTES {
             self.0 = vec![0; len + BLOCK_BYTES];
@@ -397,7 +407,8 @@ impl Room {
     }
 }
 
-/// What is asked comes with the first `len` bytes of `data`. Answers how many there go with the answer.
+/// Executes a request that mounts may make. The request's payload is the first `len` bytes of `data`. Returns
+/// the response and the length of its payload, which is also placed in `data`.
 fn answer_mount<S: Shelf + ?Sized>(
     shelf: &S,
     request: ShardRequest,
@@ -433,7 +444,7 @@ fn answer_mount<S: Shelf + ?Sized>(
     }
 }
 
-/// The same for a node.
+/// Like `answer_mount`, but also executes the requests that only nodes may make.
 fn answer_node<H: ShardHost>(
     host: &H,
     fence: &Fence,

@@ -26,10 +26,10 @@ const KEPT: (Class, Pin) = (Class::Disk, Pin::None);
 const FIRST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)), 7660);
 
 const OWN_CLUSTER: u64 = 7;
-/// The test's node answers this cluster id as release 0.1.0 answers any epoch.
+/// For this cluster ID, the fake node rejects fenced removals as invalid, like release 0.1.0.
 const OLD_RELEASE: u64 = 1;
 
-/// Shards in a map.
+/// A fake storage node that keeps its shards in memory.
 #[derive(Default)]
 struct Map(Mutex<BTreeMap<ShardName, Vec<u8>>>);
 
@@ -131,7 +131,7 @@ impl ShardHost for Map {
     }
 }
 
-/// A cluster's authority, and what it has signed.
+/// A test CA, and a temporary directory for the credentials that it issues.
 struct Cluster(TempDir, Authority);
 
 impl Cluster {
@@ -147,7 +147,7 @@ impl Cluster {
         Identity::of(&state).expect("an identity")
     }
 
-    /// Of a machine that only mounts.
+    /// Issues credentials for a mount-only machine.
     fn mount(&self) -> Identity {
         self.member(Who::Mount)
     }
@@ -177,7 +177,7 @@ fn shards_come_back_as_they_went() {
     let client = client(&cluster.node(1), 2, &server);
     let long: Vec<u8> = (0..DATA_BYTES_MAX).map(|i| (i / 7) as u8).collect();
     let (one, other) = ((StripeId(1), 0), (StripeId(1), 5));
-    // Both are on their way before either is answered.
+    // Send both requests before reading either response.
     let first =
         client.put(one, KEPT, &[&long[..100], &long[100..200], &long[200..]], PATIENCE).expect("sent");
     let second = client.put(other, KEPT, &[b"short"], PATIENCE).expect("sent");
@@ -252,7 +252,7 @@ fn a_node_that_is_away_times_out_and_is_found_again() {
     assert_eq!(client.status(PATIENCE).map(|status| status.bytes_total), Ok(0));
 }
 
-/// A stripe may have several shards for it.
+/// Several shards of a stripe may go to the same stalled node, and their timeouts must not add up.
 #[test]
 fn a_node_that_hangs_is_waited_for_once() {
     const LIMIT: Duration = Duration::from_secs(1);
