@@ -1,4 +1,4 @@
-//! A backup of the tables each hour, and the newest one brought to each node that keeps shards.
+//! Backs up the metadata every hour, and sends the newest backup to every node that stores shards.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -24,19 +24,20 @@ use crate::metadata::db::Db;
 use crate::storage::nodes::OtherNode;
 use crate::sync::thread::{Stop, Worker};
 
-/// Between two looks at whether somebody has asked for one.
+/// Interval between checks for a manually requested backup.
 const PERIOD: Duration = Duration::from_millis(250);
-/// Between two looks at whether one is due, and from the start to the first.
+/// Interval between checks for whether a scheduled backup is due.
 const LOOK: Duration = Duration::from_mins(1);
 const FIRST_LOOK: Duration = Duration::from_mins(5);
-/// After one that could not be made.
+/// Delay before a failed backup is retried.
 const RETRY: Duration = Duration::from_mins(10);
-/// For a node to take a piece.
+/// Timeout for sending one chunk of a backup to another node.
 const PIECE_LIMIT: Duration = Duration::from_secs(10);
-/// For what works on the disk to notice the end.
+/// How long shutdown waits for the backup's I/O thread to notice that it was cancelled.
 const END_LIMIT: Duration = Duration::from_secs(2);
 
-/// The state directory that has the backups of a node with this one: that of the machine, where it lies in that.
+/// Returns the directory that holds the backups. If `state` is the replica subdirectory of a cluster member,
+/// this is the member's data directory. Otherwise it is `state` itself.
 fn home(state: &Path) -> &Path {
     state
         .parent()
@@ -44,7 +45,8 @@ fn home(state: &Path) -> &Path {
         .unwrap_or(state)
 }
 
-/// A backup shows that there were files: new tables would have all nodes free their shards.
+/// Refuses to create an empty metadata store if a backup exists. The backup proves that there were files, and
+/// with empty metadata every node would free their shards.
 pub(crate) fn refuse_new_tables(state: &Path) -> Result<()> {
     let all = backups::list(home(state)).map_err(|e| Error::io("cannot list the metadata backups", &e))?;
     let Some(newest) = all.first() else { return Ok(()) };
@@ -56,7 +58,7 @@ pub(crate) fn refuse_new_tables(state: &Path) -> Result<()> {
     Err(Error::new(Kind::Io, what))
 }
 
-/// Of the node with this first state directory.
+/// Starts the backup worker. `state` is the node's first data directory.
 pub(crate) fn start(node: &Arc<NodeState>, state: &Path) -> Result<Worker> {
     let mut work = Work { node: Arc::clone(node), state: state.to_owned(), given: BTreeMap::new() };
     Worker::start("backups", move |stop| {
@@ -78,12 +80,13 @@ pub(crate) fn start(node: &Arc<NodeState>, state: &Path) -> Result<Worker> {
 struct Work {
     node: Arc<NodeState>,
     state: PathBuf,
-    /// The last one that each node has, or has refused.
+    /// The newest backup that each node has stored or rejected, so that it is not sent again.
     given: BTreeMap<NodeId, Backup>,
 }
 
 impl Work {
-    /// Make one where it is due, and bring the newest one to those who lack it.
+    /// Creates a backup if one is due or was requested, then sends the newest backup to the nodes that lack
+    /// it.
     fn round(&mut self, is_asked: bool, stop: &Stop) -> Result<()> {
         if !self.node.db.leads() {
             return Ok(());
@@ -106,9 +109,10 @@ impl Work {
             }
             match self.send(other, backup, stop) {
                 Err(e) if stop.is_set() => return Err(e),
-                // With the next look.
+                // The next round tries this node again.
                 Err(e) if e.kind() == Kind::TimedOut => continue,
-                // Its disk is full, or its program an earlier one: it is offered the next.
+                // The node's disk is full, or its version does not support backups. Skip it until the next
+                // backup.
                 Err(e) if e.kind() != Kind::Exists => {
                     self.node
                         .events
@@ -128,13 +132,14 @@ impl Work {
         Ok(())
     }
 
-    /// The one that would be made now.
+    /// Returns the identity (commit sequence number and time) that a backup would have if it were taken now.
     fn next(&self) -> Result<Backup> {
         Ok(Backup { seq: read::state(&*self.node.db)?.seq.0, taken: now().secs })
     }
 
     fn make(&self, stop: &Stop) -> Result<Backup> {
-        // Else files that were just written are empty in it. One that lacks what a silent mount has is better than none.
+        // Flush the mounts first, or recently written files would be empty in the backup. If a mount does not
+        // respond, a backup without its buffered writes is still better than none.
         if let Some(Err(e)) = self.node.snapshots.flush.get().map(|flush| flush()) {
             kos_types::log!(
                 "fabricd: the backup omits the buffered writes of a mount that could not flush: {e}"
@@ -143,7 +148,7 @@ impl Work {
         let (db, state, backup) = (Arc::clone(&self.node.db), self.state.clone(), self.next()?);
         match apart(stop, move |wanted| write(&db, &state, backup, wanted)) {
             Err(e) if e.kind() != Kind::Exists => Err(e),
-            // The same one may have been asked for twice.
+            // `Exists` is not a failure: the same backup may have been requested twice.
             _ => Ok(backup),
         }
     }
@@ -165,7 +170,8 @@ impl Work {
     }
 }
 
-/// The bytes of a file from this one on, as many as go with a message, and whether they are its last.
+/// Reads as many bytes as fit in one message, starting at offset `at`. Also returns whether they are the end
+/// of the file.
 fn piece(path: &Path, at: u64) -> io::Result<(Vec<u8>, bool)> {
     let file = File::open(path)?;
     let left = file.metadata()?.len().saturating_sub(at);
@@ -184,7 +190,8 @@ fn write(db: &Db, state: &Path, backup: Backup, wanted: &Weak<()>) -> Result<()>
     })
 }
 
-/// What another machine needs beside the tables to go on from them, by the names that it has there.
+/// Returns the names and contents of the cluster files that another machine needs, in addition to the
+/// metadata, to restore the cluster from a backup. A standalone node has none.
 fn files(state: &Path) -> Result<Vec<Pair>> {
     if Cluster::of(state)?.members.is_empty() {
         return Ok(Vec::new());
@@ -201,14 +208,15 @@ fn ends() -> Error {
     Error::new(Kind::TimedOut, "backup: the node is stopping")
 }
 
-/// Do what may hang with a disk in a thread that the node's end does not wait for. It is wanted as long as its argument lives.
+/// Runs disk I/O on a detached thread, so that a hung disk cannot block shutdown. `act` receives a
+/// cancellation token, and should stop once the token can no longer be upgraded.
 fn apart<T: Send + 'static>(
     stop: &Stop,
     act: impl FnOnce(&Weak<()>) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let (wanted, (tell, done)) = (Arc::new(()), mpsc::channel());
     let weak = Arc::downgrade(&wanted);
-    // Nobody listens to one that comes after the end.
+    // The send fails only after shutdown, when the result is no longer needed.
     let run = move || drop(tell.send(act(&weak)));
     thread::Builder::new()
         .name("backup".into())
@@ -224,7 +232,7 @@ fn apart<T: Send + 'static>(
         }
     }
     drop(wanted);
-    // It has the tables open, which are closed next.
+    // Give the thread time to exit: it uses the metadata store, which is closed next.
     drop(done.recv_timeout(END_LIMIT));
     Err(ends())
 }

@@ -1,4 +1,5 @@
-//! Fills disks evenly in the background: one that was added late, or is larger, takes shards of those that are fuller.
+//! The rebalancer: moves shards in the background from fuller disks to emptier ones, such as a newly added or
+//! larger disk.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,11 +10,11 @@ use kos_types::{Result, patience};
 use crate::committer::NodeState;
 use crate::sync::thread::{Stop, Worker};
 
-/// Between two looks at how full they are.
+/// Interval between checks of how evenly the disks are filled.
 const PERIOD: Duration = Duration::from_secs(10);
-/// After a pass that found nothing to move.
+/// Pause after a pass that failed or could not move any shard.
 const REST: Duration = Duration::from_mins(10);
-/// Bytes read and written in a second: nobody waits for it.
+/// Limit on the bytes read and written per second. It is low because rebalancing is never urgent.
 const BYTES_PER_SEC: u64 = 64 << 20;
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
@@ -32,11 +33,12 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Go through all shards while disks are uneven; answers false where none could be moved.
+/// Scans the shard index and moves shards for as long as the disks are unbalanced. Returns false if they are
+/// unbalanced but no shard could be moved.
 fn pass(node: &NodeState, stop: &Stop) -> Result<bool> {
     let (mut moved, mut last) = (0, None);
-    // What lacks shards or lies badly goes first, by the rebuilder.
-    // Each of two disks has half of every stripe.
+    // Rebuilding degraded or badly placed stripes takes priority. With only two disks there is nothing to
+    // balance, because each must hold half of every stripe.
     while node.stripes.defects.counts().is_full() && node.stripes.tiers().live().disk > 2 {
         let Some((from, to)) = node.stripes.tiers().uneven(moved > 0)? else { return Ok(true) };
         let begun = Instant::now();

@@ -1,6 +1,8 @@
-//! Compaction: extents that are small, of stripes of which little is still in use, or kept otherwise
-//! than their file's policy says now, are written anew as few stripes. It takes no lease: a file that
-//! changed meanwhile is left to the next pass.
+//! Compaction: rewrites extents into fewer, larger stripes. An extent qualifies if it is small, if most of
+//! its stripe is dead, or if its stripe no longer matches the file's storage policy.
+//!
+//! Compaction takes no lease. If a file changes during the rewrite, the commit fails and the next pass tries
+//! again.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -19,21 +21,21 @@ use crate::storage::reservations::coded;
 use crate::storage::safety::tolerates_a_loss;
 use crate::sync::thread::{Stop, Worker};
 
-/// Time between looks at whether a pass is due.
+/// Interval between checks for whether a compaction pass is due.
 const PERIOD: Duration = Duration::from_millis(500);
 /// Time from the end of a pass to the next one.
 const PASS: Duration = Duration::from_mins(10);
-/// Bytes read and written in a second.
+/// Limit on the bytes read and written per second in a scheduled pass.
 const BYTES_PER_SEC: u64 = 64 << 20;
-/// The same in a pass that somebody asked for.
+/// Limit on the bytes read and written per second in a manually requested pass.
 const BYTES_PER_SEC_ASKED: u64 = 512 << 20;
-/// Extents below this are worth joining with their neighbours.
+/// Extents smaller than this are merged with adjacent extents.
 const SMALL_BYTES: u64 = 256 << 10;
-/// Stripes of which one pass adds up what is in use.
+/// Maximum number of stripes whose live bytes one pass counts, which bounds its memory.
 const STRIPES_MAX: usize = 256 << 10;
-/// Extents looked at between two pauses.
+/// Number of extents that the scan reads between two pauses.
 const EXTENTS_MAX: usize = 1024;
-/// The pause after them.
+/// Pause after each batch of scanned extents.
 const PAUSE: Duration = Duration::from_millis(5);
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
@@ -57,18 +59,18 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Neighbouring extents of one file that one stripe can take the place of.
+/// Adjacent extents of one file that a single new stripe can replace.
 #[derive(Default)]
 struct Run {
     extents: Vec<ExtentPut>,
     bytes: u64,
-    /// One of them is to be written anew even if it stays alone.
+    /// At least one extent must be rewritten even if it has no neighbour to merge with.
     due: bool,
 }
 
 impl Run {
-    /// The next extent of the file; `due` or small, or else it only ends the run. Answers a run
-    /// that ended and is worth writing.
+    /// Considers the file's next extent. It joins a run if it is small or must be rewritten (`due`); any
+    /// other extent only ends the current run. Returns the run that has just ended, if it is worth rewriting.
     fn add(&mut self, put: ExtentPut, due: bool) -> Option<Vec<ExtentPut>> {
         let joins = self.extents.last().is_none_or(|last| last.off + last.len == put.off)
             && self.bytes + put.len <= STRIPE_BYTES_MAX as u64;
@@ -97,23 +99,25 @@ struct Pass<'a> {
 }
 
 impl Pass<'_> {
-    /// Answers false when the worker is to end.
+    /// Runs one compaction pass over all files. Returns false if shutdown interrupted it.
     fn run(&self) -> Result<bool> {
         if !self.node.stripes.has_room()? {
             return Err(Error::new(Kind::NoSpace, "less than 5% of the space is free"));
         }
         let mut used = HashMap::new();
         let counted = self.each(|_, _, put, stripe| {
-            // The one extent of a stripe that is all of it says enough.
+            // A stripe that a single extent covers completely has no dead bytes, so it needs no entry.
             let whole = put.len == stripe.len && stripe.refs == 1;
             if !whole && (used.len() < STRIPES_MAX || used.contains_key(&put.stripe)) {
                 *used.entry(put.stripe).or_insert(0) += put.len;
             }
             Ok(true)
         })?;
-        // With what an earlier process left, which was found by this: the rest joins only where nothing is between.
+        // Only contiguous extents can be merged, so first move the inline extents between them into stripes.
+        // This includes inline extents from before the last restart, which the scan above has just queued.
         destage(self.node, true);
-        // Those that are taken by themselves make way for what is written anew.
+        // Only manual snapshots prevent a rewrite. Automatic snapshots are deleted when their space is
+        // needed.
         let held = automatic::newest_own(&*self.node.db)?;
         let is_held = |birth| held.is_some_and(|newest| birth <= newest);
         let mut file: Option<(Ino, Policy)> = None;
@@ -126,7 +130,7 @@ impl Pass<'_> {
                     file = self.node.policies.of(&*self.node.db, ino).map(|policy| Some((ino, policy)))?;
                 }
                 let Some((_, policy)) = file else { return Ok(going) };
-                // What a snapshot holds would be there twice.
+                // Rewriting an extent that a snapshot references would store its data twice.
                 let ended = if is_held(birth) {
                     run.end()
                 } else {
@@ -140,8 +144,8 @@ impl Pass<'_> {
         Ok(done && self.rewrite_all(file, run.end())?)
     }
 
-    /// Whether a stripe is stored otherwise than its file's policy says. The code that is used while a member is away is no
-    /// reason to rewrite older stripes.
+    /// Whether a stripe's policy differs from its file's current policy. The fallback erasure code that new
+    /// writes use while a member is down is not a reason to rewrite existing stripes.
     fn needs_recoding(&self, stored: Policy, wanted: Policy) -> bool {
         if (Policy { geometry: wanted.geometry, ..stored }) != wanted {
             return true;
@@ -152,8 +156,8 @@ impl Pass<'_> {
             && (tiers.geometry_now() == tiers.geometry() || tiers.nodes.members() <= 2)
     }
 
-    /// Every extent that has one with its stripe, in the order of files and offsets; answers false when `act`
-    /// did or the worker is to end.
+    /// Calls `act` for every extent that is stored in a stripe, ordered by inode and offset. Returns false if
+    /// `act` returned false or the worker is stopping.
     fn each(&self, mut act: impl FnMut(Ino, Seq, ExtentPut, Stripe) -> Result<bool>) -> Result<bool> {
         let db = &*self.node.db;
         let (mut from, end) = (keys::EXTENTS.to_vec(), keys::end_of(keys::EXTENTS));
@@ -166,13 +170,14 @@ impl Pass<'_> {
                 let record = ExtentRecord::decode(value)?;
                 let (ino, off) = (Ino(keys::field(key, 1)), keys::field(key, 9));
                 let Place::Stripe(id, at) = record.place else {
-                    // Of a small file, or left by an earlier process.
+                    // An inline extent. Small files stay inline. Other inline extents may date from before
+                    // the last restart, so queue them for destaging.
                     if off + record.len > INLINE_BYTES_MAX as u64 {
                         self.node.staged.note(ino, off, record.len);
                     }
                     continue;
                 };
-                // It may be gone since the scan.
+                // The stripe may have been deleted since the scan.
                 let Some(stripe) = read::stripe(db, id)? else { continue };
                 let put = ExtentPut { off, len: record.len, stripe: id, at };
                 if !act(ino, record.birth, put, stripe)? {
@@ -192,15 +197,16 @@ impl Pass<'_> {
         let mut bytes = 0;
         match self.rewrite(ino, policy, extents, &mut bytes) {
             Ok(()) => counters.compact_extents.fetch_add(count, Ordering::Relaxed),
-            // The file changed meanwhile, or is gone.
+            // The file was changed or deleted during the rewrite.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale | Kind::NotFound) => {
                 counters.compact_lost.fetch_add(1, Ordering::Relaxed)
             }
-            // Memory, or a share of it, is full of what is pinned; others may still be helped.
+            // Pinned data has filled the memory tier or this file's share of it. Other files can still be
+            // compacted.
             Err(e) if e.kind() == Kind::NoSpace && policy.pin == Pin::Ram => {
                 counters.compact_failed.fetch_add(1, Ordering::Relaxed)
             }
-            // Reads of it fail as well, and are told of.
+            // Skip an unreadable stripe. Normal reads of it fail too, and they report the damage.
             Err(e) if e.kind() == Kind::Io => counters.compact_failed.fetch_add(1, Ordering::Relaxed),
             Err(e) => return Err(e),
         };
@@ -210,7 +216,7 @@ impl Pass<'_> {
     }
 
     fn rewrite(&self, ino: Ino, policy: Policy, extents: Vec<ExtentPut>, bytes: &mut u64) -> Result<()> {
-        // This only saves work. The commit checks where the shards really are.
+        // This early check only avoids wasted work. The commit checks the actual placement of the shards.
         let live = self.node.stripes.tiers().live();
         if tolerates_a_loss(policy.geometry, live.members) && !tolerates_a_loss(policy.geometry, live.nodes())
         {
@@ -220,7 +226,7 @@ impl Pass<'_> {
             ));
         }
         let len = extents.iter().map(|put| put.len).sum::<u64>();
-        // No write has asked for them.
+        // Unlike a write, compaction has no reservation for pinned memory, so check the share here.
         if policy.pin == Pin::Ram
             && !self.node.stripes.tiers().shares.has_room(policy.share, coded(policy, len))
         {
@@ -259,7 +265,7 @@ mod tests {
         ExtentPut { off, len, stripe: StripeId(1), at: 0 }
     }
 
-    /// The offsets of the extents of each run.
+    /// Groups `(offset, length, must rewrite)` extents into runs, and returns the extent offsets of each run.
     fn runs(extents: &[(u64, u64, bool)]) -> Vec<Vec<u64>> {
         let mut run = Run::default();
         let mut found: Vec<_> =
@@ -296,7 +302,7 @@ mod tests {
         for run in runs(&extents) {
             assert!((2..=17).contains(&run.len()), "{run:?}");
         }
-        // What was joined is not small any more: a second pass finds nothing to do.
+        // Merged extents are no longer small, so a second pass has nothing to do.
         assert_eq!(runs(&[(0, 16 * each, false), (16 * each, 16 * each, false)]), [[0; 0]; 0]);
     }
 }

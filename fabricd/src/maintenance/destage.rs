@@ -1,5 +1,8 @@
-//! Few bytes go durable in the metadata's log alone. From there they go into stripes, many together and behind
-//! whoever waits. What is written again and again stays until it rests.
+//! Destaging: moves small writes from the metadata into stripes.
+//!
+//! A small write is first stored inline in the metadata, so that a sync of the metadata log alone makes it
+//! durable. This worker later packs many such writes into one stripe, off the write path. A range that is
+//! overwritten repeatedly stays inline until it becomes idle.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,13 +15,14 @@ use kos_types::{Ino, Kind, Op, Origin, Policy, Result, Staged};
 use crate::committer::NodeState;
 use crate::sync::thread::Worker;
 
-/// Time between looks at how much there is.
+/// Interval between checks of how much inline data is waiting to be destaged.
 const PERIOD: Duration = Duration::from_millis(500);
-/// What was not written again for so long goes, however little it is.
+/// Inline data that has not been overwritten for this long is destaged, however little there is.
 const REST: Duration = Duration::from_secs(30);
-/// The shortest pause after a failure.
+/// Minimum pause after a failed destaging round.
 const RETRY: Duration = Duration::from_secs(2);
-/// Bytes and extents of one stripe: others wait while they are put in force.
+/// Limits on the size and the extent count of a destaged stripe. They are small because its commit blocks
+/// other metadata changes.
 const STRIPE_BYTES: usize = 1 << 20;
 const EXTENTS_MAX: usize = 256;
 
@@ -39,12 +43,12 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Move what rests, or `all`. What cannot be moved stays for the next time, and is told of.
-/// Returns false if something could not be moved.
+/// Moves idle inline data into stripes, or all staged inline data if `all` is set. Returns false if some of
+/// it could not be moved; that data stays queued, and the error is logged.
 pub(crate) fn destage(node: &NodeState, all: bool) -> bool {
     let leaving = node.staged.leave(all);
     let (mut stripe, mut result) = (Stripe::default(), Ok(()));
-    // Where what was read of the last file ends: ranges may overlap.
+    // Ranges may overlap, so remember the last inode and the offset up to which it was read.
     let mut read = (Ino(0), 0);
     for &(ino, off, len) in &leaving.ranges {
         let from = if read.0 == ino { off.max(read.1) } else { off };
@@ -67,8 +71,8 @@ pub(crate) fn destage(node: &NodeState, all: bool) -> bool {
     result.is_ok()
 }
 
-/// Put what the metadata has of a range into the stripe, and each one that is full into the pool. Answers how far the
-/// last extent goes.
+/// Adds the inline extents of a file range to `stripe`, and writes the stripe out whenever it is full.
+/// Returns the end offset of the last extent.
 fn gather(node: &NodeState, (ino, off, end): (Ino, u64, u64), stripe: &mut Stripe) -> Result<u64> {
     let Some(policy) = policy_of(node, ino)? else { return Ok(end) };
     let mut from = off;
@@ -85,7 +89,7 @@ fn gather(node: &NodeState, (ino, off, end): (Ino, u64, u64), stripe: &mut Strip
     }
 }
 
-/// How a file is kept; none where it is gone, or small enough to stay.
+/// Returns the file's storage policy, or `None` if the file was deleted or is small enough to stay inline.
 fn policy_of(node: &NodeState, ino: Ino) -> Result<Option<Policy>> {
     match read::inode(&*node.db, ino) {
         Ok(inode) if inode.attr.size > INLINE_BYTES_MAX as u64 => node.policies.of(&*node.db, ino).map(Some),
@@ -94,7 +98,7 @@ fn policy_of(node: &NodeState, ino: Ino) -> Result<Option<Policy>> {
     }
 }
 
-/// One that is being filled.
+/// A stripe that is being filled with inline extents.
 #[derive(Default)]
 struct Stripe {
     policy: Policy,
@@ -110,7 +114,7 @@ impl Stripe {
     }
 
     fn add(&mut self, policy: Policy, (ino, off): (Ino, u64), record: ExtentRecord) {
-        // What is in a stripe has changed since.
+        // An extent that is already in a stripe was replaced after its range was queued.
         let Place::Inline(bytes) = record.place else { return };
         self.policy = policy;
         self.extents.push(Staged {
@@ -135,7 +139,8 @@ impl Stripe {
         let stripe = (id, policy, data.len() as u64);
         let op = Op::Destage { stripe, extents: extents.clone() };
         match node.commit(Origin::default(), op) {
-            // All of it was written again, and is noted.
+            // All the extents were overwritten in the meantime, and those writes have queued their own
+            // ranges.
             Err(e) if e.kind() == Kind::Busy => Ok(()),
             moved => moved.map(drop).inspect_err(|_| keep(&extents)),
         }

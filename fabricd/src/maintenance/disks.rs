@@ -1,5 +1,7 @@
-//! Disks that come and go while the node runs: it goes by the list in its first state directory. A new one gets its share of the
-//! shards, and a copy of the metadata. One that is to go is let go of once the others have what it had.
+//! Adds and removes disks while the node runs, by watching the disk list in the node's first data directory.
+//!
+//! A new disk receives its share of the shards and a metadata mirror. A draining disk is released once all
+//! its shards have moved to other disks.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,26 +25,27 @@ use crate::storage::shards;
 use crate::storage::tiers::{PlaceUsage, Tiers};
 use crate::sync::thread::{Stop, Worker};
 
-/// Between two looks at the list.
+/// Interval between checks of the disk list for changes.
 const PERIOD: Duration = Duration::from_millis(500);
-/// Between two tries of what failed, and two looks through the whole index.
+/// Delay before a failed round is retried, and the minimum interval between full scans of the shard index.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// For the list to be read: an end waits no longer.
+/// Timeout for reading the disk list, so that a hung disk does not delay shutdown for longer.
 const LIST_LIMIT: Duration = Duration::from_secs(2);
 
-/// Whose disks they are.
+/// A node whose disks this worker manages: either the metadata server or a node that only stores shards.
 pub(crate) trait Owner: Send + Sync + 'static {
-    /// Its places, the index of what is in them, and where it tells of them.
+    /// Returns the node's storage tiers, the database that holds its shard index, and its event log.
     fn parts(&self) -> (&Tiers, &Db, &Events);
 
-    /// Its places are those of another list now.
+    /// Called after a new disk list has been applied to the tiers.
     fn has_taken(&self) {}
 
-    /// Have shards lie as the list says, or somebody else see to that. Called again and again.
+    /// Moves shards to match the current disk list, or queues that work for the rebuilder. Called in every
+    /// round.
     fn spread(&self, stop: &Stop) -> Result<()>;
 
-    /// Have the index on stable storage.
+    /// Makes the shard index durable.
     fn sync_index(&self) -> Result<()>;
 }
 
@@ -69,7 +72,8 @@ impl Owner for NodeState {
     }
 }
 
-/// Of a node that began with these. Those that are `copied` get copies of the metadata.
+/// Starts the worker that watches the disk list. `disks` is the list with which the node started. `copied`
+/// lists the directories that get metadata mirrors; the worker keeps it up to date.
 pub(crate) fn start<O: Owner>(
     node: &Arc<O>,
     disks: Disks,
@@ -96,21 +100,22 @@ pub(crate) fn start<O: Owner>(
     })
 }
 
-/// The inode of a file, and when it was written.
+/// Identifies a version of a file by its inode number and its modification time (seconds, nanoseconds).
 type FileId = (u64, i64, i64);
 
 struct Following<O> {
     node: Arc<O>,
-    /// As they were taken last.
+    /// The disk list that was applied last.
     disks: Disks,
     copied: Arc<Mutex<Vec<PathBuf>>>,
-    /// Not among those yet.
+    /// New data directories that have yet to be added to the list of metadata mirrors.
     new: Vec<PathBuf>,
-    /// To the disk of the list.
+    /// I/O threads for reading the disk list, whose disk may hang.
     queues: DiskQueues,
-    /// The file of the list that was read last.
+    /// The version of the disk list file that was read last.
     seen: Option<FileId>,
-    /// When the whole index still named what is to be left.
+    /// When a full scan of the shard index last found shards on a draining disk. Used to limit the rate of
+    /// scans.
     looked: Option<Instant>,
 }
 
@@ -120,7 +125,8 @@ impl<O: Owner> Following<O> {
         if let Some(list) = self.news(&first)? {
             self.take(list)?;
         }
-        // While a copy is made they wait.
+        // The list is locked while a mirror is being created. In that case, add the new directories in a
+        // later round.
         if let Ok(mut copied) = self.copied.try_lock() {
             copied.append(&mut self.new);
         }
@@ -131,10 +137,10 @@ impl<O: Owner> Following<O> {
         Ok(())
     }
 
-    /// The list, where it is another one.
+    /// Returns the disk list if it has changed since it was last applied.
     fn news(&mut self, first: &Path) -> Result<Option<Disks>> {
         if self.queues.check().is_err() {
-            // Others tell of a disk that hangs.
+            // The disk is hung. Another worker reports that.
             return Ok(None);
         }
         let (dir, seen) = (first.to_owned(), self.seen);
@@ -144,7 +150,7 @@ impl<O: Owner> Following<O> {
         Ok(list.map(|list| list.at(first)).filter(|list| list.changes() > self.disks.changes()))
     }
 
-    /// Go by another list.
+    /// Applies a new disk list: opens the added disks, starts the requested drains and logs the changes.
     fn take(&mut self, list: Disks) -> Result<()> {
         let (tiers, _, events) = self.node.parts();
         for refused in tiers.take(&list) {
@@ -171,7 +177,8 @@ impl<O: Owner> Following<O> {
         fault::at(fault::DISK_TAKEN).map_err(|e| Error::io("disks: taken", &e))
     }
 
-    /// Have the other directories know the list, where their disks answer: they have it for the loss of the first one.
+    /// Writes the disk list to every other working data directory, so that it survives the loss of the first
+    /// directory.
     fn tell(&self) {
         let places = self.node.parts().0.places();
         let works = |disk: &&Disk| {
@@ -188,14 +195,14 @@ impl<O: Owner> Following<O> {
         }
     }
 
-    /// Close a directory that is to go, and clear it, once nothing names what is there.
+    /// Completes a drain: closes and clears the data directory once the shard index no longer references it.
     fn let_go(&mut self, first: &Path, disk: &Disk) -> Result<()> {
         let node = Arc::clone(&self.node);
         let (tiers, db, events) = node.parts();
         let has_any = |place: &PlaceUsage| {
             disk.places.contains(&place.place) && place.failed.is_none() && place.bytes_shards > 0
         };
-        // The tables that are read cannot be closed.
+        // A disk cannot be released while it holds shards or the metadata store that the node is using.
         let was_looked_at = self.looked.is_some_and(|looked| looked.elapsed() < RETRY);
         if was_looked_at || tiers.places().iter().any(has_any) || db.dir().starts_with(&disk.dir) {
             return Ok(());
@@ -204,7 +211,8 @@ impl<O: Owner> Following<O> {
             self.looked = Some(Instant::now());
             return Ok(());
         }
-        // Whoever changes the list has this, and whoever makes copies the other one: then it is done later.
+        // Editors of the disk list hold the lock file, and mirror creation holds the mutex. If either is
+        // busy, try again in a later round.
         let path = first.join(disks::LOCK);
         let lock = File::options().create(true).truncate(false).write(true).open(&path);
         let lock = lock.map_err(|e| Error::io(disks::LOCK, &e))?;
@@ -215,7 +223,7 @@ impl<O: Owner> Following<O> {
         if !tiers.let_go(&disk.places) {
             return Ok(());
         }
-        // A power cut must not bring back what names them.
+        // Sync first, so that a power failure cannot bring back index entries that point to this disk.
         node.sync_index()?;
         fault::at(fault::DISK_EMPTY).map_err(io)?;
         copied.retain(|dir| *dir != disk.dir);
@@ -225,7 +233,7 @@ impl<O: Owner> Following<O> {
         fault::at(fault::DISK_CLEARED).map_err(io)?;
         list.forget(&disk.dir);
         list.write().map_err(io)?;
-        // One that is broken goes as it is.
+        // A broken disk is removed from the list even if its files cannot be deleted.
         let stays = cleared
             .err()
             .map(|e| format!("; some of its files could not be deleted: {e}"))
@@ -238,7 +246,7 @@ impl<O: Owner> Following<O> {
     }
 }
 
-/// How each state directory is.
+/// Returns the status of each data directory.
 pub(crate) fn status(tiers: &Tiers, db: &Db) -> Vec<DiskStatus> {
     let mut dirs: Vec<(PathBuf, Vec<PlaceUsage>)> = Vec::new();
     for place in tiers.places() {
@@ -270,17 +278,17 @@ pub(crate) fn status(tiers: &Tiers, db: &Db) -> Vec<DiskStatus> {
     dirs.into_iter().map(status).collect()
 }
 
-/// The list, where it is another file than the one that was seen.
+/// Reads the disk list. Returns `None` if its file is missing or is still the version `seen`.
 fn read(first: &Path, seen: Option<FileId>) -> io::Result<Option<(FileId, Option<Disks>)>> {
     let file = match fs::metadata(first.join(disks::LIST)) {
-        // Nobody has started the node by `kos up`.
+        // There is no list if the node was never started with `kos up`.
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file.map(|file| (file.ino(), file.mtime(), file.mtime_nsec()))?,
     };
     if seen == Some(file) { Ok(None) } else { Ok(Some((file, Disks::read(first)?))) }
 }
 
-/// Do something on a disk that may hang.
+/// Runs disk I/O on another thread with a timeout, because the disk may hang.
 fn on_disk(act: impl FnOnce() -> io::Result<()> + Send + 'static) -> Result<()> {
     let asked = DiskQueues::new("list").writes.ask(act, drop)?;
     asked.wait_for(WRITE_LIMIT)?.map_err(|e| Error::io("data directory", &e))

@@ -1,4 +1,5 @@
-//! The background work of a node: dead stripes are freed, stripes nobody commits are dropped.
+//! Garbage collection: frees the shards of dead stripes, discards stripes that were never committed, finishes
+//! deleting large files and prunes old metadata versions.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,14 +11,15 @@ use kos_types::{Op, Origin, Reply, Result, lock};
 use crate::committer::{NodeState, now};
 use crate::sync::thread::Worker;
 
-/// Time between rounds. A dead stripe's bytes go in the next one: a read that still had it finds
-/// it gone and asks for the extents again.
+/// Interval between collection rounds. A dead stripe is freed in the next round; a read that still refers to
+/// it fails with `NotFound` and fetches the file's extents again.
 const PERIOD: Duration = Duration::from_secs(1);
-/// A commit is in force within this time, or not at all.
+/// Upper bound on the seconds that a commit takes to be applied. Each scan for garbage overlaps the previous
+/// scan by this much, so that it does not miss a slow commit.
 const COMMIT_SECS_MAX: u64 = 120;
-/// Stripes freed in one command.
+/// Maximum number of stripes that one metadata command frees.
 const STRIPES_MAX: usize = 1024;
-/// Old records looked at in one command.
+/// Maximum number of old record versions that one `Op::Prune` examines.
 const RECORDS_MAX: u32 = 1024;
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
@@ -31,9 +33,10 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             if let Err(e) = prune(&node) {
                 kos_types::log!("fabricd: cannot delete old metadata versions: {e}; retrying in {PERIOD:?}");
             }
-            // A clock before 1970 collects nothing until it is set.
+            // If the clock is before 1970, nothing is collected until the clock is set.
             let before = u64::try_from(now().secs).unwrap_or(0);
-            // To look again where nothing is left costs more the more there was. A clock set back may have left something.
+            // Skip the time range that was already swept, because rescanning it gets slower with every
+            // deleted entry. If the clock was set back, that range may hold new garbage, so start from zero.
             swept = if before < swept { 0 } else { swept };
             match collect(&node, (swept, before)) {
                 Ok(()) => swept = before.saturating_sub(COMMIT_SECS_MAX),
@@ -43,19 +46,21 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Large files go in several commands, so that others come in between.
+/// Continues deleting large files. Each takes several commands, so that other metadata changes can run in
+/// between.
 fn reap(node: &NodeState) -> Result<()> {
     loop {
         let next = lock(&node.partly_deleted).pop();
         let Some(ino) = next else { return Ok(()) };
-        // Where it is still not all, it is among them again.
+        // If this command does not finish the file, the file is added to `partly_deleted` again.
         node.propose(Op::Reap { ino })?;
     }
 }
 
-/// Old versions that no snapshot holds go, after one was dropped and after a start.
+/// Deletes old record versions that no snapshot references. Does nothing unless the node has started or a
+/// snapshot was deleted since the last run.
 pub(crate) fn prune(node: &NodeState) -> Result<()> {
-    // Whoever asks meanwhile waits for the end.
+    // Take the lock before checking the flag, so that a concurrent caller waits until pruning has finished.
     let _one_at_a_time = node.collecting.take(|| node.db.check())?;
     if !node.prune.swap(false, Ordering::Relaxed) {
         return Ok(());
@@ -73,7 +78,7 @@ pub(crate) fn prune(node: &NodeState) -> Result<()> {
     }
 }
 
-/// Free what died from one second on and before another.
+/// Frees the stripes that became unreferenced within `when`, a half-open range of Unix seconds.
 pub(crate) fn collect(node: &NodeState, when: (u64, u64)) -> Result<()> {
     let _one_at_a_time = node.collecting.take(|| node.db.check())?;
     loop {
@@ -81,8 +86,8 @@ pub(crate) fn collect(node: &NodeState, when: (u64, u64)) -> Result<()> {
         if dead.is_empty() {
             return Ok(());
         }
-        // A power cut must not bring back a commit whose stripes are gone: what killed them
-        // is on stable storage before their bytes go.
+        // Make the commits that dropped these stripes durable before freeing the shards. Otherwise a power
+        // failure could bring back extents whose data is gone.
         node.sync()?;
         let stripes = dead.iter().map(|&(since, id, _)| (since, id)).collect();
         node.stripes.collect(&dead, |index| {

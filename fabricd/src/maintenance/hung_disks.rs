@@ -1,4 +1,4 @@
-//! Disks that do not answer: told, and what they hold is rebuilt on the others when it takes long.
+//! Reports stalled disks. If a disk stays stalled for too long, has its shards rebuilt on the other disks.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,17 +11,18 @@ use kos_types::{Result, patience};
 use crate::committer::NodeState;
 use crate::sync::thread::Worker;
 
-/// Time between looks.
+/// Interval between checks for stalled disks.
 const PERIOD: Duration = Duration::from_millis(500);
-/// A place that is silent for longer counts as lost: a controller that resets, or a path that changes, takes less.
+/// The shards of a directory that is stalled for longer than this are rebuilt. A controller reset or a path
+/// failover takes less time.
 const GRACE: Duration = Duration::from_mins(1);
 
-/// What was said and done about a place.
+/// The last known state of a shard directory, so that each stall is reported and handled only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Seen {
     silences: u64,
     silent: bool,
-    /// Its stripes are listed.
+    /// The directory has exceeded the grace period, and its stripes are queued for rebuilding.
     lost: bool,
 }
 
@@ -32,7 +33,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         let mut judge = false;
         while stop.sleep(PERIOD) {
             let what = "Changes and fsync fail until it has answered";
-            // A commit that nobody waited for any more has brought stripes that are not judged.
+            // When the metadata disk recovers, a commit that had timed out may complete. Its stripes still
+            // need a redundancy check.
             let answered = look(&node, &mut metadata, &node.db.status(), what);
             let statuses = node.stripes.tiers().statuses();
             all = of_places(&dirs, &all, &statuses);
@@ -58,17 +60,19 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// What was seen of places in `dirs`, for those that there are now: disks come and go.
+/// Returns the tracked state for each directory in `statuses`. `dirs` and `all` are from the previous round,
+/// and are matched by path because disks can be added and removed.
 fn of_places(dirs: &[PathBuf], all: &[Seen], statuses: &[PlaceStatus]) -> Vec<Seen> {
     let seen = |status: &PlaceStatus| {
         let before = dirs.iter().position(|dir| *dir == status.dir).and_then(|at| all.get(at).copied());
-        // One that went and came again begins anew.
+        // A lower stall count means that the directory was removed and added again, so reset its state.
         before.filter(|seen| seen.silences <= status.silences).unwrap_or_default()
     };
     statuses.iter().map(seen).collect()
 }
 
-/// Tell what is new of a disk, and what follows from its silence; answers whether it is back.
+/// Logs an event when a disk stalls or recovers. `what` describes the consequences of a stall. Returns true
+/// if the disk has just recovered.
 fn look(node: &NodeState, seen: &mut Seen, status: &PlaceStatus, what: &str) -> bool {
     let dir = status.dir.display();
     let new = status.silences - seen.silences;
@@ -90,8 +94,11 @@ fn look(node: &NodeState, seen: &mut Seen, status: &PlaceStatus, what: &str) -> 
     back
 }
 
-/// Whether a place now counts as lost. None does while most are silent: that is no lost disk but what all are on,
-/// and there is nowhere to rebuild what they hold.
+/// Marks the directories that have been stalled for longer than `GRACE` as out. Returns true if it marked
+/// any.
+///
+/// Does nothing while most directories are stalled: the cause is then something that they share, and there is
+/// nowhere to rebuild their shards.
 fn take_lost(all: &mut [Seen], statuses: &[PlaceStatus], now: Instant) -> bool {
     let since = |status: &PlaceStatus| status.silent_since.map(|since| now.saturating_duration_since(since));
     if 2 * statuses.iter().filter_map(since).count() > statuses.len() {

@@ -1,4 +1,14 @@
-//! The background work of a node: a thread each.
+//! The node's background workers.
+//!
+//! Each module has a `start` function that spawns a polling thread and returns a `Worker`; dropping the
+//! worker stops the thread. The workers decide when and how fast to act, and `storage` provides the
+//! mechanisms. Bulk I/O is rate-limited. A failed round is reported and retried. A shard is freed only after
+//! the metadata change that made it unnecessary is durable.
+//!
+//! - Space: `garbage`, `compaction`, `destage`, `spill` and `balance`.
+//! - Redundancy: `rebuild`, `scrub`, `hung_disks`, `disks` and `nodes`.
+//! - Recovery: `snapshots`, `backups` and `set_aside`.
+//! - Caching of sealed files: `sealed_copier` for this node, and `near` for the other nodes.
 
 pub(crate) mod backups;
 pub(crate) mod balance;

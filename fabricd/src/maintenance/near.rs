@@ -1,5 +1,5 @@
-//! Has the other nodes make copies of sealed files near who reads them: a thread for each node tells it what it is to have,
-//! and hears what it has.
+//! Drives the sealed-file caches of the other nodes. One thread per node sends the list of files to cache and
+//! receives the node's progress.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,15 +10,16 @@ use crate::committer::NodeState;
 use crate::storage::near::Told;
 use crate::sync::thread::Worker;
 
-/// Between looks whether there is something to tell.
+/// Interval between checks for changes to the cache assignments.
 const PERIOD: Duration = Duration::from_millis(20);
-/// Between two questions to a node.
+/// Interval between status requests to a node whose assignments have not changed.
 const REPORTS: Duration = Duration::from_secs(1);
-/// Between two looks who holds others up: a lost packet alone may cost a second, and who is moved begins anew.
+/// Interval between checks for a slow node in a chain of nodes that fetch a file from each other. It is long
+/// because a single lost packet can cost a second, and moving a node in the chain restarts its transfer.
 const LOOKS: Duration = Duration::from_secs(3);
 const HOUR: Duration = Duration::from_hours(1);
 
-/// A worker for each node, where other machines may read.
+/// Starts one worker per remote node. Starts none if the cluster cannot have other machines.
 pub(crate) fn start(state: &Arc<NodeState>) -> Result<Vec<Worker>> {
     if !state.near.is_used {
         return Ok(Vec::new());
@@ -55,7 +56,8 @@ pub(crate) fn start(state: &Arc<NodeState>) -> Result<Vec<Worker>> {
                     halved = Instant::now();
                 }
                 asked = Some(Instant::now());
-                // Where another machine may lead nobody here says what nodes are to have.
+                // Send no assignments if the node is unreachable, or if another machine may have become the
+                // leader.
                 if !node.answers() || !state.db.leads() {
                     told = Told::default();
                     state.near.lost(node.client.node());

@@ -1,5 +1,6 @@
-//! Watches over the other nodes that keep shards: one that is back is asked what it still has, and what one had that is
-//! away for long is written anew.
+//! The leader's health monitoring of the nodes that store shards. When a node returns, its shards are
+//! reconciled with the metadata. When a node stays unreachable, its shards are queued for rebuilding on other
+//! nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,24 +15,26 @@ use crate::storage::nodes::{News, OtherNode};
 use crate::storage::shards;
 use crate::sync::thread::{Stop, Worker};
 
-/// Between two questions to a node.
+/// Interval between status requests to a node.
 const PERIOD: Duration = Duration::from_millis(500);
 /// How long a new leader may take to load the list of drained nodes. Until then every node looks undrained.
 const DRAINS_LOADED: Duration = Duration::from_secs(3);
 
-/// What a mount sent after it was given up is found, and freed, after so long.
+/// Interval between routine reconciliations of a node's shards. They free orphans, such as a shard that a
+/// mount delivered after the leader had abandoned the write.
 const COMPARED_AGAIN: Duration = Duration::from_hours(24);
 
-/// After a search for stripes that name a drained node, the next search waits this many times as long as that one took.
+/// Limits the cost of scanning for stripes that reference a draining node: the pause after a scan is this
+/// many times the scan's duration.
 const SEARCH_PAUSE_TIMES: u32 = 10;
 
-/// A worker for each node. At `port` the first one listens for other machines.
+/// Starts one monitor per remote node. `port` is where the leader accepts connections from other machines.
 pub(crate) fn start(node: &Arc<NodeState>, port: Option<u16>) -> Result<Vec<Worker>> {
     let watch = |nth: usize| {
         let node = Arc::clone(node);
         Worker::start("node-watch", move |stop| {
             let mut watch = Watch::new(&node, nth);
-            // Others learn at once who leads.
+            // Run the first round without a delay, so that the node learns about the new leader immediately.
             let mut pause = Duration::ZERO;
             while stop.sleep(std::mem::replace(&mut pause, PERIOD)) {
                 watch.look();
@@ -47,30 +50,31 @@ pub(crate) fn start(node: &Arc<NodeState>, port: Option<u16>) -> Result<Vec<Work
     (0..node.stripes.tiers().nodes.all().len()).map(watch).collect()
 }
 
-/// One of them, and what is still to be done about it.
+/// The leader's monitor of one remote node, with the work that is pending for that node.
 struct Watch<'a> {
     state: &'a NodeState,
     node: &'a OtherNode,
     name: String,
-    /// It looks after the first node as well, as one of them does.
+    /// Set on exactly one monitor, which also watches for a drain of the leader's own shards.
     has_first: bool,
-    /// This one, and the first node.
+    /// Whether the monitored node and the leader, respectively, were draining at the last poll.
     were_drained: (bool, bool),
-    /// That its disk hangs is said.
+    /// An event has already reported that the node's disk is stalled.
     hung: bool,
-    /// It knows who leads.
+    /// The node has received the leader's address.
     follows: bool,
-    /// It is to say what it has.
+    /// The node's list of shards must be reconciled with the metadata.
     compares: bool,
     compared_at: Instant,
     started: Instant,
-    /// Of what it has, shards that something may be about to name.
+    /// Shards on the node that the metadata does not reference but may still need. They are checked again in
+    /// each round.
     undecided: Vec<ShardName>,
-    /// Stripes are to be looked at, as there are other nodes than before.
+    /// The set of usable nodes has changed, so the redundancy of all stripes must be reassessed.
     judges: bool,
     /// The node has become unreachable, and its stripes are not yet counted as under-replicated.
     fell_silent: bool,
-    /// The earliest time of the next search for stripes that name the drained node.
+    /// The earliest time of the next scan for stripes that reference the draining node.
     search_at: Instant,
 }
 
@@ -85,7 +89,7 @@ impl<'a> Watch<'a> {
             were_drained: (false, false),
             hung: false,
             follows: false,
-            // Nobody knows what it has freed or lost since it was last asked.
+            // The node may have freed or lost shards before this leader started.
             compares: true,
             compared_at: Instant::now(),
             started: Instant::now(),
@@ -100,7 +104,7 @@ impl<'a> Watch<'a> {
         self.state.events.add("node", &format!("{} {what}", self.name));
     }
 
-    /// See how it is, and what follows from that.
+    /// Polls the node's health, logs any change, and schedules the work that the change requires.
     fn look(&mut self) {
         self.compares |= self.node.take_has_more() || self.compared_at.elapsed() > COMPARED_AGAIN;
         let first = &self.state.stripes.tiers().nodes;
@@ -109,7 +113,7 @@ impl<'a> Watch<'a> {
         let answered = self.node.answers();
         match self.node.look() {
             News::None => {}
-            // It was drained, and has gone.
+            // A fully drained node is expected to disappear.
             News::Silent | News::Lost if self.node.may_go() => {}
             News::Back => {
                 self.say("is reachable");
@@ -130,19 +134,22 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Whether it can be told what to do: where another machine may lead, its tables may name what these do not.
+    /// Whether the node is reachable and this machine is certainly still the leader. A deposed leader must
+    /// send no commands, because its successor's metadata may reference shards that it does not know.
     fn is_led(&self) -> bool {
         self.node.answers() && self.state.db.leads()
     }
 
-    /// Tell it who leads, and at which port.
+    /// Notifies the node that this machine is the leader and listens on `port`, unless the node already
+    /// knows.
     fn lead(&mut self, port: u16) {
         if !self.follows && self.is_led() {
             self.follows = self.node.client.lead(port, PERIOD * 4).is_ok();
         }
     }
 
-    /// Have it free what nothing names, and see what it lacks.
+    /// Reconciles the node's shards with the metadata if necessary: frees unreferenced shards and records
+    /// missing ones.
     fn compare(&mut self, stop: &Stop) {
         if !self.compares && self.undecided.is_empty() || !self.is_led() {
             return;
@@ -168,7 +175,8 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Have what is missing now written anew, and what lies badly moved.
+    /// Reassesses stripes after the node's state has changed, which queues missing shards for rebuilding and
+    /// badly placed shards for moving.
     fn judge(&mut self, stop: &Stop) {
         if self.judges || self.fell_silent {
             let (all, node) = (self.judges, self.node.client.node());
@@ -190,7 +198,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Say when one that is drained is empty.
+    /// Tracks the node's drain, and logs an event when it completes.
     fn let_go(&mut self) {
         // A drained machine keeps its replica and its vote until its shards have moved.
         if let Some(lead) = self.state.db.leadership()

@@ -1,4 +1,5 @@
-//! Rebuilding in the background: stripes get back what they lack, the most endangered first.
+//! The rebuilder: recreates missing shards in the background, starting with the stripes that are closest to
+//! being lost.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,14 +11,14 @@ use crate::committer::NodeState;
 use crate::storage::redundancy::Redundancy;
 use crate::sync::thread::{Stop, Worker};
 
-/// Time between looks at the list.
+/// Interval between checks of the repair queue.
 const PERIOD: Duration = Duration::from_millis(500);
-/// What could not be rebuilt is tried again after so long: a disk may have room again.
+/// Delay before failed repairs are retried. A full disk may have free space again by then.
 const RETRY: Duration = Duration::from_secs(10);
-/// Stripes put right between two syncs.
+/// Maximum number of stripes that are repaired between two syncs.
 const STRIPES_MAX: usize = 64;
-/// Bytes of shards read and written in a second: a disk is full again within hours, and programs
-/// keep most of it.
+/// Limit on the shard bytes read and written per second. It refills a replaced disk within hours, and leaves
+/// most of the bandwidth to applications.
 const BYTES_PER_SEC: u64 = 128 << 20;
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
@@ -49,13 +50,13 @@ fn recount_lost(node: &NodeState) -> Result<()> {
     Ok(())
 }
 
-/// Go through the list until what is left cannot be helped now.
+/// Works through the repair queue until only stripes that cannot be repaired now remain.
 fn round(node: &NodeState, stop: &Stop, said: &mut Redundancy) {
     let standings = &node.stripes.defects;
     let mut failure = None;
     let mut before = None;
     loop {
-        // While the metadata takes no change, each try would leave its shards.
+        // While the metadata rejects writes, every attempt would leak the shards that it writes.
         if node.db.take_changes_again().is_err() {
             return;
         }
@@ -94,7 +95,8 @@ fn round(node: &NodeState, stop: &Stop, said: &mut Redundancy) {
     }
 }
 
-/// Whether what a round came to is to be told: what was put right, and once what could not be.
+/// Whether a round's outcome deserves an event. Progress is always reported, but an unchanged failure only
+/// once.
 fn is_news(said: Redundancy, before: Redundancy, now: Redundancy) -> bool {
     now != said || now != before
 }

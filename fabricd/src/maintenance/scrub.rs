@@ -1,5 +1,5 @@
-//! Scrubbing: every shard is read whole and checked by its hash, again and again, so that damage is
-//! found while the other shards can still make up for it.
+//! Scrubbing: periodically reads every shard and verifies its hash, so that corruption is found while the
+//! stripe's other shards can still repair it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,36 +11,37 @@ use kos_types::{Result, StripeId};
 use crate::committer::{NodeState, now};
 use crate::sync::thread::{Stop, Worker};
 
-/// Time between looks at whether a pass is due.
+/// Interval between checks for whether a scrub pass is due.
 const PERIOD: Duration = Duration::from_millis(500);
-/// A pass begins so long after the one before did.
+/// Seconds from the start of one scheduled scrub pass to the start of the next.
 const PASS_SECS: u64 = 7 * 24 * 3600;
-/// Bytes read in a second: 19 TB in a week.
+/// Read rate of a scheduled pass, which covers 19 TB in a week.
 const BYTES_PER_SEC: u64 = 32 << 20;
-/// The same in a pass that somebody asked for.
+/// Read rate of a manually requested pass.
 const BYTES_PER_SEC_ASKED: u64 = 256 << 20;
-/// Stripes looked up at once, and checked between two notes of how far it is.
+/// Number of stripes that are scrubbed between two checkpoints of the progress.
 const STRIPES_MAX: usize = 64;
-/// Where that is noted. The state machine's tables have capital letters.
+/// The metadata key of the scrub checkpoint. It cannot collide with the keys of `kos_core`, which start with
+/// capital letters.
 const NOTE: &[u8] = b"p";
 
-/// How far the last pass is.
+/// The progress of the latest scrub pass. It is persisted so that the pass resumes after a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Pass {
-    /// When it began, in seconds.
+    /// When the pass started, in Unix seconds.
     began: u64,
-    /// The next stripe; none when it is over.
+    /// The next stripe to scrub, or `None` if the pass is complete.
     next: Option<StripeId>,
 }
 
 impl Pass {
     fn encode(self) -> Vec<u8> {
-        // The last id is never given out.
+        // `u64::MAX` is never allocated as a stripe id, so it can stand for `None`.
         let next = self.next.map_or(u64::MAX, |id| id.0);
         [self.began, next].iter().flat_map(|v| v.to_le_bytes()).collect()
     }
 
-    /// What cannot be read is a pass that never was.
+    /// Decodes a checkpoint. A malformed checkpoint is treated as if no pass had ever run.
     fn decode(bytes: &[u8]) -> Self {
         let (fields, _) = bytes.as_chunks::<8>();
         let &[began, next] = fields else { return Self::default() };
@@ -52,7 +53,7 @@ impl Pass {
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     let mut pass = match node.db.get(NOTE)? {
         Some(bytes) => Pass::decode(&bytes),
-        // Nothing is old enough to be read again.
+        // A new node has no old data, so its first pass is due after a full interval.
         None => Pass { began: u64::try_from(now().secs).unwrap_or(0), next: None },
     };
     node.db.write([(NOTE.to_vec(), Some(pass.encode()))])?;
@@ -72,7 +73,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Go on with a pass until it is over, or the worker is to end or somebody asks for another.
+/// Continues a pass until it completes, the worker is stopped, or a new pass is requested.
 fn run(node: &NodeState, stop: &Stop, pass: &mut Pass, asked: bool) -> Result<()> {
     let found = node.counters.scrub_bad.load(Ordering::Relaxed);
     let rate = if asked { BYTES_PER_SEC_ASKED } else { BYTES_PER_SEC };

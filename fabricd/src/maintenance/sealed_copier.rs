@@ -1,5 +1,5 @@
-//! Makes copies of sealed files, one after the other, from stripes whose every shard is checked by its
-//! hash.
+//! Fills this node's cache of sealed files, one file at a time. Every shard that goes into a cached copy is
+//! verified against its hash.
 
 use std::fs::{self, File};
 use std::sync::Arc;
@@ -18,17 +18,20 @@ use crate::storage::repair::Whole;
 use crate::storage::sealed_copies::{BYTES_MIN, bytes_of};
 use crate::sync::thread::{Stop, Worker};
 
-/// Between looks whether a copy is wanted.
+/// Interval between checks for files that are waiting to be cached.
 const PERIOD: Duration = Duration::from_millis(50);
-/// Between two steps of a copy: none but a look whether to end.
+/// Pause between the steps of a copy. A sleep of zero only checks for shutdown.
 const STEP: Duration = Duration::ZERO;
-/// Other machines that draw the file at the same time need the same shards by the same links: they come first, for at most this.
+/// Maximum time for which this node yields to other machines that are fetching the same file. They need the
+/// same shards over the same links.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Bytes mapped at once, whole huge pages: what the copier fills counts as the process's memory meanwhile.
+/// Size of the part of a cached copy that is mapped at once, a multiple of the huge page size. It is limited
+/// because mapped pages count towards the process's memory.
 const WINDOW: u64 = 32 << 20;
-/// Stripes kept while a copy is made: small writes leave pieces of one between those of others, and each is checked as a whole.
+/// Number of verified stripes that stay in memory while a file is copied. Small writes interleave the extents
+/// of several stripes, and each stripe has to be read in full to verify it.
 const STRIPES_KEPT: usize = 8;
-/// How often a copy follows extents that move away under it.
+/// Maximum number of retries when compaction moves a file's extents during the copy.
 const TRIES_MAX: u32 = 16;
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
@@ -39,7 +42,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                 let copied = copy(&node, stop, ino, pushes).inspect_err(|_| node.copies.give_up());
                 match copied {
                     Ok(()) => _ = node.counters.copies_made.fetch_add(1, Ordering::Relaxed),
-                    // It was unsealed, is gone, or finds no room.
+                    // These failures are expected: the file was unsealed or deleted, it does not fit, or the
+                    // node is stopping.
                     Err(e) if matches!(e.kind(), Kind::Stale | Kind::NoSpace | Kind::Interrupted) => (),
                     Err(e) => node.events.add("uncopied", &format!("cached copy of inode {}: {e}", ino.0)),
                 }
@@ -67,13 +71,15 @@ fn copy(node: &NodeState, stop: &Stop, ino: Ino, pushes: bool) -> Result<()> {
         node.copies.finish(ino, bytes)
     });
     if made.is_err() {
-        // Nothing else would free its memory; a file that is not there is no error.
+        // Nothing else would free the memory of the partial copy. It does not matter if the file is already
+        // gone.
         drop(fs::remove_file(path));
     }
     made
 }
 
-/// Copies have at most half of the budget, and nothing moves to disk for them.
+/// Ensures that a cache entry of `bytes` fits, evicting other entries if that is allowed. The cache may use
+/// at most half of the memory tier, and never causes shards to spill to disk.
 fn make_room(node: &NodeState, bytes: u64, pushes: bool) -> Result<()> {
     let missing = || -> Result<u64> {
         let (used, total) = node.stripes.tiers().ram_usage()?;
@@ -92,7 +98,7 @@ fn make_room(node: &NodeState, bytes: u64, pushes: bool) -> Result<()> {
     Ok(())
 }
 
-/// Stripes that were read last, the newest at the end.
+/// A small LRU cache of verified stripes, with the most recently used last.
 #[derive(Default)]
 struct Verified(Vec<(StripeId, Whole)>);
 
@@ -111,7 +117,8 @@ impl Verified {
     }
 }
 
-/// Wait while others draw the file, as long as `until`.
+/// Waits while other nodes are fetching the file, but not beyond `until`. Fails if the node is stopping or
+/// the copy was cancelled.
 fn go_on(node: &NodeState, stop: &Stop, (ino, size): (Ino, u64), until: Instant) -> Result<()> {
     let mut pause = STEP;
     loop {
@@ -136,7 +143,7 @@ fn fill(node: &NodeState, stop: &Stop, (ino, size, dense): (Ino, u64, bool), to:
         let (start, end) = (next, size.min(next + WINDOW));
         let first = read::extents(&*node.db, ino, start, size - start)?.extents.into_iter().next();
         if let Some(hole) = first.filter(|first| first.source == Source::Hole && first.len >= WINDOW) {
-            // The copy has it already, and files may be exbibytes of it.
+            // Skip the hole in one step. The copy is already sparse, and a hole can span exbibytes.
             next = (hole.off + hole.len) / WINDOW * WINDOW;
             continue;
         }
@@ -158,7 +165,7 @@ fn fill(node: &NodeState, stop: &Stop, (ino, size, dense): (Ino, u64, bool), to:
             for extent in &extents {
                 go_on(node, stop, (ino, size), until)?;
                 match fill_extent(node, &mut stripes, extent, (&mut map, start)) {
-                    // Compaction has put its bytes elsewhere.
+                    // Compaction has moved the data, so fetch the extents again.
                     Err(e) if e.kind() == Kind::NotFound && tries < TRIES_MAX => {
                         tries += 1;
                         break;
@@ -172,7 +179,7 @@ fn fill(node: &NodeState, stop: &Stop, (ino, size, dense): (Ino, u64, bool), to:
     Ok(())
 }
 
-/// The mapping begins at byte `start` of the file.
+/// Copies one extent into the mapping `to`, which begins at offset `start` of the file.
 fn fill_extent(
     node: &NodeState,
     stripes: &mut Verified,
@@ -184,7 +191,8 @@ fn fill_extent(
     }
     let off = (extent.off - start) as usize;
     let range = off..off + extent.len as usize;
-    // A store into a page that there is no memory for would be a signal, and this an error.
+    // Allocate the pages first. If memory is exhausted, this returns an error, whereas writing to the mapping
+    // would raise SIGBUS.
     let first = off / BLOCK_BYTES * BLOCK_BYTES;
     to.advise_range(Advice::PopulateWrite, first, range.end - first)
         .map_err(|e| Error::new(Kind::NoSpace, format!("cache: cannot allocate memory: {e}")))?;

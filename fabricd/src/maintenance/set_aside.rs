@@ -1,4 +1,6 @@
-//! Expires set-aside data. Reports the set-aside data of all machines, and the warnings before it expires, in the cluster's events.
+//! Expires set-aside data: replicas and shards that a recovery abandoned, and that are retained for `kos
+//! rescue`. The leader also copies every machine's list of such data, with its expiry warnings, into the
+//! cluster's event log.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,7 +16,8 @@ use crate::committer::NodeState;
 use crate::events::Events;
 use crate::sync::thread::Worker;
 
-/// Shorter than the time between a warning and the deletion that follows it.
+/// Interval between checks of set-aside data. It must be shorter than the time between an expiry warning and
+/// the deletion.
 const PERIOD: Duration = Duration::from_secs(10);
 const ANSWER_LIMIT: Duration = Duration::from_millis(500);
 
@@ -51,7 +54,8 @@ pub(crate) fn space(dir: &Path) -> io::Result<Space> {
     Ok(Space::of(disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
 }
 
-/// Expires the items that a restored backup has left on a standalone node. In a cluster, each shard store expires its own.
+/// Starts a worker that expires the data which restoring a backup has set aside on a standalone node. In a
+/// cluster, each shard node expires its own data.
 pub(crate) fn start_expiry(state: &NodeState, dir: &Path) -> Result<Option<Worker>> {
     if state.db.is_elected()
         || set_aside::list(dir).map_err(|e| Error::io("list set-aside data", &e))?.is_empty()
@@ -61,7 +65,7 @@ pub(crate) fn start_expiry(state: &NodeState, dir: &Path) -> Result<Option<Worke
     expire_in(vec![dir.to_owned()], Arc::clone(&state.events)).map(Some)
 }
 
-/// Starts a worker that expires the items in these directories.
+/// Starts a worker that expires the set-aside data in `dirs`.
 pub(crate) fn expire_in(dirs: Vec<PathBuf>, events: Arc<Events>) -> Result<Worker> {
     Worker::start("set-aside", move |stop| {
         while stop.sleep(PERIOD) {
@@ -74,7 +78,8 @@ pub(crate) fn expire_in(dirs: Vec<PathBuf>, events: Arc<Events>) -> Result<Worke
     })
 }
 
-/// Handles the oldest item first, and checks the space again for each: no more is deleted than is needed.
+/// Warns about or deletes expiring set-aside items, oldest first. Free space is measured again for each item,
+/// so that no more is deleted than necessary.
 fn expire(dir: &Path, events: &Events) -> io::Result<()> {
     for item in set_aside::list(dir)? {
         let (now, space, path) = (set_aside::now(), space(dir)?, item.path.display());

@@ -1,5 +1,5 @@
-//! Snapshots that are taken by themselves. What only they hold counts as free: they are dropped, the oldest first, before a write
-//! finds no room.
+//! Takes automatic snapshots. Space that only these snapshots use is reported as free: they are deleted,
+//! oldest first, before a write would fail for lack of space.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,15 +16,17 @@ use crate::storage::reservations::coded;
 use crate::storage::shards;
 use crate::sync::thread::Worker;
 
-/// Time between looks at how much room there is.
+/// Interval at which the snapshot worker wakes up.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Time between looks at whether one is due, and from the start to the first.
+/// Interval between checks for whether a snapshot is due.
 const LOOK: Duration = Duration::from_mins(1);
 const FIRST_LOOK: Duration = Duration::from_mins(5);
-/// What they hold is measured so often, and at most in this part of the time.
+/// Minimum interval between measurements of the space that automatic snapshots use. Measuring also takes at
+/// most 1/`MEASURE_PART` of the time.
 const MEASURE: Duration = Duration::from_secs(2);
 const MEASURE_PART: u32 = 100;
-/// With less than this part of the pool free they are dropped, where they hold at least that part.
+/// Automatic snapshots are deleted when less than 1/`LOW_PART` of the pool is free, provided that they use at
+/// least 1/`WORTH_PART` of it.
 const LOW_PART: u64 = 10;
 const WORTH_PART: u64 = 100;
 
@@ -34,7 +36,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         let mut measure = Instant::now();
         while stop.sleep(PERIOD) {
             let asked = node.snapshots.asked.swap(false, Ordering::Relaxed);
-            // Taking a snapshot drops those that the rules do not keep, and new rules may be incomplete: `>>` may add to them.
+            // Delay the next snapshot after the retention rules change. Taking it deletes the snapshots that
+            // the rules do not retain, and the user may still be appending rules with `>>`.
             if asked && !automatic::names(&*node.db).is_ok_and(|names| names.is_empty()) {
                 look = Instant::now() + FIRST_LOOK;
             } else if asked || Instant::now() >= look {
@@ -60,13 +63,14 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Take one if it is due; whether it was. The last one was taken then.
+/// Takes an automatic snapshot if one is due, and returns whether it did. `last` is when the previous one was
+/// taken.
 fn take(node: &NodeState, last: Option<Instant>) -> Result<bool> {
     let since = last.map(|last| last.elapsed());
     if !node.db.leads() || !automatic::is_due(&*node.db, now(), since)? {
         return Ok(false);
     }
-    // One that lacks what a silent mount has is better than none.
+    // A snapshot without the buffered writes of an unresponsive mount is better than no snapshot.
     if let Some(Err(e)) = node.snapshots.flush.get().map(|flush| flush()) {
         kos_types::log!(
             "fabricd: the snapshot omits the buffered writes of a mount that could not flush: {e}"
@@ -74,7 +78,7 @@ fn take(node: &NodeState, last: Option<Instant>) -> Result<bool> {
     }
     destage::destage(node, true);
     if node.snapshots.asked.load(Ordering::Relaxed) {
-        // The rules changed meanwhile.
+        // The retention rules changed during the flush.
         return Ok(false);
     }
     let Reply::Snapshot(taken) = node.propose(Op::TakeDueSnapshot)? else { return Ok(false) };
@@ -82,7 +86,8 @@ fn take(node: &NodeState, last: Option<Instant>) -> Result<bool> {
     Ok(true)
 }
 
-/// Measure what they hold, and drop the oldest while little else is free.
+/// Measures the space that only automatic snapshots use, and deletes the oldest of them if the pool is nearly
+/// full.
 fn keep_room(node: &NodeState) -> Result<()> {
     let held: u64 = freed(node, Pin::None)?.values().sum();
     node.snapshots.held.store(held, Ordering::Relaxed);
@@ -94,7 +99,8 @@ fn keep_room(node: &NodeState) -> Result<()> {
     Ok(())
 }
 
-/// Bytes of shards that are free after so many of the oldest were dropped; of those that are pinned alone, with that.
+/// Maps each `n` to the additional bytes that become free when the `n`th oldest automatic snapshot is deleted
+/// after all older ones. With `Pin::Ram`, counts only pinned data.
 fn freed(node: &NodeState, pin: Pin) -> Result<BTreeMap<usize, u64>> {
     let held = automatic::held(&*node.db)?;
     let inline = held.inline.into_iter().filter(|_| pin == Pin::None);
@@ -107,7 +113,7 @@ fn freed(node: &NodeState, pin: Pin) -> Result<BTreeMap<usize, u64>> {
     Ok(freed)
 }
 
-/// Bytes of a stripe's shards. Those on other nodes are as long as the ones here.
+/// Estimates the total size of a stripe's shards, assuming that remote shards are as large as the local ones.
 fn stored(node: &NodeState, id: StripeId, stripe: &Stripe) -> Result<u64> {
     let here = shards::of_stripe(&node.db, id)?;
     let bytes: u64 = here.iter().map(|(.., spot)| spot.location.len).sum();
@@ -115,7 +121,8 @@ fn stored(node: &NodeState, id: StripeId, stripe: &Stripe) -> Result<u64> {
     Ok(each.map_or_else(|| coded(stripe.policy, stripe.len), |each| each * stripe.policy.geometry.n() as u64))
 }
 
-/// Drop as many of the oldest as hold so many bytes, or all that hold any. Answers whether there was something to gain.
+/// Deletes the oldest automatic snapshots until `bytes` are freed or nothing more can be freed. With
+/// `Pin::Ram`, counts only pinned data. Returns whether any space could be freed.
 pub(crate) fn give_back(node: &NodeState, pin: Pin, bytes: u64) -> Result<bool> {
     let seq = read::state(&*node.db)?.seq;
     let mut nothing_at = lock(&node.snapshots.dropping);
@@ -136,7 +143,7 @@ pub(crate) fn give_back(node: &NodeState, pin: Pin, bytes: u64) -> Result<bool> 
     for name in automatic::names(&*node.db)?.into_iter().take(count) {
         let said = format!("{} was deleted to free space", String::from_utf8_lossy(&name));
         match node.propose(Op::DropSnapshot { name }) {
-            // Somebody else was quicker.
+            // The snapshot was deleted concurrently.
             Err(e) if e.kind() == Kind::NotFound => {}
             dropped => dropped.map(|_| node.events.add("snapshot", &said))?,
         }

@@ -1,5 +1,5 @@
-//! Room in memory: what was used least lately moves to disk before the budget or a share of it is used up, and what
-//! is pinned or read comes back when there is room.
+//! The spiller: moves the least recently used stripes to disk before the memory tier, or a share of it, fills
+//! up. When memory is available, it promotes pinned and recently read stripes back into memory.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,13 +13,13 @@ use crate::storage::location::Target;
 use crate::storage::memory_shares::ShareUsage;
 use crate::sync::thread::{Stop, Worker};
 
-/// Time between looks at how much memory is used.
+/// Interval between checks of the memory tier's usage.
 const PERIOD: Duration = Duration::from_millis(200);
-/// What could not be moved is tried again after so long: a disk may have room again.
+/// Delay after a failed spill. A full disk may have free space again by then.
 const RETRY: Duration = Duration::from_secs(10);
-/// Bytes moved in a second.
+/// Limit on the bytes moved between memory and disk per second.
 const BYTES_PER_SEC: u64 = 512 << 20;
-/// Between two events that say the same.
+/// Minimum interval between two "spilling" events.
 const SAY: Duration = Duration::from_mins(1);
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
@@ -52,14 +52,16 @@ fn round(node: &NodeState, stop: &Stop, said: &mut Option<Instant>) -> Result<()
     let kept = shares.try_for_each(|(share, ShareUsage { name, .. })| {
         shrink(node, stop, said, share, &format!("share {name} of memory")).map(drop)
     });
-    // Also when a share could not be kept: a full disk is helped by what leaves it.
+    // Continue even if spilling a share failed: if the disk is full, promoting stripes to memory frees space
+    // on it.
     if !shrink(node, stop, said, Share::NONE, "memory")? {
         recall(node, stop)?;
     }
     kept
 }
 
-/// Bring a share, or without one the whole tier, from above the high mark to the low one; false when it is below.
+/// Spills a share (the whole tier for `Share::NONE`) down to the low watermark. Returns false, and does
+/// nothing, if its usage is not above the high watermark.
 fn shrink(
     node: &NodeState,
     stop: &Stop,
@@ -92,12 +94,13 @@ fn shrink(
     Ok(true)
 }
 
-/// Move what is pinned, or was read on disk, to memory, as far as the low mark.
+/// Promotes stripes that are pinned, or were recently read from disk, into memory until usage reaches the low
+/// watermark.
 fn recall(node: &NodeState, stop: &Stop) -> Result<()> {
     loop {
         let (used, total) = node.stripes.tiers().ram_usage()?;
         let low = total / 100 * LOW;
-        // What writers of pinned files were promised is not there for others.
+        // Memory that is reserved for buffered writes to pinned files is not available.
         let used = used + node.stripes.tiers().kept();
         let Some(id) = (used < low).then(|| node.stripes.lru.take_wanted(1)) else { break };
         if id.is_empty() {
@@ -106,7 +109,7 @@ fn recall(node: &NodeState, stop: &Stop) -> Result<()> {
         let start = Instant::now();
         let bytes = match node.stripes.relocate(&id, Target::Pinned, BYTES_MAX, node) {
             Ok((bytes, _)) => bytes,
-            // What has no room stays where it is.
+            // A stripe that does not fit in memory stays on disk.
             Err(e) if e.kind() == Kind::NoSpace => 0,
             Err(e) => return Err(e),
         };
@@ -118,7 +121,7 @@ fn recall(node: &NodeState, stop: &Stop) -> Result<()> {
     Ok(())
 }
 
-/// Keep to the rate; false when the worker is to end.
+/// Sleeps as long as the rate limit requires. Returns false if the worker is stopping.
 fn rest(stop: &Stop, start: Instant, bytes: u64) -> bool {
     let pause = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SEC as f64);
     stop.sleep(pause.saturating_sub(start.elapsed()))

@@ -1,5 +1,5 @@
-//! Copying out: names, bytes and attributes. A file has its name once it is done, so that a call that was ended is gone on with by
-//! another one.
+//! Copies directory trees, file contents and attributes to the rescue destination. A file gets its final name
+//! only when it is complete, so an interrupted rescue can be resumed by running it again.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -23,29 +23,30 @@ use rustix::io::Errno;
 use super::shards::Shards;
 use super::tables::Frozen;
 
-/// What is known of each file, in the directory that they are copied to.
+/// The report in the destination directory, which lists each file as whole, damaged or lost.
 const LIST: &str = "rescue.txt";
-/// The name of a file that is being written.
+/// The temporary name of a file while it is being written.
 const PART: &str = ".kos-rescue-part";
-/// Is put behind the name of a file of which a part is lost.
+/// The suffix for the name of a file whose contents are partly lost.
 const DAMAGED: &str = ".damaged";
-/// Larger files are on stable storage before they have their names: what a power cut leaves of others is too short.
+/// Files of at least this size are synced before they get their final name. A smaller file that a power
+/// failure interrupts is left too short, so the next run copies it again.
 const SYNCED_BYTES: u64 = 1 << 20;
-/// Between two lines about how far it is.
+/// Interval between progress messages.
 const SAY: Duration = Duration::from_secs(5);
-/// Attributes that say how kosfs keeps a file.
+/// Prefixes of the extended attributes that control how kosfs stores a file. They are not copied.
 const OWN: [&[u8]; 2] = [b"user.kos.", b"trusted.kos."];
 
-/// How many files there are of each kind.
+/// The number of rescued files by outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
-    /// All bytes are there.
+    /// Files that were recovered completely.
     pub whole: u64,
-    /// A part of the bytes is lost, and zeros here.
+    /// Files that were recovered in part, with zeros in place of the lost ranges.
     pub damaged: u64,
-    /// Nothing is left of them but their names.
+    /// Files of which no data could be recovered.
     pub lost: u64,
-    /// Bytes that were copied now.
+    /// Bytes copied by this run, excluding files that an earlier run completed.
     pub bytes: u64,
 }
 
@@ -55,13 +56,13 @@ pub(super) struct Copier<'a> {
     to: &'a Path,
     say: &'a dyn Fn(&str),
     list: BufWriter<File>,
-    /// Files with several names, by their inodes.
+    /// The first destination path of each inode that has several hard links.
     links: HashMap<Ino, PathBuf>,
     counts: Counts,
     said: Cell<Instant>,
 }
 
-/// A step, with the path that it is about.
+/// Returns a function that adds `path` to an I/O error.
 fn at(path: &Path) -> impl Fn(io::Error) -> Error {
     move |e| Error::io(&path.display().to_string(), &e)
 }
@@ -70,7 +71,8 @@ fn timespec(time: Time) -> Timespec {
     Timespec { tv_sec: time.secs, tv_nsec: time.nanos.into() }
 }
 
-/// Whoever is not root owns all that he copies.
+/// Ignores `EPERM` unless running as root. Other users cannot change ownership, so they own all the files
+/// that they rescue.
 fn unless_denied(done: std::result::Result<(), Errno>) -> io::Result<()> {
     match done {
         Err(Errno::PERM) if !rustix::process::geteuid().is_root() => Ok(()),
@@ -91,9 +93,10 @@ impl<'a> Copier<'a> {
         Ok(Self { tables, shards, to, say, list, links, counts, said })
     }
 
-    /// Everything below a directory.
+    /// Copies the tree below `top` into the subdirectory `name` of the destination.
     pub(super) fn tree(&mut self, tables: &AsOf<'_, Frozen>, top: Ino, name: &str) -> Result<()> {
-        // A directory's own attributes come last: its names change its times, and it may be closed to its owner.
+        // Set a directory's attributes last: creating entries changes its timestamps, and its mode may deny
+        // access even to its owner.
         let mut left = vec![(top, self.to.join(name), false)];
         while let Some((ino, path, is_done)) = left.pop() {
             let attr = read::inode(tables, ino)?.attr;
@@ -158,7 +161,7 @@ impl<'a> Copier<'a> {
             }
         };
         match mknodat(CWD, path, kind, Mode::from_raw_mode(attr.mode & 0o777), attr.rdev.into()) {
-            // A device, which only root makes.
+            // Only root can create device files.
             Err(Errno::PERM) => {
                 (self.say)(&format!(
                     "{}: skipped, because only root can create device files",
@@ -170,7 +173,7 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// Answers where it is now; none where it is lost.
+    /// Copies a regular file. Returns the path of the copy, or `None` if all its data is lost.
     fn file(&mut self, tables: &AsOf<'_, Frozen>, attr: &Attr, path: &Path) -> Result<Option<PathBuf>> {
         let name = path.strip_prefix(self.to).unwrap_or(path).display().to_string();
         let is_done = fs::symlink_metadata(path).is_ok_and(|found| {
@@ -205,12 +208,12 @@ impl<'a> Copier<'a> {
         }
         self.counts.whole += 1;
         self.note("whole", &name)?;
-        // It was there before more directories were named.
+        // An earlier run that was given fewer data directories may have left a damaged copy.
         gone(fs::remove_file(&damaged)).map_err(at(&damaged))?;
         Ok(Some(path.to_owned()))
     }
 
-    /// Write a file's bytes; answers how many are lost, and how many are there.
+    /// Writes a file's contents to the path `part`. Returns the numbers of lost and of recovered bytes.
     fn bytes(&self, tables: &AsOf<'_, Frozen>, attr: &Attr, part: &Path) -> Result<(u64, u64)> {
         let file = File::create(part).map_err(at(part))?;
         let (mut off, mut end, mut lost, mut has) = (0, 0, 0, 0);
@@ -250,13 +253,14 @@ impl<'a> Copier<'a> {
         synced.map(|()| (lost, has)).map_err(at(part))
     }
 
-    /// Owner, mode, times, and extended attributes with access lists.
+    /// Restores the owner, mode, timestamps and extended attributes, including ACLs.
     fn attributes(&self, tables: &AsOf<'_, Frozen>, attr: &Attr, path: &Path) -> io::Result<()> {
         let (uid, gid) = (Uid::from_raw(attr.uid), Gid::from_raw(attr.gid));
         unless_denied(chownat(CWD, path, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW))?;
         if attr.kind != FileKind::Symlink {
             let is_own = rustix::process::geteuid().is_root() || rustix::process::geteuid() == uid;
-            // Of another user's program a setuid bit would be his who copies it.
+            // If the owner cannot be restored, drop the setuid and setgid bits: they would grant the rights
+            // of the user who runs the rescue.
             let mode = attr.mode & if is_own { 0o7777 } else { 0o777 };
             fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
             for name in read::xattrs(tables, attr.ino).map_err(io::Error::other)? {
@@ -299,14 +303,15 @@ impl<'a> Copier<'a> {
     }
 }
 
-/// What a file is called of which a part is lost.
+/// Returns the path for a partly lost file, shortening its name if the suffix would not fit.
 fn damaged(path: &Path) -> PathBuf {
     let name = path.file_name().unwrap_or_default().as_bytes();
     let name = &name[..name.len().min(NAME_BYTES_MAX - DAMAGED.len())];
     path.with_file_name(OsStr::from_bytes(&[name, DAMAGED.as_bytes()].concat()))
 }
 
-/// One that was made before is gone on with, and a link in its place is not followed.
+/// Creates a directory, or accepts the one that an earlier run created. A symlink at `path` is an error and
+/// is not followed.
 fn make_dir(path: &Path) -> io::Result<()> {
     match fs::create_dir(path) {
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists && fs::symlink_metadata(path)?.is_dir() => Ok(()),

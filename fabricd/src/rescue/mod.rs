@@ -1,5 +1,9 @@
-//! Copies files out of state directories of which no node runs, and changes nothing there. Shards say themselves what they are, so
-//! it takes no index: any machine's directories help, and those that are missing are done without.
+//! Offline recovery (`kos rescue`): copies files out of data directories without a running node, and never
+//! modifies those directories.
+//!
+//! Shard headers identify their stripes, so no shard index is needed. The directories may come from any
+//! machines, and some may be missing as long as enough shards remain. `tables` opens the newest metadata that
+//! it can find, `shards` scans the segment files and decodes stripes, and `files` writes the directory trees.
 
 mod files;
 pub(crate) mod shards;
@@ -16,30 +20,30 @@ use self::files::Copier;
 pub use self::files::Counts;
 use self::shards::Shards;
 
-/// Trees of files, and what they are called below a mount.
+/// The root inode of each directory tree, with its name below the mount point.
 const TREES: [(&str, Ino); 4] = [("mem", ROOT), ("home", HOMES), ("jobs", JOBS), ("kernels", KERNELS)];
-/// Directories below a state that have neither: one may be a dead mount.
+/// Subdirectories that the scan skips. They hold neither shards nor metadata, and `mnt` may be a dead mount.
 const PASSED_OVER: [&str; 3] = ["mnt", "log", "tls"];
-/// A state has others in it no deeper than this.
+/// Maximum depth of the scan below a data directory.
 const DEPTH_MAX: usize = 8;
 
-/// Which files are to be copied.
+/// Selects the version of the files that a rescue copies.
 #[derive(Debug, Clone, Copy)]
 pub struct Wanted<'a> {
-    /// Only what this snapshot shows.
+    /// Copy the contents of this snapshot instead of the current files.
     pub snapshot: Option<&'a str>,
-    /// Those that a backup of the metadata names, also where newer tables are left.
+    /// Use a metadata backup even if newer metadata has survived.
     pub from_backup: bool,
 }
 
-/// What is below the state directories.
+/// The files that the scan of the data directories has found.
 #[derive(Default)]
 struct Found {
-    /// Files with shards.
+    /// Segment files, which contain the shards.
     segments: Vec<PathBuf>,
-    /// Directories of tables.
+    /// RocksDB directories.
     tables: Vec<PathBuf>,
-    /// Backups of them.
+    /// Metadata backups.
     backups: Vec<(Backup, PathBuf)>,
 }
 
@@ -70,11 +74,11 @@ impl Found {
     }
 }
 
-/// Copy all files that can be had from these state directories to `to`, which is made, or has what an earlier call has copied.
-/// `say` is told how far it is.
+/// Copies all recoverable files from the data directories `states` to `to`, and reports progress through the
+/// callback. Creates `to`, or resumes an earlier rescue into it.
 ///
 /// # Errors
-/// `NotFound` where none has any metadata, or no such snapshot; `Io` when `to` cannot be written to.
+/// `NotFound` if there is no metadata or no such snapshot; `Io` if `to` is not writable.
 pub fn rescue(states: &[PathBuf], to: &Path, wanted: Wanted<'_>, say: &dyn Fn(&str)) -> Result<Counts> {
     fs::create_dir_all(to).map_err(|e| Error::io(&to.display().to_string(), &e))?;
     let copied = copy(states, to, wanted, say);

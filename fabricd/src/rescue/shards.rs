@@ -1,4 +1,4 @@
-//! Shards found by their headers, and stripes made of as many as are whole.
+//! Finds shards by scanning segment files for their headers, and decodes stripes from the intact shards.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -16,14 +16,15 @@ use kos_types::{Cache, StripeId};
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
-/// Stripes kept: neighbours in a directory are often in the same.
+/// Number of decoded stripes to cache. Neighbouring files in a directory often share a stripe.
 const CACHED: usize = 8;
 
-/// Where one is. 24 bytes for each, as there may be millions.
+/// The position of a shard that the scan found. It takes only 24 bytes, because there may be millions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Spot {
     stripe: u64,
-    /// Before it something was damaged. It may be the contents of a file that has shards itself.
+    /// The header follows a damaged region, so it may be user data that only looks like a shard, such as a
+    /// segment file stored in kosfs.
     is_doubtful: bool,
     index: u8,
     file: u32,
@@ -33,16 +34,16 @@ struct Spot {
 /// A file, and the offset and length of a shard in it.
 type Extent<'a> = (&'a Path, u64, u64);
 
-/// All that were found.
+/// An in-memory index of all shards that the scan found.
 pub(crate) struct Shards {
     files: Vec<PathBuf>,
-    /// In their order.
+    /// Sorted by stripe, for binary search.
     spots: Vec<Spot>,
     stripes: Cache<StripeId, Option<Arc<Vec<u8>>>>,
 }
 
 impl Shards {
-    /// Look through these files.
+    /// Scans the segment files `files` for shards.
     pub(crate) fn find(files: Vec<PathBuf>, say: &dyn Fn(&str)) -> Self {
         let mut spots = Vec::new();
         for (number, path) in (0..).zip(&files) {
@@ -55,7 +56,7 @@ impl Shards {
         Self { files, spots, stripes: Cache::new(CACHED) }
     }
 
-    /// What programs wrote into a stripe; none where too many shards are missing.
+    /// Returns a stripe's user data, or `None` if too many of its shards are missing or damaged.
     pub(super) fn stripe(&self, id: StripeId, record: &Stripe) -> Option<Arc<Vec<u8>>> {
         if let Some(known) = self.stripes.get(id) {
             return known;
@@ -65,12 +66,13 @@ impl Shards {
         made
     }
 
-    /// The stripes of which any was found.
+    /// Returns the stripes of which at least one shard was found.
     pub(crate) fn stripes(&self) -> impl Iterator<Item = StripeId> {
         self.spots.chunk_by(|one, other| one.stripe == other.stripe).map(|spots| StripeId(spots[0].stripe))
     }
 
-    /// The file that has a shard, where it begins there and how long it is. Its bytes are read only where there is a choice.
+    /// Returns the file, offset and length of a shard. Its payload is verified only if there are several
+    /// candidates, or if the only candidate follows a damaged region.
     pub(crate) fn place(&self, id: StripeId, index: u8, record: &Stripe) -> Option<Extent<'_>> {
         self.choose(id, index, |header, spot| is_of(header, spot, record))
     }
@@ -145,12 +147,12 @@ impl Shards {
     }
 }
 
-/// The number of a file with shards, by its name.
+/// Parses the segment number from the name of a segment file.
 pub(crate) fn segment_number(name: &OsStr) -> Option<u64> {
     u64::from_str_radix(name.to_str()?.strip_prefix("seg-")?.strip_suffix(".kos")?, 16).ok()
 }
 
-/// Whether it is the shard that was found there, of a stripe with this record.
+/// Whether `header` agrees with both the scan result and the stripe's metadata record.
 fn is_of(header: &ShardHeader, spot: &Spot, record: &Stripe) -> bool {
     (header.stripe.0, header.index, header.geometry, header.layout.user_len as u64)
         == (spot.stripe, spot.index, record.policy.geometry, record.len)
@@ -162,7 +164,7 @@ fn header_at(file: &File, at: u64) -> io::Result<ShardHeader> {
     shard::decode_header(&block).map_err(io::Error::other)
 }
 
-/// One lies behind the other, with holes where some were freed.
+/// Scans one segment file for shards. They are stored back to back, with holes where shards were freed.
 fn find_in(path: &Path, number: u32, spots: &mut Vec<Spot>) -> io::Result<()> {
     let file = File::open(path)?;
     let end = file.metadata()?.len();
@@ -173,7 +175,7 @@ fn find_in(path: &Path, number: u32, spots: &mut Vec<Spot>) -> io::Result<()> {
                 (at, is_doubtful) = (data / BLOCK_BYTES as u64 * BLOCK_BYTES as u64, false);
             }
             Err(Errno::NXIO) => break,
-            // Not every filesystem knows its holes.
+            // Not every filesystem supports `SEEK_DATA`.
             _ => {}
         }
         let len = match header_at(&file, at) {
@@ -187,7 +189,7 @@ fn find_in(path: &Path, number: u32, spots: &mut Vec<Spot>) -> io::Result<()> {
                 });
                 shard::stored_len(header.payload_len as usize)
             }
-            // Another kosfs wrote it, or it is damaged.
+            // The header is damaged or has another format version. Try the next block.
             Err(_) => {
                 is_doubtful = true;
                 BLOCK_BYTES

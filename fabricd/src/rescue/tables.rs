@@ -1,4 +1,4 @@
-//! The newest metadata among what several directories have, opened for reading alone.
+//! Finds the newest metadata in several data directories, and opens it read-only.
 
 use std::fs;
 use std::io;
@@ -15,15 +15,15 @@ use serde_json::Value;
 use crate::metadata::recent::Change;
 use crate::metadata::{backup, salvage};
 
-/// Says of a copy whether it is all there.
+/// The file that records, among other things, whether a metadata mirror or replica is complete.
 const EPOCHS: &str = "KOSFS-EPOCHS";
-/// Where damaged tables are mended, in the directory that files are copied to.
+/// The scratch directory, inside the rescue destination, in which a damaged metadata store is repaired.
 const MENDED: &str = ".kos-rescue-meta";
-/// The same for a backup.
+/// The scratch directory, inside the rescue destination, into which a backup is unpacked.
 const UNPACKED: &str = ".kos-rescue-backup";
 const FILES_MAX: i32 = 256;
 
-/// Tables that no node changes.
+/// A metadata store that is opened without a running node.
 pub(crate) struct Frozen(DB);
 
 fn failed(e: rocksdb::Error) -> Error {
@@ -37,12 +37,12 @@ impl Frozen {
         DB::open_for_read_only(&options, dir, false).map(Self).map_err(failed)
     }
 
-    /// Those that were just made of a backup.
+    /// Wraps a writable database that was just unpacked from a backup.
     pub(crate) const fn of(tables: DB) -> Self {
         Self(tables)
     }
 
-    /// Change such ones.
+    /// Applies changes atomically. Only a store that was unpacked from a backup is writable.
     pub(crate) fn write(&self, changes: impl IntoIterator<Item = Change>) -> Result<()> {
         let mut batch = WriteBatch::default();
         for (key, value) in changes {
@@ -54,18 +54,18 @@ impl Frozen {
         self.0.write(batch).map_err(failed)
     }
 
-    /// They are on stable storage when this returns.
+    /// Flushes all changes to disk and closes the store.
     pub(crate) fn close(self) -> Result<()> {
         self.0.flush().map_err(failed)
     }
 
-    /// None where they are no filesystem's: nodes that only keep shards have some too.
+    /// Returns the filesystem's state record, or `None` if this database is only a node's shard index.
     fn state(&self) -> Result<Option<State>> {
         self.get(keys::STATE)?.map(|bytes| State::decode(&bytes)).transpose()
     }
 }
 
-/// One that is still being made lacks some of what the others have.
+/// Whether the mirror or replica in `dir` was still being created, and may therefore lack records.
 fn is_unfinished(dir: &Path) -> bool {
     let epochs = fs::read(dir.join(EPOCHS)).ok();
     epochs
@@ -73,7 +73,8 @@ fn is_unfinished(dir: &Path) -> bool {
         .is_some_and(|all| all["unfinished"] == true)
 }
 
-/// Open the newest of them. Where none can be opened, what is left of them is gathered in `scratch`.
+/// Opens the newest metadata store among `dirs`, preferring complete ones. If none can be opened, salvages a
+/// damaged store in `scratch`.
 pub(super) fn newest(dirs: &[PathBuf], scratch: &Path, say: &dyn Fn(&str)) -> Result<Option<Frozen>> {
     let (mut best, mut damaged) = (None::<((bool, u64), &Path, Frozen)>, Vec::new());
     for dir in dirs {
@@ -110,7 +111,8 @@ pub(super) fn newest(dirs: &[PathBuf], scratch: &Path, say: &dyn Fn(&str)) -> Re
     Ok(None)
 }
 
-/// The tables that are left, or those of the newest backup that has more and is whole, which are made in `scratch`.
+/// Unpacks, in `scratch`, the newest intact backup that is newer than the surviving metadata. If there is no
+/// such backup, returns the surviving metadata.
 pub(super) fn or_backup(
     left: Option<Frozen>,
     mut backups: Vec<(Backup, PathBuf)>,
@@ -132,7 +134,7 @@ pub(super) fn or_backup(
     Ok(left)
 }
 
-/// They were made for one call.
+/// Deletes the temporary metadata stores that this rescue created in `scratch`.
 pub(super) fn forget_mended(scratch: &Path) {
     let mended = scratch.join(MENDED);
     for dir in [mended.with_extension("damaged"), mended, scratch.join(UNPACKED)] {
@@ -144,7 +146,7 @@ pub(super) fn forget_mended(scratch: &Path) {
     }
 }
 
-/// What can be read of a copy of damaged ones.
+/// Copies a damaged metadata store to `to`, repairs the copy and opens it.
 fn mend(dir: &Path, to: &Path, say: &dyn Fn(&str)) -> Result<Option<Frozen>> {
     let copy = || {
         match fs::remove_dir_all(to) {

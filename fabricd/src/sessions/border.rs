@@ -1,5 +1,8 @@
-//! What a guest may: a mount that was let in to one directory, or whose machine's root is not trusted. Each request of its
-//! session is checked here, whatever its machine says. The directories on the way there show nothing else.
+//! Access control for guests: mounts that are restricted to one directory, or whose machine's root user is
+//! not trusted.
+//!
+//! The leader checks every request of a guest's session here, and does not rely on checks by the guest's
+//! machine. In the ancestors of its directory, a guest sees only the entries that lead to that directory.
 
 use kos_core::rights::{Need, anyone_may, anyone_may_remove};
 use kos_rpc::Rights;
@@ -11,20 +14,21 @@ use kos_types::{SetAttr, Source, StripeId, xattr};
 use super::Session;
 use crate::node::Node;
 
-/// Stripes that are remembered of a guest: more, and it asks for extents once more.
+/// Number of stripe ids that are remembered per guest. If a readable stripe is evicted, the guest has to
+/// fetch the file's extents again.
 const STRIPES_MAX: usize = 32 << 10;
-/// As whom an untrusted root makes files.
+/// The uid and gid that replace 0 when an untrusted root creates a file (root squash).
 const NOBODY: u32 = 65534;
-/// Attributes that only the cluster's own root has.
+/// Prefix of the extended attributes, such as quotas, that no guest may change.
 const QUOTAS: &[u8] = b"trusted.kos.";
 
-/// How far a guest is let in.
+/// The part of the filesystem that a guest may access.
 pub(super) struct Border {
     dir: Ino,
     trusts_root: bool,
-    /// Stripes whose files it may read.
+    /// Stripes of files that the guest may read.
     readable: Cache<StripeId, ()>,
-    /// Stripes that it has written: it puts no others into files.
+    /// Stripes that the guest has written. It may commit only these into files.
     written: Cache<StripeId, ()>,
 }
 
@@ -46,10 +50,11 @@ impl Border {
         Ok(ino.view() == 0 && node.is_below(self.dir, ino)?)
     }
 
-    /// Whether this may be done with an inode.
+    /// Fails unless `ino` is within the guest's scope and the guest has the access `need`.
     fn check(&self, session: &Session, ino: Ino, need: Need) -> Result<()> {
         let node = &session.sessions.node;
-        // An open file without a name is nowhere.
+        // An unlinked file is below no directory, so files that the guest has open are exempt from the path
+        // check.
         let is_open = session.has_open(ino);
         if !is_open && !self.has(node, ino)? {
             return Err(refused());
@@ -59,7 +64,7 @@ impl Border {
         if may { Ok(()) } else { Err(refused()) }
     }
 
-    /// Whether a user who is not root comes as far by names.
+    /// Whether non-root users can traverse the directories from the guest's directory down to `ino`.
     fn is_reached(&self, node: &Node, ino: Ino) -> Result<bool> {
         let mut at = ino;
         while at != self.dir {
@@ -82,7 +87,7 @@ impl Border {
         let node = &session.sessions.node;
         match node.lookup(dir, name) {
             Ok(named) if !anyone_may_remove(&node.attr(dir)?, &named) => Err(refused()),
-            // The change itself says what is wrong.
+            // If the lookup failed, the operation itself returns the appropriate error.
             _ => Ok(()),
         }
     }
@@ -102,7 +107,7 @@ impl Border {
         if name.starts_with(QUOTAS) || !self.trusts_root && (privileged || name == xattr::PIN) {
             return Err(refused());
         }
-        // A write takes capabilities away.
+        // Write access is enough to remove `security.*`, because every write clears a file's capabilities.
         let is_any = name.starts_with(b"user.") || name.starts_with(b"security.");
         Ok(if is_any { Need::Write } else { Need::Own })
     }
@@ -120,13 +125,14 @@ impl Border {
         Ok(())
     }
 
-    /// A change as it may be made. Each operation is named, so that a new one is decided here too.
+    /// Checks that the guest may perform `op`, and returns it with root squash applied. The match is
+    /// exhaustive so that every new operation needs a decision here.
     fn allowed(&self, session: &Session, mut op: Op) -> Result<Op> {
         let mut need = Need::Write;
         match &mut op {
-            // They run, or show, what is elsewhere.
+            // Jobs and snapshots reach beyond the guest's directory.
             Op::Job(_) | Op::TakeSnapshot { .. } | Op::DropSnapshot { .. } => return Err(refused()),
-            // Only the node itself makes these.
+            // These operations are internal to the node.
             Op::OpenSession
             | Op::EndSession { .. }
             | Op::ForgetSession { .. }
@@ -158,7 +164,7 @@ impl Border {
             {
                 return Err(Error::new(Kind::Stale, "commit: the stripe was not written by this guest"));
             }
-            // Whoever unlinked it may.
+            // Freeing an unlinked inode needs no check, because the unlink was already authorized.
             Op::Reap { .. } => return Ok(op),
             Op::Link { .. } | Op::Commit { .. } | Op::Punch { .. } => {}
         }
@@ -167,14 +173,15 @@ impl Border {
     }
 }
 
-/// Without a border everything is allowed, and costs nothing.
+/// Access checks for guests. For any other session they succeed immediately.
 impl Session {
-    /// Whether this may be done with an inode.
+    /// Fails if the session is a guest that lacks the access `need` to `ino`.
     pub(super) fn may(&self, ino: Ino, need: Need) -> Result<()> {
         self.border.as_ref().map_or(Ok(()), |border| border.check(self, ino, need))
     }
 
-    /// Whether it may see an inode at all.
+    /// Fails if `ino` is hidden from the session. A guest sees its own subtree, the ancestors of that
+    /// subtree, and its open files.
     pub(super) fn may_see(&self, ino: Ino) -> Result<()> {
         let Some(border) = &self.border else { return Ok(()) };
         let node = &self.sessions.node;
@@ -182,7 +189,7 @@ impl Session {
         if sees { Ok(()) } else { Err(refused()) }
     }
 
-    /// Whether it may read an attribute that is set on an inode.
+    /// Fails if the session may not read the extended attribute `name` of `ino`.
     pub(super) fn may_get(&self, ino: Ino, name: &[u8]) -> Result<()> {
         match &self.border {
             Some(border) if name.starts_with(b"trusted.") && !border.trusts_root => Err(refused()),
@@ -191,7 +198,7 @@ impl Session {
         }
     }
 
-    /// What it may know of a name: one that leads elsewhere is not there.
+    /// Filters the result of a lookup in `dir`. A guest gets `NotFound` for entries outside its scope.
     pub(super) fn seen(&self, dir: Ino, attr: Attr) -> Result<Attr> {
         let Some(border) = &self.border else { return Ok(attr) };
         if border.has(&self.sessions.node, dir)? {
@@ -202,7 +209,8 @@ impl Session {
         Ok(attr)
     }
 
-    /// Whether it may list all of a directory; of others it sees the way.
+    /// Returns true if the session may list all of `dir`. Returns false for an ancestor of a guest's
+    /// directory, whose entries must be filtered.
     pub(super) fn may_list(&self, dir: Ino) -> Result<bool> {
         let Some(border) = &self.border else { return Ok(true) };
         if border.has(&self.sessions.node, dir)? {
@@ -211,7 +219,7 @@ impl Session {
         self.may_see(dir).map(|()| false)
     }
 
-    /// It knows now where a file's bytes are.
+    /// Allows a guest to read the stripes in `map`, which is being returned to it.
     pub(super) fn told(&self, map: &ExtentMap) {
         let Some(border) = &self.border else { return };
         for extent in &map.extents {
@@ -221,7 +229,8 @@ impl Session {
         }
     }
 
-    /// Whether it may read a stripe: one that it was told of, else it asks where the bytes are.
+    /// A guest may read only stripes that it wrote or received in an extent map. Other stripes fail with
+    /// `NotFound`, which makes the mount fetch the extents again.
     pub(super) fn may_read(&self, stripe: StripeId) -> Result<()> {
         let is_known =
             |border: &Border| border.readable.get(stripe).is_some() || border.written.get(stripe).is_some();
@@ -231,12 +240,13 @@ impl Session {
         Err(Error::new(Kind::NotFound, "read: the stripe belongs to no file that this guest is known to use"))
     }
 
-    /// Whether it may give a stripe up.
+    /// Whether the session may discard an uncommitted stripe. A guest may discard only stripes that it wrote.
     pub(super) fn has_written(&self, stripe: StripeId) -> bool {
         self.border.as_ref().is_none_or(|border| border.written.get(stripe).is_some())
     }
 
-    /// It writes a stripe through this node.
+    /// Writes a stripe by calling `write`. For a guest, checks that it may use `policy`, and records that it
+    /// owns the stripe.
     pub(super) fn write(&self, policy: Policy, write: impl FnOnce() -> Result<StripeId>) -> Result<StripeId> {
         let Some(border) = &self.border else { return write() };
         if policy.pin == Pin::Ram && !border.trusts_root {
@@ -245,7 +255,7 @@ impl Session {
         write().inspect(|&stripe| border.written.insert(stripe, ()))
     }
 
-    /// A change as it may be made.
+    /// Checks that the session may perform `op`, and returns it with root squash applied if necessary.
     pub(super) fn allowed(&self, op: Op) -> Result<Op> {
         match &self.border {
             Some(border) => border.allowed(self, op),
@@ -253,7 +263,7 @@ impl Session {
         }
     }
 
-    /// Whether what it says of leases is about what it sees.
+    /// Whether a lease message requests or claims leases only on inodes that the session may see.
     pub(super) fn may_say(&self, message: &ToLeader) -> bool {
         match message {
             ToLeader::Hello { held: wants, .. } | ToLeader::Ask { wants, .. } if self.border.is_some() => {
@@ -263,7 +273,7 @@ impl Session {
         }
     }
 
-    /// Jobs are not for guests, nor is what other nodes keep.
+    /// Fails if the session is a guest. Guests may not use jobs or access the shards on other nodes directly.
     pub(super) fn refuse_guest(&self) -> Result<()> {
         let guest = || Error::new(Kind::Unsupported, "guests cannot make this request");
         if self.border.is_some() { Err(guest()) } else { Ok(()) }

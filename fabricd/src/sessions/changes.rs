@@ -1,5 +1,6 @@
-//! What a change alters of that which mounts keep: the node recalls it first. So it does not matter which mount makes the change,
-//! of which build it is, and which leases it has.
+//! Works out which cached metadata an operation invalidates, and recalls the mounts' read leases on it before
+//! the operation is applied. Because the leader does this, coherence does not depend on the version or the
+//! leases of the mount that makes the change.
 
 use kos_lease::Change;
 use kos_rpc::Numbered as _;
@@ -10,10 +11,10 @@ use kos_types::{Attr, Error, Fabric as _, FileKind, Ino, JobId, JobOp, Kind, Op,
 
 use super::{PATIENCE, Session, Sessions};
 
-/// So often the names of a change are looked up.
+/// Maximum number of recall rounds for an operation whose directory entries keep changing.
 const TRIES: usize = 4;
 
-/// Nothing where the change itself is going to say what is wrong.
+/// Turns a failed lookup into `None` if the operation itself will report the same error.
 fn found<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotDir | Kind::NameTooLong) => {
@@ -24,11 +25,11 @@ fn found<T>(result: Result<T>) -> Result<Option<T>> {
 }
 
 impl Sessions {
-    /// The inodes of which mounts would be told something else after these changes.
+    /// Returns the inodes whose cached metadata `ops` invalidate.
     fn altered_by(&self, ops: &[Op]) -> Result<Vec<Ino>> {
         let mut inodes = Vec::new();
         for op in ops {
-            // Neither changes anything that has a name.
+            // These two operations affect only inodes that have no directory entry.
             if !matches!(op, Op::CreateUnnamed { .. } | Op::Reap { .. }) {
                 inodes.extend(op.touches().inodes.into_iter().flatten());
                 inodes.extend(self.altered_unsaid(op)?);
@@ -37,7 +38,8 @@ impl Sessions {
         Ok(inodes)
     }
 
-    /// Those of them that the operation does not say by their numbers.
+    /// Returns the inodes that `op` invalidates without listing their numbers, such as the target of an
+    /// unlink.
     fn altered_unsaid(&self, op: &Op) -> Result<Vec<Ino>> {
         let named = |dir: &Ino, name: &[u8]| found(self.node.lookup(*dir, name));
         let is_dir = |attr: &Attr| attr.kind == FileKind::Dir;
@@ -60,7 +62,7 @@ impl Sessions {
         })
     }
 
-    /// A job's directory, and what was made in it first.
+    /// Returns a job's directory and the inodes on the first page of its listing.
     fn made_for(&self, id: JobId) -> Result<Vec<Ino>> {
         let Some(job) = found(self.node.job(id))? else { return Ok(Vec::new()) };
         let entries = found(self.node.list(job.dir, 0, LIST_ENTRIES_MAX))?.unwrap_or_default();
@@ -69,7 +71,8 @@ impl Sessions {
 }
 
 impl Session {
-    /// Wait until no mount keeps what these changes alter, while `goes_on`. None does again before the answer is dropped.
+    /// Recalls all read leases on the metadata that `ops` change, and waits for them for as long as the
+    /// callback returns true. No such lease is granted again until the returned guards are dropped.
     pub(super) fn before_changes(&self, ops: &[Op], goes_on: &dyn Fn() -> bool) -> Result<Vec<Change>> {
         let mut changes = Vec::new();
         if !self.shared() {
@@ -80,7 +83,8 @@ impl Session {
             let change = self.sessions.leases.change(inodes.clone(), PATIENCE, goes_on)?;
             let has_waited = change.has_waited();
             changes.push(change);
-            // Who asked may have given up meanwhile, and its lease on the names with it.
+            // During the wait, the client may have timed out and released its lease on the directory entries.
+            // Resolve the names again, because they may refer to other inodes now.
             let now = if has_waited { self.sessions.altered_by(ops)? } else { break };
             if now == inodes {
                 break;
@@ -96,14 +100,16 @@ impl Session {
         Ok(changes)
     }
 
-    /// The same for the mount in this process. Once another machine has gone on the tables refuse each change, and say why.
+    /// Recalls read leases before a change by the mount in this process. After a failover, errors are
+    /// ignored: the metadata store then rejects the change itself, and gives the real reason.
     pub(super) fn before_own_changes(&self, ops: &[Op]) -> Result<Vec<Change>> {
         let goes_on = || !self.sessions.node.is_replaced();
         self.before_changes(ops, &goes_on).or_else(|e| if goes_on() { Err(e) } else { Ok(Vec::new()) })
     }
 
-    /// Whether it may be granted keeps now. A guest's rights are looked at for each answer, and a change that was given up on a
-    /// silent disk may still come in force.
+    /// Whether the session may get read leases now. A guest may not, because its access is checked on every
+    /// request. No session may while the metadata disk is stalled, because a change that timed out can still
+    /// take effect.
     pub(super) fn may_keep(&self) -> bool {
         !self.is_guest() && !self.sessions.node.is_silent()
     }

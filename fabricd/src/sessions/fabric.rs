@@ -1,4 +1,5 @@
-//! The fabric as one mount has it: the node's, and what the sessions know of all mounts.
+//! Implements `Fabric` for one mount's session. Calls are forwarded to the metadata server, with guest access
+//! checks and the tracking of open files, locks and reservations added.
 
 use std::fs::File;
 use std::sync::atomic::Ordering;
@@ -33,7 +34,8 @@ impl Fabric for Session {
             Ok(changes) => changes,
             Err(e) => return vec![Err(e); ops.len()],
         };
-        // Held to the end: an open that comes meanwhile finds gone what is dropped here.
+        // Hold the lock until the inodes are freed, so that a concurrent open cannot succeed on an inode that
+        // is about to be freed.
         let mut table = lock(&self.sessions.table);
         let (mut now, mut later) = (Vec::with_capacity(ops.len()), Vec::new());
         for (at, op) in ops.into_iter().enumerate() {
@@ -106,7 +108,7 @@ impl fabric::Files for Session {
             return self.sessions.node.list(dir, after, max);
         }
         let (mut after, mut seen) = (after, Vec::new());
-        // No entries say that there are no more.
+        // An empty result means the end of the directory, so read on until an entry passes the filter.
         while seen.is_empty() {
             let entries = self.sessions.node.list(dir, after, max)?;
             let Some(last) = entries.last() else { break };
@@ -127,7 +129,7 @@ impl fabric::Files for Session {
         if name != COPIES {
             return Ok(value);
         }
-        // Whoever asks is to find his own machine among them.
+        // Prefix the caller's node, so that the caller can find its own machine in the list of cached copies.
         let own = self.node().map_or_else(|| "-".to_owned(), NodeId::name);
         Ok([format!("at={own} ").as_bytes(), &value].concat())
     }
@@ -163,10 +165,11 @@ impl fabric::Files for Session {
             let mut table = lock(&self.sessions.table);
             *table.opens.entry(ino).or_default().entry(self.number).or_default().of(access) += 1;
         }
-        // Looked at when it is known to be open: from then on it stays, and is not sealed.
+        // Read the attributes only after the open is registered. From then on the inode cannot be freed, or
+        // sealed under a writer.
         self.forget_made(ino);
         let attr = self.sessions.node.attr(ino).and_then(|attr| attr.opened(access));
-        // While its seal is taken off it is read as one without.
+        // Report a file that is being unsealed as not sealed, so that the mount does not cache it.
         let attr =
             attr.map(|attr| Attr { sealed: attr.sealed && !self.sessions.node.is_barred(ino), ..attr });
         attr.inspect_err(|_| self.sessions.close(self.number, ino, Some(access)))
@@ -192,7 +195,8 @@ impl fabric::Stripes for Session {
         if !self.is_remote() {
             return self.sessions.node.release(ino, bytes);
         }
-        // Of an earlier daemon's time nothing is set aside.
+        // Release at most what this session has reserved. Reservations from before a restart or failover no
+        // longer exist.
         let mut reserved = lock(&self.reserved);
         let Some(own) = reserved.get_mut(&ino) else { return };
         let bytes = bytes.min(*own);
@@ -298,7 +302,7 @@ impl fabric::Copies for Session {
     }
 
     fn lend_copy(&self, ino: Ino) -> Option<File> {
-        // It would not get there.
+        // A file descriptor cannot be passed to another machine.
         if self.is_far {
             return None;
         }

@@ -1,5 +1,5 @@
-//! The files that fenced mounts had open. A fence closes them, but the mount may return and open them again, so those that have
-//! no name are not deleted yet.
+//! Tracks the files that fenced mounts had open. Fencing closes those files, but the mount may return and
+//! reopen them, so the unlinked ones are not deleted yet.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use kos_types::{Ino, SessionId};
 
 use super::{KEPT, Who};
 
-/// The time that a mount which has returned has to open its files again.
+/// How long a fenced mount has to reopen its files after it returns.
 const REOPEN_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -20,7 +20,8 @@ struct Fenced {
     since: Instant,
     /// When the mount returned, or was replaced by a new one.
     returned: Option<Instant>,
-    /// When a machine was last unreachable. An unknown mount is assumed to be on such a machine.
+    /// The last time at which any machine was unreachable. A mount whose machine is unknown is assumed to be
+    /// cut off for as long as that is the case.
     last_outage: Instant,
 }
 
@@ -35,7 +36,7 @@ impl Fenced {
 #[derive(Debug, Default)]
 pub(super) struct FencedOpens {
     sessions: BTreeMap<SessionId, Fenced>,
-    /// Files without a name that are deleted when no fenced session has them open.
+    /// Unlinked files whose deletion is deferred because a fenced session had them open.
     spared: HashSet<Ino>,
 }
 
@@ -48,7 +49,8 @@ impl FencedOpens {
         }
     }
 
-    /// A mount has joined. It is the fenced mount if it claims that session, and replaces it if it has the same mount point.
+    /// Starts the reopen deadline of each fenced session that a joining mount either resumes (`claimed`) or
+    /// replaces (same machine and mount point).
     pub(super) fn joined(&mut self, who: &Who, claimed: Option<SessionId>, now: Instant) {
         let is_same_machine = |other: &Who| {
             let ip = |who: &Who| who.addr.map(|addr| addr.ip());
@@ -63,14 +65,16 @@ impl FencedOpens {
         }
     }
 
-    /// Returns whether a fenced session had this file open. If so, [`Self::expire`] returns the file later.
+    /// Defers the deletion of `ino` if a fenced session had it open, and returns whether it did so.
+    /// [`Self::expire`] returns the file later.
     pub(super) fn spare(&mut self, ino: Ino) -> bool {
         let is_open = self.sessions.values().any(|fenced| fenced.files.contains(&ino));
         self.spared.extend(is_open.then_some(ino));
         is_open
     }
 
-    /// Forgets the sessions that can no longer open their files, and returns the spared files that must be considered again.
+    /// Forgets the sessions that can no longer reopen their files. Returns the files whose deferred deletion
+    /// must be reconsidered.
     pub(super) fn expire(&mut self, now: Instant, is_any_machine_down: bool) -> HashSet<Ino> {
         let before = self.sessions.len();
         self.sessions.retain(|_, fenced| {

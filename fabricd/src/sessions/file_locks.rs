@@ -1,4 +1,5 @@
-//! Locks of fcntl(2) and flock(2) between the mounts of a node: soft state that goes with the mount.
+//! Arbitrates fcntl(2) and flock(2) locks between mounts. The locks exist only in memory, and are released
+//! when their mount's session ends.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
@@ -9,17 +10,19 @@ use kos_types::{Error, FileLock, Ino, Kind, LockAnswer, LockKind, Result, Sessio
 
 use crate::sync::change_counter::ChangeCounter;
 
-/// The locks of all mounts. A mount is named by its number, not by its logged session.
+/// The file locks of all mounts. A mount is identified by its in-memory `Session::number`, not by its
+/// persistent session id.
 #[derive(Debug)]
 pub(crate) struct Locks {
     table: Mutex<Table>,
-    /// The logged session of each mount that has asked for a lock. Locked after `table`.
+    /// The persistent session id of each mount that has requested a lock. Lock order: after `table`.
     holders: Mutex<HashMap<u64, SessionId>>,
-    /// Locked after `table`, so that it sees grants and releases in their true order.
+    /// The lock history that decides whether a fenced mount may reclaim its locks. Lock order: after `table`,
+    /// so that it sees grants and releases in their true order.
     reclaims: Mutex<Reclaims>,
     /// The origin of the times in `reclaims`.
     started: Instant,
-    /// Rung when one that waits may have been granted.
+    /// Incremented whenever a waiting lock request may have been granted.
     granted: ChangeCounter,
 }
 
@@ -44,7 +47,7 @@ const fn told(held: &Lock) -> FileLock {
     }
 }
 
-/// A mount's number and its logged session.
+/// Identifies the holder of a lock by its mount number and its persistent session id.
 pub(crate) type Holder = (u64, SessionId);
 
 impl Locks {
@@ -53,17 +56,18 @@ impl Locks {
         Self { table, holders, reclaims, started: Instant::now(), granted }
     }
 
-    /// The evidence for fenced sessions that return.
+    /// Returns the lock history that decides whether a fenced mount may reclaim its locks.
     pub(crate) fn reclaims(&self) -> MutexGuard<'_, Reclaims> {
         lock(&self.reclaims)
     }
 
-    /// A time as [`Self::reclaims`] counts it.
+    /// Converts `time` to the clock of the lock history: microseconds since this lock manager was created.
     pub(crate) fn micros(&self, time: Instant) -> u64 {
         u64::try_from(time.saturating_duration_since(self.started).as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Gives a mount all locks of a fenced session, or none. Returns whether it has them.
+    /// Grants a returning mount either all the locks of its fenced session or none of them. Returns true if
+    /// they were granted.
     pub(crate) fn reclaim(
         &self,
         fenced: SessionId,
@@ -131,13 +135,15 @@ impl Locks {
             return Ok(LockAnswer::Granted);
         }
         let waiter = wait.map(|request| Waiter { session: SessionId(mount), request });
-        // Asked again: it keeps its place, and one that was granted meanwhile is granted again.
+        // A repeated request that is still waiting keeps its position in the queue. If it was granted in the
+        // meantime, it is simply granted again below.
         if waiter.is_some_and(|waiter| table.waits(waiter)) {
             return Ok(LockAnswer::Waiting);
         }
         kos_types::lock(&self.holders).insert(mount, session);
         let (answer, woken) = table.set(ino, wanted, waiter);
-        // A waiter that was woken asks again before its program continues, and is recorded then.
+        // Woken waiters need not be recorded here: each repeats its request before the application continues,
+        // and is recorded then.
         if answer == LockAnswer::Granted {
             self.reclaims().granted(ino, *lock);
         }
@@ -145,7 +151,7 @@ impl Locks {
         Ok(answer)
     }
 
-    /// What an owner has of a file.
+    /// Returns the locks that one owner holds on a file.
     pub(crate) fn held(&self, mount: u64, ino: Ino, owner: u64, flock: bool) -> Vec<FileLock> {
         let owner = Owner { session: SessionId(mount), owner, flock };
         self.table().of(ino).filter(|lock| lock.owner == owner).map(told).collect()

@@ -1,4 +1,5 @@
-//! Mounts come, with a session of the log or for a new one, and the sessions of those that are gone end.
+//! The lifecycle of sessions: a mount joins by resuming its session or opening a new one, and the sessions of
+//! departed mounts expire.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,16 +13,19 @@ use kos_types::{Error, Fabric as _, FileLock, Ino, Kind, Op, Origin, Result, Ses
 use super::border::Border;
 use super::{KEPT_MAX, Logged, Session, Sessions, Who};
 
-/// Whoever mounts nothing, and only reads. The log has no such session: it refuses its changes, and nobody waits for it.
+/// The session id of read-only clients that are not mounts, such as a node that fills its cache. It is never
+/// persisted, so changes under it are rejected and a new leader does not wait for it.
 const READER: SessionId = SessionId(u64::MAX);
 
 impl Sessions {
-    /// Let another one in, with the session it has of an earlier time or, if that has ended, with a new
-    /// one. It returns when the others know. `lent` are files of which it was lent copies, perhaps by an earlier
-    /// daemon. A guest has `rights`.
+    /// Admits a mount. It resumes the session `claim` if that is still valid, and gets a new session
+    /// otherwise. Returns once the mount in this process has switched to using leases.
+    ///
+    /// `lent` and `locks` are the cached copies and file locks that the mount already holds, possibly from an
+    /// earlier daemon. `rights` is set for a guest.
     ///
     /// # Errors
-    /// `Busy` when there are too many; what the local mount could not write out.
+    /// `Busy` if there are too many mounts; any error from flushing the mount in this process.
     pub fn join(
         self: &Arc<Self>,
         who: Who,
@@ -47,10 +51,10 @@ impl Sessions {
         let Claim { session, epoch } = known.map_or_else(|| self.new_session(), Ok)?;
         self.others.fetch_add(1, Ordering::SeqCst);
         let number = self.number();
-        // Before others, who wait for it, are given any.
-        // The locks of a session that has ended must be reclaimed instead.
+        // Restore the locks before marking the mount as returned, which lets other mounts take locks again.
+        // If the session has ended, the mount must reclaim its locks instead.
         for (ino, held) in locks.iter().filter(|_| known.is_some()) {
-            // One that is refused is told of again, and then logged.
+            // A refusal can be ignored here: the mount sends the lock again, and logs the failure then.
             drop(self.locks.set((number, session), *ino, held, None));
         }
         let is_far = who.addr.is_some();
@@ -63,7 +67,7 @@ impl Sessions {
         let new = || Logged::new(Instant::now(), false, false);
         let logged = table.logged.entry(session).or_insert_with(new);
         logged.users += 1;
-        // It is back, and says itself what goes.
+        // The mount has returned, so it will free its unlinked files itself.
         logged.left.clear();
         let kept = std::mem::take(&mut logged.awaited) && !logged.ended;
         drop(table);
@@ -79,31 +83,35 @@ impl Sessions {
         Ok(joined)
     }
 
-    /// From here on requests ask for leases; what is held without goes first.
+    /// Switches to shared mode, in which the mount in this process needs leases. That mount first writes back
+    /// the data that it cached without them.
     fn share(&self) -> Result<()> {
         let local = lock(&self.local).clone();
         if !self.shared.swap(true, Ordering::SeqCst)
             && let Some(local) = local
             && let Err(e) = (local.write_back)()
         {
-            // Nobody has joined: what has a lease by now is right without one too.
+            // Reverting is safe because no other mount has joined: data cached under a lease in the meantime
+            // is also valid without one.
             self.shared.store(false, Ordering::SeqCst);
             return Err(e);
         }
         Ok(())
     }
 
-    /// End and forget the sessions whose clients have left, or have been away for [`KEPT`] at `now`.
+    /// Ends and deletes the sessions whose mounts have left, or have been disconnected for [`KEPT`] as of
+    /// `now`.
     ///
     /// # Errors
-    /// `Io`; the next call goes on.
+    /// `Io`; the next call continues the work.
     pub fn expire(&self, now: Instant) -> Result<()> {
         self.locks.reclaims().expire(self.locks.micros(now));
         self.drop_left(now)?;
-        // Nobody comes back with a session that just ends.
+        // Block joins, so that no mount resumes a session while it is being ended.
         let _no_joining = lock(&self.joining);
         self.drop_left_of_all(now)?;
-        // Sessions that have ended or were fenced come first, so that they never displace a live one.
+        // Ended and fenced sessions sort first, so that they are evicted before any live session if there are
+        // too many.
         let mut away: Vec<(bool, Instant, SessionId)> = {
             let table = lock(&self.table);
             let away = table.logged.iter().filter(|(_, logged)| logged.users == 0);
@@ -123,7 +131,8 @@ impl Sessions {
             self.node.propose(Op::ForgetSession { session })?;
             lock(&self.table).logged.remove(&session);
         }
-        // Where another machine may lead one day, what is here without a lease would be old then.
+        // Leases stay necessary if a failover is possible, because data cached without a lease would become
+        // stale under the next leader.
         let is_alone = self.others.load(Ordering::SeqCst) == 0
             && !self.leases.has_others()
             && self.node.leads_for() == Duration::MAX;

@@ -1,4 +1,4 @@
-//! The part of the log that leases need.
+//! Persists the lease server's decisions to fence and close sessions.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -11,14 +11,15 @@ use super::file_locks::Locks;
 use super::{FarSessions, Table};
 use crate::node::Node;
 
-/// Files without a name stay for so long after a mount on another machine was given up: programs there, which may only be cut off, go
-/// on with what they have open.
+/// How long unlinked files are retained after a remote mount is fenced. The mount may only be partitioned,
+/// and its applications may still have those files open.
 const GIVEN_UP: Duration = Duration::from_secs(60);
 
 /// The epoch of a session after its first fence.
 const FIRST_FENCE: u64 = 2;
 
-/// What of leases must survive the daemon.
+/// Records fenced and closed sessions in the metadata for the lease server, so that they survive a restart or
+/// failover.
 pub(super) struct LeaseLog {
     pub(super) node: Arc<Node>,
     pub(super) table: Arc<Mutex<Table>>,
@@ -27,7 +28,8 @@ pub(super) struct LeaseLog {
 }
 
 impl LeaseLog {
-    /// Note the mount on another machine that has this number, and answer where it is.
+    /// Records that the remote mount `number` was fenced. Returns its mount point and address, formatted for
+    /// the event message.
     fn given_up(&self, number: u64) -> String {
         let mut table = lock(&self.table);
         let Some((who, addr)) =
@@ -46,14 +48,16 @@ impl Log for LeaseLog {
     fn fence(&self, session: SessionId) -> Result<Epoch> {
         match self.node.propose(Op::FenceSession { session }).and_then(Reply::into_session) {
             Ok((_, epoch)) => {
-                // After an earlier leader's fence, this one cannot know which locks were granted in between.
+                // Locks can be reclaimed only after a session's first fence. If an earlier leader had already
+                // fenced it, this leader cannot know which locks were granted in between.
                 if epoch == FIRST_FENCE {
                     self.locks.reclaims().fenced(self.locks.micros(Instant::now()), session);
                 }
                 lock(&self.table).logged.entry(session).and_modify(|logged| logged.is_fenced = true);
                 let gone = lock(&self.far).remove(&session);
                 let mut whose = String::new();
-                // Where machines are alike also one that only the last leader knew may be another machine's.
+                // In a cluster with elections, a session that only the previous leader knew may also belong
+                // to a remote mount.
                 if gone.is_some() || self.node.is_elected() {
                     lock(&self.table).awaited_until = Some(Instant::now() + GIVEN_UP);
                 }
@@ -61,7 +65,8 @@ impl Log for LeaseLog {
                     whose = self.given_up(gone.number);
                     gone.end_fenced();
                 } else {
-                    // This leader does not know which of the files that had no name at its start the mount has open.
+                    // This leader does not know the mount's open files, so assume that they include every
+                    // file that was already unlinked when this leader started.
                     let unnamed = self.node.unnamed.iter().copied().filter(|_| self.node.is_elected());
                     lock(&self.table).fenced_opens.add(session, None, unnamed.collect(), Instant::now());
                     lock(&self.table).losses.add_unknown(session, Instant::now());
@@ -73,7 +78,7 @@ impl Log for LeaseLog {
                 self.node.events().add("fenced", &what);
                 Ok(Epoch(epoch))
             }
-            // It ended meanwhile.
+            // The session has ended in the meantime.
             Err(e) if e.kind() == Kind::NotFound => Ok(Epoch(u64::MAX)),
             Err(e) => Err(Error::new(Kind::Io, format!("cannot fence a session: {e}"))),
         }
@@ -88,7 +93,7 @@ impl Log for LeaseLog {
             Err(e) if e.kind() != Kind::NotFound => return Err(e),
             _ => {}
         }
-        // Forgotten when its client's connections are gone.
+        // The session is deleted later, once its client's connections have closed.
         lock(&self.table).logged.entry(session).and_modify(|logged| logged.ended = true);
         Ok(())
     }

@@ -1,17 +1,18 @@
-//! Which copies of sealed files each session was lent. Whether a copy is in use the kernel knows better; but of
-//! those that an earlier daemon lent it can tell nobody.
+//! Tracks which cached copies of sealed files each session has borrowed as file descriptors. The kernel
+//! normally tells the node whether a copy is in use, but it cannot do so for copies that an earlier daemon
+//! lent.
 
 use std::collections::{BTreeMap, HashMap};
 
 use kos_rpc::limits::{LENT_FILES_MAX, LENT_TIMES_MAX};
 use kos_types::Ino;
 
-/// How often each session was lent a file's copy.
+/// For each session and file, the number of outstanding loans of the file's cached copy.
 #[derive(Debug, Default)]
 pub(crate) struct LentCopies(BTreeMap<u64, HashMap<Ino, u32>>);
 
 impl LentCopies {
-    /// One more; false when the session has too many.
+    /// Records a loan. Returns false if the session has reached its limit.
     pub(crate) fn begin(&mut self, session: u64, ino: Ino) -> bool {
         let own = self.0.entry(session).or_default();
         if own.len() >= LENT_FILES_MAX && !own.contains_key(&ino) {
@@ -23,7 +24,7 @@ impl LentCopies {
         may
     }
 
-    /// One less.
+    /// Records that the session has returned one loan of the file.
     pub(crate) fn end(&mut self, session: u64, ino: Ino) {
         let Some(own) = self.0.get_mut(&session) else { return };
         if let Some(times) = own.get_mut(&ino) {
@@ -34,19 +35,19 @@ impl LentCopies {
         }
     }
 
-    /// The session has the file not open any more.
+    /// Ends all of a session's loans of a file, because the session has closed the file.
     pub(crate) fn closed(&mut self, session: u64, ino: Ino) {
         if let Some(own) = self.0.get_mut(&session) {
             own.remove(&ino);
         }
     }
 
-    /// The session is over.
+    /// Ends all loans of a session that has ended.
     pub(crate) fn forget(&mut self, session: u64) {
         self.0.remove(&session);
     }
 
-    /// Whether anybody has one of this file.
+    /// Whether any session has borrowed the cached copy of `ino`.
     pub(crate) fn any(&self, ino: Ino) -> bool {
         self.0.values().any(|own| own.contains_key(&ino))
     }

@@ -1,4 +1,5 @@
-//! When mounts of other machines were given up, and lost what they had buffered: a job that ends there then may lack its files.
+//! Records when remote mounts were fenced and may have lost their buffered writes. A job that was running on
+//! such a machine may have incomplete output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -9,21 +10,21 @@ use super::KEPT_MAX;
 
 #[derive(Default)]
 pub(super) struct Losses {
-    /// The last one of each node.
+    /// When a mount on each node was last fenced.
     at: BTreeMap<NodeId, Instant>,
-    /// The last one of a mount that only an earlier leader knew.
+    /// When a mount was last fenced whose node is unknown, because it never connected to this leader.
     of_unknown: Option<Instant>,
-    /// Such mounts, which say whose they are if they come back.
+    /// The fenced sessions whose node is unknown. The node becomes known if the mount returns.
     unknown: BTreeSet<SessionId>,
 }
 
 impl Losses {
-    /// A mount of this node was given up.
+    /// Records that a mount on `node` was fenced.
     pub(super) fn add(&mut self, node: Option<NodeId>, now: Instant) {
         self.at.extend(node.map(|node| (node, now)));
     }
 
-    /// One was that has not come to this leader.
+    /// Records the fencing of a session whose mount never connected to this leader.
     pub(super) fn add_unknown(&mut self, session: SessionId, now: Instant) {
         self.of_unknown = Some(now);
         self.unknown.insert(session);
@@ -32,14 +33,16 @@ impl Losses {
         }
     }
 
-    /// A mount is back that had this session.
+    /// Handles the return of the mount that had `session`. If it was fenced while its node was unknown,
+    /// attributes that fence to `node`.
     pub(super) fn returned(&mut self, session: SessionId, node: Option<NodeId>, now: Instant) {
         if self.unknown.remove(&session) {
             self.add(node, now);
         }
     }
 
-    /// Whether one of this node was given up in the last `time`, or may have been: it has no mount now.
+    /// Whether a mount on `node` was fenced within the last `time`. If the node has no mount now, the fencing
+    /// of an unknown mount counts too.
     pub(super) fn any(&self, node: NodeId, is_mounted: bool, (time, now): (Duration, Instant)) -> bool {
         let last = self.at.get(&node).copied().max(self.of_unknown.filter(|_| !is_mounted));
         last.is_some_and(|last| now.saturating_duration_since(last) < time)

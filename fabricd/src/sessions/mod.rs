@@ -1,8 +1,18 @@
-//! Who uses one fabric: the mount of this process and those behind the socket. It holds what dies
-//! with them: which files they have open, their locks and their leases.
+//! The leader's state for each mount: its open files, file locks, leases and space reservations.
 //!
-//! While the mount of this process is alone it needs no leases. Whoever joins waits until that has given back
-//! what it has without them.
+//! `Sessions` holds the state of all mounts, and a `Session` is one mount's view of the filesystem. The
+//! *embedded* mount runs inside this process; *external* mounts connect over the Unix socket or, if they are
+//! *remote*, over the network. The session ids of external mounts are persisted in the metadata. The other
+//! state is in memory, and mounts report their open files, locks and leases again after a restart or
+//! failover.
+//!
+//! Invariants:
+//! - The embedded mount works without leases only while it is the only mount. A joining mount waits until the
+//!   embedded mount has written back its cached data (`joining`).
+//! - Read leases are recalled before a change invalidates them (`changes`).
+//! - An unlinked file is freed only when no mount has it open or is still expected to reopen it
+//!   (`unnamed_files`, `fenced_opens`).
+//! - Every request of a guest is checked against its scope (`border`).
 
 mod border;
 mod changes;
@@ -48,41 +58,45 @@ use self::silent_mounts::SilentMounts;
 use self::unnamed_files::UnnamedFiles;
 use crate::node::Node;
 
-/// Between looks whether a mount is gone.
+/// Polling interval while waiting for unmounting clients to disconnect.
 const PAUSE: Duration = Duration::from_millis(2);
-/// For all mounts to write out what they have buffered: more than any may take to answer a recall.
+/// Timeout for all mounts to flush their buffered writes. It exceeds the time that any mount has to respond
+/// to a lease recall.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The same before the next daemon: a mount that does not answer is given up by then, and the supervisor still waits.
+/// Timeout for flushing all mounts before the daemon is replaced. It is long enough for an unresponsive mount
+/// to be fenced, and shorter than the supervisor's timeout.
 const HOLD_LIMIT: Duration = Duration::from_secs(15);
-/// A logged session waits so long for a client whose connections have gone, or that has not come
-/// since the daemon's start: longer than any `timeout=` lets a request wait.
+/// How long a session is retained after its client has disconnected, or after the daemon has started without
+/// it. This exceeds the largest value of the mount option `timeout=`.
 pub const KEPT: Duration = Duration::from_secs(3660);
-/// So long mounts of an earlier daemon are waited for before others are given locks: one that lives is back sooner.
+/// The grace period after startup in which returning mounts restore their file locks and no new locks are
+/// granted. A healthy mount reconnects sooner.
 const LOCKS_AWAITED: Duration = Duration::from_secs(5);
-/// Logged sessions that wait for their clients; more, and the longest away end early.
+/// Maximum number of sessions that are retained for disconnected clients. Beyond it, the sessions that have
+/// been disconnected longest end early.
 const KEPT_MAX: usize = MOUNTS_MAX + 256;
 
-/// What stat shows of one that joined.
+/// Describes a connected mount, for status output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Who {
-    /// Its process, on this machine.
+    /// The mount's process id, if it is on this machine.
     pub pid: u32,
-    /// Its address, where it is another machine.
+    /// The mount's network address, if it is on another machine.
     pub addr: Option<SocketAddr>,
-    /// The node of that machine, if it has one.
+    /// The node on the mount's machine, if there is one.
     pub node: Option<NodeId>,
-    /// Where it is mounted.
+    /// The mount point.
     pub dir: String,
-    /// From where.
+    /// The source argument with which the filesystem was mounted.
     pub source: String,
 }
 
-/// What the mount in this process does when others come.
+/// Callbacks into the mount that runs inside this process.
 pub struct Local {
-    /// Write out what is buffered, and return when nothing older is answered from memory.
-    /// [`Fabric::shared`] holds already.
+    /// Flushes buffered writes and invalidates the data that was cached without leases. Called when another
+    /// mount joins, after [`Fabric::shared`] has become true.
     pub write_back: Box<dyn Fn() -> Result<()> + Send + Sync>,
-    /// Only write it out.
+    /// Flushes buffered writes without invalidating any cache.
     pub flush: Box<dyn Fn() -> Result<()> + Send + Sync>,
 }
 
@@ -95,17 +109,18 @@ impl fmt::Debug for Local {
 #[derive(Default)]
 struct Table {
     last: u64,
-    /// The mount of this process is not among them.
+    /// The connected mounts by session number, excluding the mount in this process.
     others: BTreeMap<u64, Who>,
     /// The cluster version of each mount that has stated one.
     versions: BTreeMap<u64, u32>,
-    /// How often each session has an inode open.
+    /// The open counts of each inode, by session number.
     opens: HashMap<Ino, BTreeMap<u64, Opens>>,
-    /// Without a name, and dropped when nobody has it open.
+    /// Unlinked inodes that are still open. They are freed at the last close.
     orphans: HashSet<Ino>,
-    /// The same, of soon after this daemon began: mounts of an earlier one have yet to open them again.
+    /// Unlinked inodes that are not freed yet, because a mount may still reopen them after a restart or a
+    /// fence.
     left: Vec<Ino>,
-    /// Until then one that was given up may come back, and open what was deleted meanwhile.
+    /// Until this time no unlinked inode is freed, because a fenced mount may return and reopen it.
     awaited_until: Option<Instant>,
     fenced_opens: FencedOpens,
     loans: LentCopies,
@@ -114,7 +129,7 @@ struct Table {
     logged: BTreeMap<SessionId, Logged>,
 }
 
-/// How often one session has an inode open.
+/// The number of times that one session has an inode open for reading and for writing.
 #[derive(Default)]
 struct Opens {
     reads: u32,
@@ -130,23 +145,25 @@ impl Opens {
     }
 }
 
-/// A session in the log.
+/// The in-memory state of a session that is recorded in the metadata.
 struct Logged {
-    /// Those that joined with it and are there.
+    /// The number of live `Session` objects that have joined with this session id.
     users: u32,
-    /// Without users it ends then.
+    /// When the session expires if it has no users.
     until: Instant,
     ended: bool,
-    /// Its mount may return and ask for the outcome of its last commands, so it is kept although it has ended.
+    /// The session was fenced. It is retained even after it has ended, because its mount may return and ask
+    /// for the outcome of its last commands.
     is_fenced: bool,
-    /// An earlier daemon may have lent it copies, and it has not come back yet to say which.
+    /// The session dates from an earlier daemon, and its mount has not yet reconnected to report the locks
+    /// and cached copies that it holds.
     awaited: bool,
-    /// Files without a name that only its mount had open when it went.
+    /// Unlinked files that the session's mount had open when it disconnected.
     left: UnnamedFiles,
 }
 
 impl Table {
-    /// Whether a mount of an earlier daemon has not come back yet, and may.
+    /// Whether any mount of an earlier daemon is still expected to reconnect.
     fn awaits(&self) -> bool {
         self.logged.values().any(|logged| logged.awaited && !logged.ended)
     }
@@ -158,29 +175,31 @@ impl Logged {
     }
 }
 
-/// The sessions of mounts on other machines. A broken connection says nothing of these: they last until they leave, or are
-/// fenced.
+/// Keeps the sessions of remote mounts alive. A broken network connection does not prove that a mount is
+/// gone, so its session lasts until it leaves or is fenced.
 type FarSessions = Arc<Mutex<HashMap<SessionId, Arc<Session>>>>;
 
-/// The sessions of one fabric.
+/// The sessions of all mounts that this leader serves.
 pub struct Sessions {
     node: Arc<Node>,
     table: Arc<Mutex<Table>>,
     others: AtomicUsize,
-    /// Mounts that have said that they go, and have connections still.
+    /// The number of mounts that have announced their unmount but are still connected.
     leaving: AtomicUsize,
     leases: Arc<LeaseServer>,
-    /// Leases are needed: others are there, may come back with theirs, or may lead.
+    /// Whether mounts need leases: external mounts are connected or may return with leases, or a failover is
+    /// possible.
     shared: AtomicBool,
-    /// One joins at a time: the first one changes what all do.
+    /// Serializes joins, because the first join switches the node to using leases.
     joining: Mutex<()>,
     local: Mutex<Option<Arc<Local>>>,
     locks: Arc<Locks>,
     far: FarSessions,
     since: Instant,
-    /// A mount of this machine still has what a process before it wrote and locked.
+    /// This machine's mount has inherited buffered writes and locks from its previous process, and is still
+    /// restoring them.
     resumes: AtomicBool,
-    /// Mounts of an earlier daemon may come back.
+    /// Sessions of an earlier daemon were open at startup, so their mounts may reconnect.
     had_mounts: bool,
 }
 
@@ -190,24 +209,27 @@ impl fmt::Debug for Sessions {
     }
 }
 
-/// The fabric as one mount has it; what the mount held goes when this is dropped.
+/// One mount's access to the filesystem. Dropping it releases the mount's open files, locks and reservations.
 pub struct Session {
     sessions: Arc<Sessions>,
     number: u64,
-    /// As whom it proposes; the mount in this process as the node itself.
+    /// The identity under which the session proposes changes. The mount in this process uses the node's own
+    /// identity.
     origin: Origin,
     /// The mount is on another machine.
     is_far: bool,
     leaving: AtomicBool,
-    /// Nothing was unsealed since an earlier daemon lent it copies.
+    /// True if the mount resumed this session after a restart or failover, before any file could be unsealed.
+    /// Its cached copies are then still valid.
     kept: bool,
-    /// What was set aside for what another process has buffered.
+    /// The bytes reserved for an external mount's buffered writes, by inode. They are released when the
+    /// session ends.
     reserved: Mutex<HashMap<Ino, u64>>,
-    /// What another process has made without a name and not opened yet.
+    /// Unnamed (`O_TMPFILE`) files that an external mount has created but not yet opened.
     made: Mutex<HashSet<Ino>>,
-    /// Nothing is noted for it any more.
+    /// Whether the session has ended. After that, it cannot acquire opens, locks or reservations.
     ended: RwLock<bool>,
-    /// Of a guest: how far it is let in.
+    /// The access restrictions, if the mount is a guest.
     border: Option<Border>,
 }
 
@@ -218,7 +240,8 @@ impl fmt::Debug for Session {
 }
 
 impl Sessions {
-    /// Nobody has joined yet; sessions of an earlier daemon wait for their clients.
+    /// Starts the lease server and loads the persisted sessions, which then wait for their mounts to
+    /// reconnect.
     ///
     /// # Errors
     /// `Io`.
@@ -266,36 +289,39 @@ impl Sessions {
         Ok(sessions)
     }
 
-    /// Those of mounts on this machine that last no longer than it leads.
+    /// Returns the sessions of mounts on the leader's machine whose leases are valid only while this machine
+    /// is the leader.
     #[must_use]
     pub fn beside(&self) -> Vec<SessionId> {
         self.leases.beside()
     }
 
-    /// The machine is gone on which these were beside the last leader.
+    /// Tells the lease server that `sessions` were colocated with the previous leader, whose machine is now
+    /// unreachable.
     pub fn are_silent(&self, sessions: Vec<SessionId>) {
         self.leases.are_silent(sessions);
     }
 
-    /// Mounts of an earlier daemon can come back from now on, and have time to.
+    /// Starts the time in which the mounts of an earlier daemon must reconnect. Call this once the daemon
+    /// accepts connections.
     pub fn listening(&self) {
         self.leases.listening();
     }
 
-    /// Whether this machine's mount still has what a process before it wrote and locked: others get no leases and locks until it
-    /// has committed that.
+    /// Sets whether this machine's mount is still restoring the buffered writes and locks of its previous
+    /// process. Until it has finished, other mounts get no leases or locks.
     pub fn resumes(&self, resumes: bool) {
         self.resumes.store(resumes, Ordering::SeqCst);
         self.leases.resumes(resumes);
     }
 
-    /// What [`Self::resumes`] said last.
+    /// Whether this machine's mount is still restoring the buffered writes and locks of its previous process.
     #[must_use]
     pub fn is_resuming(&self) -> bool {
         self.resumes.load(Ordering::SeqCst)
     }
 
-    /// The session of the mount in this process.
+    /// Creates the session for the mount in this process.
     #[must_use]
     pub fn embed(self: &Arc<Self>) -> Arc<Session> {
         Arc::new(self.session(self.number(), Origin::default(), false))
@@ -316,7 +342,7 @@ impl Sessions {
         }
     }
 
-    /// Leases for that mount.
+    /// Creates the lease client for the mount in this process.
     ///
     /// # Errors
     /// `Io`.
@@ -324,7 +350,7 @@ impl Sessions {
         kos_lease::reside(&self.leases, self.node.term(), cache)
     }
 
-    /// Have all mounts commit what they have buffered.
+    /// Makes all mounts that use leases commit their buffered writes.
     ///
     /// # Errors
     /// `TimedOut`.
@@ -332,15 +358,15 @@ impl Sessions {
         if self.shared.load(Ordering::SeqCst) { self.leases.recall_all(false, PATIENCE) } else { Ok(()) }
     }
 
-    /// The same, and the mount of this process without a lease.
+    /// Flushes all mounts, including the mount in this process when it is working without leases.
     fn flush_here_too(&self) -> Result<()> {
         let local = lock(&self.local).clone();
         let (all, own) = (self.flush_all(), local.map_or(Ok(()), |local| (local.flush)()));
         all.and(own)
     }
 
-    /// Have all mounts commit what they have buffered, and the others buffer nothing more: what their programs write waits for the
-    /// next daemon, or fails where that does not let them in.
+    /// Prepares for replacing the daemon: flushes all mounts and stops external mounts from buffering more.
+    /// Their writes then wait for the next daemon, and fail if it does not admit them.
     ///
     /// # Errors
     /// `TimedOut`.
@@ -352,7 +378,7 @@ impl Sessions {
         self.leases.recall_all(false, HOLD_LIMIT)
     }
 
-    /// Have the others give back all they hold; from now on they get nothing.
+    /// Prepares for shutdown: recalls all leases of external mounts and grants them no new ones.
     ///
     /// # Errors
     /// `TimedOut`.
@@ -360,12 +386,13 @@ impl Sessions {
         self.leases.recall_all(true, PATIENCE)
     }
 
-    /// Another machine leads: nobody waits here for what mounts give back.
+    /// Stops waiting for lease recalls, because another machine has become the leader.
     pub fn give_up(&self) {
         self.leases.give_up();
     }
 
-    /// Wait for mounts that are about to be gone: the next leader would wait for each.
+    /// Waits up to `limit` for unmounting clients to close their sessions. The next leader would otherwise
+    /// wait for each of them to reconnect.
     pub fn await_leaving(&self, limit: Duration) {
         let until = Instant::now() + limit;
         while self.leaving.load(Ordering::SeqCst) > 0 && Instant::now() < until {
@@ -373,30 +400,32 @@ impl Sessions {
         }
     }
 
-    /// Those on other machines go on with the next daemon.
+    /// Drops the in-memory state of remote mounts. Their persisted sessions remain, so they can resume with
+    /// the next daemon.
     pub fn let_go(&self) {
         let far = std::mem::take(&mut *lock(&self.far));
         drop(far);
     }
 
-    /// What that mount does when others come; without one there is nothing to do.
+    /// Registers the callbacks of the mount in this process, or removes them with `None`.
     pub fn set_local(&self, local: Option<Local>) {
         *lock(&self.local) = local.map(Arc::new);
     }
 
-    /// Those that joined and are there.
+    /// Returns the connected mounts, excluding the mount in this process.
     #[must_use]
     pub fn others(&self) -> Vec<Who> {
         lock(&self.table).others.values().cloned().collect()
     }
 
-    /// Those on other machines that did not answer, and have not come back.
+    /// Returns the remote mounts that were fenced for being unreachable and have not returned.
     #[must_use]
     pub fn silent(&self) -> Vec<Who> {
         lock(&self.table).silent.list()
     }
 
-    /// Whether a mount of this node's machine was given up in the last `time`, and has lost what it had buffered.
+    /// Whether a mount on the machine of `node` was fenced within the last `time`, and may therefore have
+    /// lost buffered writes.
     #[must_use]
     pub fn has_lost(&self, node: NodeId, time: Duration) -> bool {
         let table = lock(&self.table);
@@ -410,20 +439,22 @@ impl Sessions {
         table.last
     }
 
-    /// Drop an inode without a name as soon as nobody has it open.
+    /// Frees an unlinked inode, or defers that until no mount has it open.
     fn reap(&self, ino: Ino, now: Instant) -> Result<Reply> {
-        // Held to the end: an open that comes meanwhile finds it gone.
+        // Hold the lock until the inode is freed, so that a concurrent open cannot succeed in between.
         let mut table = lock(&self.table);
         if self.is_kept(&mut table, ino, now) { Ok(Reply::Done) } else { self.node.propose(Op::Reap { ino }) }
     }
 
-    /// Whether a mount may still come back with locks that an earlier daemon gave it.
+    /// Whether new lock requests must wait, because a mount may still return with locks that an earlier
+    /// daemon granted.
     fn awaits_locks(&self) -> bool {
         self.is_resuming()
             || self.since.elapsed() < detection_time(LOCKS_AWAITED) && lock(&self.table).awaits()
     }
 
-    /// One open less of a session, or none left of it.
+    /// Closes one of a session's opens of `ino`, or all of them if `access` is `None`. The last close of an
+    /// unlinked inode frees it.
     fn close(&self, session: u64, ino: Ino, access: Option<Access>) {
         let table = &mut *lock(&self.table);
         let Some(opens) = table.opens.get_mut(&ino) else { return };
@@ -458,13 +489,14 @@ impl Drop for Session {
 }
 
 impl Session {
-    /// Holds its end up while something is noted that goes with it.
+    /// Returns a guard that keeps the session from ending while the caller registers a resource for it. Fails
+    /// with `Fenced` if the session has already ended.
     fn living(&self) -> Result<RwLockReadGuard<'_, bool>> {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
         if *ended { Err(Error::new(Kind::Fenced, "the mount's session has ended")) } else { Ok(ended) }
     }
 
-    /// Give back all that the mount held.
+    /// Releases the mount's open files, locks, reservations and borrowed cached copies.
     fn end(&self) {
         if std::mem::replace(&mut *self.ended.write().unwrap_or_else(PoisonError::into_inner), true) {
             return;

@@ -1,4 +1,5 @@
-//! What the server of mounts asks of a session: its proposals, leases and stripes.
+//! The interface through which the RPC server calls a mount's session: sequenced changes, lease messages and
+//! direct stripe access.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -25,7 +26,8 @@ impl Numbered for Session {
         if !self.leaving.swap(true, Ordering::Relaxed) {
             self.sessions.leaving.fetch_add(1, Ordering::SeqCst);
         }
-        // It ends with the last connection, as those of this machine do.
+        // Without this reference, a remote session ends when its last connection closes, as a local session
+        // does.
         let own = lock(&self.sessions.far).remove(&self.origin.session);
         drop(own);
     }
@@ -111,7 +113,7 @@ impl Numbered for Session {
 
     fn prepare(&self, op: &Op, goes_on: &dyn Fn() -> bool) -> Result<Vec<Change>> {
         if self.is_guest() {
-            // Nothing is recalled for what it may not do.
+            // Authorize first, so that a guest cannot trigger lease recalls with a forbidden operation.
             self.allowed(op.clone())?;
         }
         self.before_changes(std::slice::from_ref(op), goes_on)
@@ -133,7 +135,7 @@ impl Session {
             return Err(Error::new(Kind::NotPermitted, "only the node itself may make this change"));
         }
         if matches!(op, Op::TakeSnapshot { .. }) {
-            // It holds what programs have written, also what they did not flush.
+            // A snapshot must include the writes that mounts have only buffered so far.
             self.sessions.flush_all()?;
             self.sessions.node.destage();
         }

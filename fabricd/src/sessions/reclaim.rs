@@ -6,7 +6,7 @@ use kos_types::{FileLock, Ino, Result, SessionId, lock};
 
 use super::{Session, Sessions};
 
-/// Bytes of a mount's reason for a loss that go into an event.
+/// Maximum length, in the event log, of the reason that a mount gives for discarding writes.
 const REASON_BYTES_MAX: usize = 200;
 
 impl Sessions {
@@ -28,7 +28,8 @@ impl Session {
         self.sessions.locks.reclaim(fenced, self.holder(), locks)
     }
 
-    /// Adds an event that names the file and the machine. Returns the file's path below the mount point, if it has one.
+    /// Logs an event saying that this mount discarded buffered writes to `ino`. Returns the file's path below
+    /// the mount point, unless the file has none or the mount is a guest.
     pub(super) fn announce_loss(&self, ino: Ino, reason: &str) -> Option<String> {
         self.may_see(ino).ok()?;
         let path = self.sessions.node.path_below_mount(ino);

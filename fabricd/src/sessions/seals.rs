@@ -1,4 +1,5 @@
-//! A seal comes and goes only while no mount uses the file in a way that it would break.
+//! Coordinates sealing with the mounts. A file cannot be sealed while it is open for writing, or unsealed
+//! while a mount may be caching it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -9,14 +10,14 @@ use kos_types::{Error, Ino, Kind, NodeId, Reply, Result, lock};
 use super::Sessions;
 
 impl Sessions {
-    /// Seal a file, or take the seal off.
+    /// Seals the file if `seals` is set, and unseals it otherwise. `propose` commits the change.
     pub(super) fn seal(
         &self,
         ino: Ino,
         seals: bool,
         propose: impl FnOnce() -> Result<Reply>,
     ) -> Result<Reply> {
-        // Held to the end: an open that comes meanwhile finds it sealed.
+        // Hold the lock until the seal is committed, so that a concurrent open sees the file as sealed.
         let table = lock(&self.table);
         let mut opens = table.opens.get(&ino).into_iter().flat_map(BTreeMap::values);
         if seals && opens.any(|opens| opens.writes > 0) {
@@ -38,20 +39,22 @@ impl Sessions {
         if !self.node.attr(ino)?.sealed {
             return self.node.unseal(ino, propose);
         }
-        // Not under the lock, where all opens would wait.
+        // This waits for other nodes to drop their cached copies, so do it before taking the lock that every
+        // open needs.
         let _barred = self.node.bar(ino)?;
         let table = lock(&self.table);
         if table.loans.any(ino) || table.awaits() {
             return Err(Error::new(Kind::InUse, "unseal: a mount may still be reading the cached copy"));
         }
-        // Mounts keep what they have read of a sealed file that they have open.
+        // A mount caches the contents of a sealed file for as long as it has the file open.
         if self.others.load(Ordering::SeqCst) > 0 && table.opens.contains_key(&ino) {
             return Err(Error::new(Kind::InUse, "unseal: a mount has it open"));
         }
         self.node.unseal(ino, propose)
     }
 
-    /// A mount has opened a sealed file, which was not open there.
+    /// Tells the cache planner on which nodes a sealed file is open. Called when a mount first opens the
+    /// file.
     pub(super) fn opened_sealed(&self, ino: Ino) {
         if !self.node.has_others() {
             return;

@@ -1,5 +1,5 @@
-//! Mounts on other machines that did not answer and were given up. Whoever replaces or ends the daemon is told of them: what
-//! their programs wrote last is lost.
+//! Tracks remote mounts that were fenced for being unreachable. They are reported to an administrator who
+//! stops or upgrades the daemon, because their latest writes may be lost.
 
 use std::time::Instant;
 
@@ -7,12 +7,13 @@ use kos_rpc::limits::MOUNTS_MAX;
 
 use super::{KEPT, Who};
 
-/// Those that have not come back, each with when it was given up. After [`KEPT`] nobody waits for one any more.
+/// The fenced mounts that have not returned, each with the time of its fencing. Entries expire after
+/// [`KEPT`].
 #[derive(Debug, Default)]
 pub(super) struct SilentMounts(Vec<(Instant, Who)>);
 
 impl SilentMounts {
-    /// One was given up.
+    /// Records that a mount was fenced.
     pub(super) fn add(&mut self, who: Who) {
         self.returned(&who);
         self.0.retain(|(since, _)| since.elapsed() < KEPT);
@@ -21,7 +22,8 @@ impl SilentMounts {
         }
     }
 
-    /// It is back, or another one is in its place.
+    /// Removes the entry with the same IP address and mount point, because that mount has returned or was
+    /// replaced.
     pub(super) fn returned(&mut self, who: &Who) {
         let place = |who: &Who| (who.addr.map(|addr| addr.ip()), who.dir.clone());
         let here = place(who);

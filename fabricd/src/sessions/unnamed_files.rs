@@ -1,5 +1,6 @@
-//! Files without a name whose mount goes without a word: killed, it does not ask to have them dropped. Nobody else could
-//! open what was never named, and the last close here drops nothing that nobody asked to drop.
+//! Frees the unlinked and `O_TMPFILE` files of mounts that disappear. A mount normally requests this with
+//! `Op::Reap`, but a killed mount cannot. Without this cleanup the files would leak, because the last close
+//! frees an inode only if that was requested.
 
 use std::time::{Duration, Instant};
 
@@ -9,10 +10,11 @@ use kos_types::{Fabric as _, Ino, Op, Reply, Result, SessionId, lock};
 
 use super::{Session, Sessions, Table};
 
-/// A mount that lost its connections and lives comes back, and opens them again, long before.
+/// How long unlinked files are retained after their mount disconnects. A mount that is still running
+/// reconnects and reopens them much sooner.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What one mount left, and when.
+/// The unlinked files that one mount had open when it disconnected, each with the time of the disconnect.
 #[derive(Debug)]
 pub(super) struct UnnamedFiles(Vec<(Instant, Ino)>);
 
@@ -27,7 +29,8 @@ impl UnnamedFiles {
 }
 
 impl Sessions {
-    /// Whether an inode without a name is not to be dropped yet: somebody has it open, or may come back to it.
+    /// Defers freeing an unlinked inode if a mount has it open or may still reopen it. Returns true if it was
+    /// deferred.
     pub(super) fn is_kept(&self, table: &mut Table, ino: Ino, now: Instant) -> bool {
         if table.opens.contains_key(&ino) {
             table.orphans.insert(ino);
@@ -44,7 +47,8 @@ impl Sessions {
         may_return
     }
 
-    /// Drop what nobody has come back to who may have had it open when this daemon began.
+    /// Frees the deferred unlinked inodes that no mount has reopened within the grace period after startup or
+    /// a fence.
     pub(super) fn drop_left(&self, now: Instant) -> Result<()> {
         let is_any_machine_down = self.node.others().iter().any(|other| !other.answers && !other.is_drained);
         {
@@ -52,7 +56,7 @@ impl Sessions {
             table.left.extend(table.fenced_opens.expire(now, is_any_machine_down));
         }
         while now.saturating_duration_since(self.since) >= PATIENCE {
-            // Held to the end: an open that comes meanwhile finds them gone.
+            // Hold the lock until the inodes are freed, so that a concurrent open cannot succeed in between.
             let mut table = lock(&self.table);
             if table.awaited_until.is_some_and(|until| now < until) {
                 break;
@@ -68,7 +72,7 @@ impl Sessions {
             gone.retain(|&ino| !table.fenced_opens.spare(ino));
             let replies = self.node.propose_all(gone.iter().map(|&ino| Op::Reap { ino }).collect());
             if let Err(e) = replies.into_iter().collect::<Result<Vec<_>>>() {
-                // Once more is harmless.
+                // Retry the whole batch later: `Op::Reap` is idempotent.
                 table.left.extend(gone);
                 return Err(e);
             }
@@ -76,7 +80,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Drop what mounts have left that are away for [`PATIENCE`] at `now`.
+    /// Frees the unlinked files of all mounts that have been disconnected for [`PATIENCE`] as of `now`.
     pub(super) fn drop_left_of_all(&self, now: Instant) -> Result<()> {
         let Some(before) = now.checked_sub(PATIENCE) else { return Ok(()) };
         let sessions: Vec<SessionId> = {
@@ -87,7 +91,8 @@ impl Sessions {
         sessions.into_iter().try_for_each(|session| self.drop_left_of(session, before, now))
     }
 
-    /// Drop what a mount had left at `before`, now. After an error the next call goes on.
+    /// Frees the unlinked files that a session left behind at or before the time `before`. After an error,
+    /// the next call continues.
     pub(super) fn drop_left_of(&self, session: SessionId, before: Instant, now: Instant) -> Result<()> {
         let next = || {
             let table = lock(&self.table);
@@ -105,7 +110,8 @@ impl Sessions {
 }
 
 impl Session {
-    /// The mount may be killed before it opens what it has made.
+    /// Tracks a newly created unnamed file, so that it is freed even if the mount is killed before opening
+    /// it.
     pub(super) fn note_made(&self, made: Result<Reply>) -> Result<Reply> {
         if self.is_remote()
             && let Ok(Reply::Attr(attr)) = &made
@@ -115,14 +121,15 @@ impl Session {
         made
     }
 
-    /// From here on the table of opens, or nobody, knows of it.
+    /// Stops tracking a newly created unnamed file, because it has now been opened or is being freed.
     pub(super) fn forget_made(&self, ino: Ino) {
         if self.is_remote() {
             lock(&self.made).remove(&ino);
         }
     }
 
-    /// Ends the session of a mount on another machine that may only be cut off, and remembers the files that it has open.
+    /// Ends the session of a fenced remote mount. Its open files are remembered, because it may only be
+    /// partitioned.
     pub(super) fn end_fenced(&self) {
         let mut files = lock(&self.made).clone();
         {
@@ -135,7 +142,8 @@ impl Session {
         self.end();
     }
 
-    /// The mount is gone: `held` it had open. Before they are closed.
+    /// Queues the unlinked files of a disconnected mount for later deletion. `held` lists its open files;
+    /// call this before closing them.
     pub(super) fn leave_unnamed(&self, held: &[Ino]) {
         if !self.is_remote() {
             return;
@@ -144,7 +152,7 @@ impl Session {
         let unnamed = |ino: &Ino| self.sessions.node.attr(*ino).is_ok_and(|attr| attr.nlink == 0);
         let left: Vec<Ino> = held.iter().copied().chain(made).filter(unnamed).collect();
         let mut table = lock(&self.sessions.table);
-        // With others of the same session the client is back already.
+        // If the session id still has users, the client has already reconnected.
         if let Some(logged) = table.logged.get_mut(&self.origin.session)
             && logged.users == 0
         {

@@ -1,5 +1,5 @@
-//! The disks of a node that keeps shards. Shards go from one that is to go, and from the fullest to the emptiest; what one had that
-//! fails the leader has written anew.
+//! Disk management on a shard node. The node itself moves shards off draining disks, and from its fullest
+//! disk to its emptiest. The leader rebuilds the shards of a failed disk.
 
 use std::path::PathBuf;
 use std::sync::PoisonError;
@@ -18,28 +18,29 @@ use crate::storage::shards;
 use crate::storage::tiers::Tiers;
 use crate::sync::thread::Stop;
 
-/// Shards of the index that are looked at in one step, and bytes of them that move together: others wait for those.
+/// Limits on the index entries scanned and the bytes moved in one step. Shard writes and frees are blocked
+/// during a step.
 const SHARDS_MAX: usize = 1024;
 const BYTES_MAX: u64 = 16 << 20;
-/// Steps go on for so long before the list is looked at again.
+/// How long shards are moved before the disk list is checked again.
 const ROUND: Duration = Duration::from_secs(2);
-/// Between two looks whether a disk is fuller than another one.
+/// Interval between checks for unbalanced disks, and between retries of a drain that is stuck.
 const PERIOD: Duration = Duration::from_secs(10);
-/// A disk that is silent for longer counts as lost.
+/// The shards of a disk that is stalled for longer than this are reported as lost.
 const GRACE: Duration = Duration::from_mins(1);
 
-/// How far it is with them.
+/// The progress of draining or rebalancing the node's disks.
 #[derive(Default)]
 pub(super) struct Moving {
-    /// The last shard that was looked at.
+    /// The last shard that was scanned. The next step continues after it.
     after: Option<ShardName>,
-    /// Disks are being evened out.
+    /// Whether rebalancing is in progress.
     evens: bool,
-    /// When they were found even last.
+    /// When the balance of the disks was last checked.
     even_at: Option<Instant>,
-    /// Places that the leader was told are lost.
+    /// The shard directories whose loss has been signalled to the leader.
     lost: Vec<PathBuf>,
-    /// When the last pass ended that left unreadable shards on a disk that is being drained.
+    /// When the last pass ended, if it had to leave unreadable shards on a draining disk.
     stuck_at: Option<Instant>,
 }
 
@@ -56,7 +57,7 @@ impl Owner for Inner {
             let allowed = |(_, place): PlaceId| to.as_ref().is_none_or(|to| to.contains(&place));
             moving.after = self.step(&from, allowed, moving.after)?;
             if moving.after.is_none() {
-                // What is left there cannot be moved, or is others'.
+                // The scan has reached the end of the index, so this pass can move no more shards.
                 (moving.evens, moving.even_at) = (false, Some(Instant::now()));
                 moving.stuck_at = (!self.unreadable.is_empty()).then(Instant::now);
                 break;
@@ -70,11 +71,12 @@ impl Owner for Inner {
     }
 }
 
-/// Places that shards are to leave; and those that they go to, unless that may be any.
+/// The source shard directories of a move, and its destinations (`None` allows any).
 type Move = (Vec<usize>, Option<Vec<usize>>);
 
 impl Inner {
-    /// Have the leader ask anew what is here, when a disk has failed or is back.
+    /// Increments the node's generation when a disk has failed or recovered, which makes the leader reconcile
+    /// the node's shards.
     fn tell_of_losses(&self, moving: &mut Moving) {
         let is_lost = |silent: Option<Instant>| silent.is_none_or(|since| since.elapsed() > patience(GRACE));
         let all = self.shards.tiers.statuses().into_iter();
@@ -105,7 +107,8 @@ impl Inner {
         Ok(uneven.map(|(from, to)| (from, Some(to))))
     }
 
-    /// Move some of the shards behind `after`. Answers the last one that was looked at; none at the end of the index.
+    /// Moves the next batch of shards out of the directories `from`, scanning the index after the entry
+    /// `after`. Returns the last entry scanned, or `None` at the end of the index.
     fn step(
         &self,
         from: &[usize],
@@ -131,13 +134,14 @@ impl Inner {
             }
         }
         if is_list_changed {
-            // The leader compares again, and rebuilds the shards that the node no longer lists.
+            // A new generation makes the leader reconcile the node, and rebuild the shards that it no longer
+            // lists.
             self.generation.fetch_add(1, Ordering::Relaxed);
         }
         let left = self.shards.move_to_disks(&some, is_moved, allowed)?;
         drop(nothing_changes);
         if !left.is_empty() {
-            // The old bytes go once the index cannot name them again.
+            // Free the old copies only after the updated index is durable.
             self.sync_index()?;
             left.iter().try_for_each(|spot| self.shards.tiers.free(spot))?;
         }

@@ -1,8 +1,10 @@
-//! Detects a shard index that is older than the shards, for example because only the system disk was restored from an image.
+//! Detects a shard index that is older than the shards, for example because only the system disk was restored
+//! from an image.
 //!
-//! The index and each shard directory record a generation for that directory. It rises in the index first, durably, so a directory
-//! is ahead only if the index was rolled back. The directory records it as the length of a sparse file: a length changes
-//! atomically, and needs no space on a full disk.
+//! Each shard directory has a generation number, which is recorded both in the index and in the directory. It
+//! is incremented durably in the index first, so a directory is ahead only if the index was rolled back. The
+//! directory stores the number as the length of a sparse file: a length changes atomically, and needs no
+//! space on a full disk.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,13 +23,14 @@ use crate::storage::tiers::PlaceUsage;
 use crate::sync::thread::Worker;
 
 const FILE: &str = "generation";
-/// The prefix of the keys in the index. The number of the directory follows.
+/// The prefix of the generation keys in the shard index. The number of the shard directory follows it.
 const TABLE: u8 = b'g';
-/// The generation of a directory that has changed rises this often. A rollback by less is not detected.
+/// Interval at which the generation of a modified directory is incremented. A shorter rollback of the index
+/// may not be detected.
 const PERIOD: Duration = Duration::from_secs(10);
-/// The time that a disk has to report its generation at the start. A disk that was asleep needs less.
+/// Timeout for reading the generations at startup. It is long enough for a sleeping disk to spin up.
 const READ_LIMIT: Duration = Duration::from_secs(20);
-/// The time that a round waits for the disks.
+/// How long each round waits for the new generations to be written to the disks.
 const WRITE_LIMIT: Duration = Duration::from_millis(200);
 const POLL: Duration = Duration::from_millis(1);
 
@@ -81,15 +84,15 @@ fn write(dir: &Path, generation: u64) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Raises the generations of a running store.
+/// Increments the generations of the shard directories while the node runs.
 pub(super) struct Raiser {
-    /// The number of writes and the bytes of shards in each directory when its generation last rose.
+    /// Each directory's write count and shard bytes at its last increment, used to detect modifications.
     appended: BTreeMap<usize, (u64, u64)>,
-    /// At most one write for each directory.
+    /// The threads that are still writing a generation file, at most one per directory.
     writes: BTreeMap<usize, JoinHandle<()>>,
 }
 
-/// Changes whenever a shard is written to or freed from a directory.
+/// Returns a value that changes whenever a shard is written to or freed from the directory.
 const fn activity(usage: &PlaceUsage) -> (u64, u64) {
     (usage.times[1].count, usage.bytes_shards)
 }
@@ -130,7 +133,8 @@ impl Raiser {
     }
 }
 
-/// Calls `raise` periodically and when the store closes. `places` are the directories as they are before any write.
+/// Starts a worker that calls `raise` periodically and at shutdown. `places` is the usage of the shard
+/// directories before any write.
 pub(super) fn start(
     places: &[PlaceUsage],
     raise: impl Fn(&mut Raiser) -> Result<()> + Send + 'static,

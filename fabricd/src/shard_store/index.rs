@@ -1,6 +1,8 @@
-//! Opens a node's shard index, and rebuilds a damaged, missing or outdated one from the headers in the segment files.
+//! Opens a node's shard index, and rebuilds a damaged, missing or outdated one from the headers in the
+//! segment files.
 //!
-//! The store deletes every shard that the index does not name, so an empty index could destroy the last good shards.
+//! The store deletes every shard that the index does not list, so starting with an empty index could destroy
+//! the last good shards.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,9 +23,10 @@ use crate::node::Options;
 use crate::rescue::shards::{Shards, segment_number};
 use crate::storage::location::{ShardLocation, TierId};
 
-/// Says that the tables are those of such a node. The state machine's have capital letters.
+/// The key that marks a database as a shard index. It cannot collide with the keys of `kos_core`, which start
+/// with capital letters.
 pub(super) const MARK: &[u8] = b"n";
-/// Counts up whenever the layout of its index changes.
+/// The value stored under `MARK`. Increment its number whenever the format of the index changes.
 pub(super) const FORMAT: &[u8] = b"kosfs shards, format 1";
 use crate::storage::shards::{self, Indexed};
 
@@ -31,10 +34,11 @@ use crate::storage::shards::{self, Indexed};
 const DRAFT: &str = "index.new";
 /// The directory that keeps the most recent damaged index.
 const DAMAGED: &str = "index.damaged";
-/// The number of records in one write.
+/// The number of records per database write while the index is rebuilt.
 const BATCH: usize = 8192;
 
-/// The index and all its entries. `first` is the first state directory.
+/// Opens the shard index, rebuilding it if necessary, and returns it with all its entries. `first` is the
+/// first data directory.
 pub(super) fn open(options: &Options, first: &Path, events: &Events) -> Result<(Db, Vec<Indexed>)> {
     let say = |what: &str| events.add("index", what);
     let generations = OnDisks::read(&listed(options)?)?;
@@ -72,7 +76,8 @@ fn at(path: &Path) -> impl Fn(io::Error) -> Error {
 fn rebuild(options: &Options, first: &Path, generations: &OnDisks, say: &dyn Fn(&str)) -> Result<usize> {
     let (mut locks, mut segments) = (Vec::new(), BTreeMap::new());
     for (tier, place, dir) in shard_dirs(options, first)? {
-        // The shards of a disk that is not mounted would be deleted when it is mounted again.
+        // A missing lock file suggests an unmounted disk. An index rebuilt without that disk would cause its
+        // shards to be deleted once it is mounted again.
         let path = dir.join("lock");
         let lock = File::open(&path).map_err(|e| {
             Error::new(
@@ -89,7 +94,8 @@ fn rebuild(options: &Options, first: &Path, generations: &OnDisks, say: &dyn Fn(
         for entry in fs::read_dir(&dir).map_err(at(&dir))? {
             let entry = entry.map_err(at(&dir))?;
             if let Some(segment) = segment_number(&entry.file_name()) {
-                // The scan skips a file that it cannot open.
+                // Fail here if the file cannot be opened, because the scan below would skip it and lose its
+                // shards.
                 File::open(entry.path()).map_err(at(&entry.path()))?;
                 segments.insert(entry.path(), (tier, place, segment));
             }
@@ -129,7 +135,7 @@ fn shard_dirs(options: &Options, first: &Path) -> Result<Vec<(TierId, usize, Pat
     Ok(on_disk.map(|(place, dir)| (TierId::Disk, place, dir)).chain(in_memory).collect())
 }
 
-/// Refuse the state of another kind of node, and mark a new one.
+/// Checks that the database is a shard index in the supported format. Marks a new, empty database as one.
 fn check_mark(db: &Db, options: &Options) -> Result<()> {
     let refused = |what: &str| Err(Error::new(Kind::Invalid, format!("open: {what}")));
     match db.get(MARK)? {
@@ -149,7 +155,7 @@ fn check_mark(db: &Db, options: &Options) -> Result<()> {
     }
 }
 
-/// Returns the disks that the first state directory records, or else the configured disks.
+/// Returns the disks that the first data directory records, or else the configured disks.
 pub(super) fn listed(options: &Options) -> Result<Disks> {
     let Some(first) = options.state.first() else { return Ok(Disks::default()) };
     let listed = Disks::read(first).map_err(|e| Error::io("cannot read the list of disks", &e))?;

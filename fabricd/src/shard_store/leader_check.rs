@@ -4,7 +4,8 @@ use kos_core::cluster::Record;
 use kos_rpc::RemovalEpoch;
 use kos_types::{Error, Kind, Result};
 
-/// Checks an epoch against the node's own copy of the cluster state, which is `None` while the node is joining.
+/// Fails if `epoch` belongs to another cluster or to a deposed leader. `record` is the node's view of the
+/// cluster state, which is `None` while the node is joining.
 pub(super) fn check(epoch: RemovalEpoch, record: Option<&Record>) -> Result<()> {
     match record {
         None => Err(refusal("this node has not joined the cluster yet")),

@@ -1,5 +1,16 @@
-//! A node that keeps shards for a cluster whose metadata is elsewhere: its tiers, and an index of what is in them. It
-//! knows no files; what it has is another node's to name and to free.
+//! The shard node: the part of a cluster member that stores and serves shards.
+//!
+//! It consists of the storage tiers and a local index that maps each shard to its location. It does not know
+//! which files the shards belong to: the leader decides which shards to store and to free. It also forwards
+//! replication messages to the machine's metadata replica.
+//!
+//! Invariants:
+//! - A shard is reported as synced only when both its data and its index entry are durable.
+//! - When a shard moves to or between disks, its old copy is freed only after the updated index is durable.
+//! - A deposed leader cannot remove shards (`leader_check`).
+//!
+//! `index` and `generation` open and validate the index, `disks` and `spill` move shards within the node, and
+//! `near` caches sealed files. `split` converts a standalone node into a cluster member.
 
 mod disks;
 mod generation;
@@ -54,43 +65,47 @@ use self::near::Near;
 use self::owed::Owed;
 use self::unreadable::Unreadable;
 
-/// What such a node has.
+/// The state that a shard node's request handlers and background workers share.
 struct Inner {
     shards: Shards,
     db: Arc<Db>,
     sync: GroupSync,
     events: Arc<Events>,
     moving: Mutex<disks::Moving>,
-    /// The last segment of each place that an earlier run has written.
+    /// For each shard directory, the highest segment number that holds shards from before this process
+    /// started.
     old: HashMap<usize, u64>,
-    /// Whoever changes a shard reads; whoever moves what nobody asked about writes.
+    /// Requests that write or free shards take this lock shared. Background moves (spill, drain, rebalance)
+    /// take it exclusively.
     changing: RwLock<()>,
-    /// Held from a look at the index to its change. A request that took too long is asked again, and a place that is given back
-    /// twice takes the bytes of other shards with it.
+    /// Makes looking up and changing an index entry atomic. A retried request can race with the original, and
+    /// freeing a location twice could destroy other shards.
     indexing: Mutex<()>,
     owed: Owed,
     unreadable: Unreadable,
-    /// Which stripes have shards in memory that may leave it.
+    /// The stripes that have unpinned shards in memory, which may be spilled to disk.
     lru: Lru,
-    /// Another one says that shards may have been lost.
+    /// Changes whenever shards may have been lost, such as after a restart or a disk failure. The leader then
+    /// reconciles the node's shards.
     generation: AtomicU64,
     standby: Standby,
-    /// Of a cluster that keeps a record.
+    /// This machine's metadata replica and its peer connections, once replication has started.
     member: RwLock<Option<(Arc<Copy>, Arc<Ways>)>>,
-    /// Another machine says that there is one.
+    /// Another machine has reported that the cluster uses Raft, while this machine has no replica yet.
     is_met: AtomicBool,
-    /// The first state directory.
+    /// The first data directory.
     state: PathBuf,
-    /// Copies of sealed files; none without a memory tier.
+    /// The cache of sealed files, or `None` if the node has no memory tier.
     near: Option<Near>,
 }
 
-/// Such a node; it ends without a trace in memory by [`Self::close`].
+/// A node that stores shards for a cluster. [`Self::close`] shuts it down and releases its memory tier.
 pub struct ShardStore {
     inner: Arc<Inner>,
     workers: Vec<Worker>,
     server: Option<ShardServer>,
-    /// Where a leader in this process finds those who look for it.
+    /// Passes incoming connections that are meant for the leader to the leader in this process, if there is
+    /// one.
     lobby: Arc<Lobby>,
 }
 
@@ -101,10 +116,10 @@ impl fmt::Debug for ShardStore {
 }
 
 impl ShardStore {
-    /// Open what a node has, or begin one.
+    /// Opens the node's data directories, and initializes them if they are new.
     ///
     /// # Errors
-    /// `Busy` when another process has it; `Invalid` for the state of another kind of node; `Io`.
+    /// `Busy` if another process is using them; `Invalid` if they belong to another kind of node; `Io`.
     pub fn open(options: &Options) -> Result<Self> {
         let Some(first) = options.state.first() else {
             return Err(Error::new(Kind::Invalid, "open: no data directory was given"));
@@ -151,7 +166,8 @@ impl ShardStore {
             state: first.clone(),
             near: near.transpose()?,
         });
-        // Nobody asks for these any more, as they are not listed.
+        // Free truncated or missing shards now. They are left out of listings, so the leader would never free
+        // them.
         let lost = index.iter().filter(|shard| inner.shards.tiers.has_lost(&shard.2));
         let lost: Vec<ShardName> = lost.map(|shard| (shard.0, shard.1)).collect();
         if !lost.is_empty() {
@@ -176,28 +192,30 @@ impl ShardStore {
         Ok(Self { inner, workers, server: None, lobby: Arc::default() })
     }
 
-    /// Make the state of a node that had the metadata that of one beside a copy of it, where that is to be.
+    /// Converts a standalone node's data directory into a shard node with a metadata replica, if such a
+    /// conversion is pending.
     ///
     /// # Errors
-    /// `Io`; the next call goes on.
+    /// `Io`; the next call resumes the conversion.
     pub fn split(options: &Options) -> Result<()> {
         split::run(options, (index::MARK.to_vec(), Some(index::FORMAT.to_vec())))
     }
 
-    /// Keep shards for the other nodes of a cluster.
+    /// Starts serving shard requests from other machines on `listener`.
     ///
     /// # Errors
-    /// `Invalid` where `identity` is no node's; `Io`.
+    /// `Invalid` if `identity` does not belong to a node; `Io`.
     pub fn serve(&mut self, listener: TcpListener, identity: &Identity) -> Result<()> {
         self.server =
             Some(serve_shards(listener, identity, Arc::clone(&self.inner), Arc::clone(&self.lobby))?);
         Ok(())
     }
 
-    /// Take part in keeping the metadata. Other machines find this one at `addr`, once it serves.
+    /// Starts this machine's metadata replica, and returns it with a channel of its role changes. Other
+    /// machines reach it at `addr` once the node is serving.
     ///
     /// # Errors
-    /// `Invalid` where `identity` is no node's; `Io`.
+    /// `Invalid` if `identity` does not belong to a node; `Io`.
     pub fn join_copies(&self, identity: Identity, addr: SocketAddr) -> Result<(Arc<Copy>, Receiver<Role>)> {
         let (member, ways, roles) = leading::start(&self.inner.state, identity, addr)?;
         let own = Some((Arc::clone(&member), ways));
@@ -205,49 +223,51 @@ impl ShardStore {
         Ok((member, roles))
     }
 
-    /// How each state directory is.
+    /// Returns the status of each data directory.
     #[must_use]
     pub fn disks(&self) -> Vec<DiskStatus> {
         maintenance::disks::status(&self.inner.shards.tiers, &self.inner.db)
     }
 
-    /// Where a leader in this process finds those who look for it.
+    /// Returns the dispatcher from which a leader in this process receives its incoming connections.
     #[must_use]
     pub fn lobby(&self) -> Arc<Lobby> {
         Arc::clone(&self.lobby)
     }
 
-    /// Whether another machine has said that the cluster keeps a record, of which this one knows nothing.
+    /// Whether another machine has reported that the cluster uses Raft, while this machine has no replica
+    /// yet.
     #[must_use]
     pub fn is_met(&self) -> bool {
         self.inner.is_met.load(Ordering::Relaxed)
     }
 
-    /// Whether its cluster went on without this machine, which is to begin anew.
+    /// Whether the cluster has continued without this machine, which must therefore rejoin it.
     #[must_use]
     pub fn is_left(&self) -> bool {
         self.inner.ways().is_some_and(|ways| ways.is_left())
     }
 
-    /// Where another machine is, as far as this one knows.
+    /// Returns the last known address of another machine.
     #[must_use]
     pub fn address(&self, node: NodeId) -> Option<SocketAddr> {
         self.inner.ways()?.address(node)
     }
 
-    /// Have nobody ask the copy of the metadata any more, which ends.
+    /// Stops serving requests and releases the metadata replica, so that the replica can shut down.
     pub fn leave_copies(&mut self) {
         self.server = None;
         self.inner.member.write().unwrap_or_else(PoisonError::into_inner).take();
     }
 
-    /// Where a first node is to run on this machine: from the copy that this one has of the metadata.
+    /// Returns the directory of this machine's metadata replica if the machine should run the leader from it.
     #[must_use]
     pub fn leading(&self) -> Option<PathBuf> {
         self.inner.standby.leading()
     }
 
-    /// Have one run here, where the first node is gone and the other nodes that have copies agree. `own` is this node.
+    /// Tries to make this machine the leader, which requires that the leader is gone and the other replicas
+    /// agree. `own` describes this node.
     ///
     /// # Errors
     /// `Io`.
@@ -255,18 +275,19 @@ impl ShardStore {
         self.inner.standby.take_over(own)
     }
 
-    /// This node is about to end: have the first one go on without its copy of the metadata.
+    /// Asks the leader to continue without this machine's metadata replica, because the node is about to
+    /// stop.
     pub fn part(&self, own: NodeId) {
         self.inner.standby.part(own);
     }
 
-    /// Whether another machine has taken the place of the one here.
+    /// Whether another machine has replaced this machine as the leader.
     #[must_use]
     pub fn is_replaced(&self) -> bool {
         self.inner.standby.is_replaced()
     }
 
-    /// Have none run here any more: another machine has one.
+    /// Makes this machine a follower again after another machine has become the leader.
     ///
     /// # Errors
     /// `Io`.
@@ -274,7 +295,8 @@ impl ShardStore {
         self.inner.standby.follow_again()
     }
 
-    /// End for another process that goes on at once: what is in memory stays there.
+    /// Shuts down for an immediate restart. The memory tier stays mounted, so the next process finds its
+    /// shards.
     ///
     /// # Errors
     /// `Io`.
@@ -286,17 +308,18 @@ impl ShardStore {
         Ok(())
     }
 
-    /// End cleanly: what is in memory goes to disk, and the memory tier is given back.
+    /// Shuts down cleanly: moves all shards from memory to disk and releases the memory tier.
     ///
     /// # Errors
-    /// `Io` and `NoSpace`, and then the memory tier stays and the next start finds it.
+    /// `Io` or `NoSpace`. The memory tier then stays mounted, and the next start finds it.
     pub fn close(self) -> Result<()> {
         drop(self.server);
         drop(self.workers);
         let mut inner =
             Arc::into_inner(self.inner).ok_or_else(|| Error::new(Kind::Busy, "close: the node is in use"))?;
         inner.sync_index()?;
-        // First, as their memory would stay where programs read one of them.
+        // Delete the cached copies first. Otherwise one copy that an application still has open would keep
+        // the memory of all of them allocated.
         inner.near.as_ref().map_or(Ok(()), Near::end)?;
         inner.shards.leave_memory()?;
         inner.db.close(&[]);
@@ -305,12 +328,12 @@ impl ShardStore {
 }
 
 impl Inner {
-    /// Nothing moves by itself while the answer lives.
+    /// Blocks background moves of shards until the returned guard is dropped.
     fn changing(&self) -> RwLockReadGuard<'_, ()> {
         self.changing.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What it takes part in keeping the metadata with.
+    /// Returns this machine's metadata replica and its peer connections.
     fn copy(&self) -> Result<(Arc<Copy>, Arc<Ways>)> {
         let copy = self.member.read().unwrap_or_else(PoisonError::into_inner).clone();
         copy.ok_or_else(|| Error::new(Kind::Unsupported, "this node has no metadata replica"))
@@ -324,8 +347,11 @@ impl Inner {
         self.sync.run(|| self.db.begin_sync(), |syncing| self.db.sync(syncing)).map_err(db::unanswered)
     }
 
-    /// Where a shard is that a sync can make stable. What an earlier run wrote a power cut may have torn, and syncs are of
-    /// what this one writes: so it is checked, and written once more.
+    /// Returns a location of the shard that a sync will make durable, or `None` if the shard is missing or
+    /// damaged.
+    ///
+    /// A sync covers only this process's writes, and a power failure may have torn earlier ones. A shard from
+    /// an earlier process is therefore verified and written again.
     fn syncable(&self, (id, index): ShardName) -> Result<Option<ShardLocation>> {
         let is_old = |spot: &ShardLocation| {
             spot.tier == TierId::Disk
@@ -342,7 +368,7 @@ impl Inner {
         self.shards.spot(id, index)
     }
 
-    /// The other shards here of a stripe.
+    /// Returns the other shards of the same stripe that this node stores.
     fn beside(&self, (id, index): ShardName) -> Result<Vec<Indexed>> {
         let mut all = shards::of_stripe(&self.db, id)?;
         all.retain(|shard| shard.1 != index);
@@ -367,7 +393,8 @@ impl Shelf for Inner {
         let new = self.shards.tiers.append(Target::from(kept), first_place(name), &beside, &[bytes])?;
         let stays = new.tier == TierId::Memory && kept.1 == Pin::Ram;
         let record = if stays { new.encode_pinned() } else { new.encode() };
-        // A power cut must leave the old copy or the new one: the old one may be the last good copy.
+        // Sync the replacement before the index points to it. The old shard may be the last good copy, so one
+        // of the two must survive a power failure.
         let replaces_durable = self.shards.spot(name.0, name.1)?.is_some_and(|old| old.tier == TierId::Disk);
         if replaces_durable && new.tier == TierId::Disk {
             let synced = self.shards.tiers.sync(&BTreeSet::from([new.place]));
@@ -376,7 +403,7 @@ impl Shelf for Inner {
         let old = {
             let _alone = lock(&self.indexing);
             let old = self.shards.spot(name.0, name.1)?;
-            // After a refused change the index may name either: both stay until the next start.
+            // If this write fails, the index may point to either copy, so both stay until the next start.
             self.db.write_by(By::Caller, [(shards::key(name.0, name.1), record)])?;
             old
         };
@@ -459,12 +486,13 @@ impl ShardHost for Inner {
 
     fn list(&self, after: Option<ShardName>, max: usize) -> Result<Vec<ShardName>> {
         let (mut found, mut last) = (Vec::new(), None);
-        // Fewer than were asked for say that there are no more.
+        // Fill the page completely, because a short page tells the caller that the listing has ended.
         while found.len() < max {
             let page = shards::after(&self.db, last.or(after), max - found.len())?;
             let Some(&(id, index, _)) = page.last() else { break };
             last = Some((id, index));
-            // What is gone from its disk, or on one that does not answer, is to be written anew.
+            // Leave out shards that are missing, unreadable or on a stalled disk, so that the leader rebuilds
+            // them.
             let is_there = |shard: &&Indexed| {
                 self.shards.tiers.holds(&shard.2) && !self.unreadable.contains((shard.0, shard.1))
             };
@@ -493,7 +521,7 @@ impl ShardHost for Inner {
             bytes_free: usage.bytes_free,
             ram_total,
             ram_used,
-            // A store has at most 32 places.
+            // The cast is safe: a store has at most 32 shard directories.
             places_failed: self.shards.tiers.failed().len() as u32,
         })
     }
@@ -539,7 +567,7 @@ impl ShardHost for Inner {
     fn meet(&self, there: &Here) -> Result<Here> {
         older::is_understood()?;
         self.copy().map(|(_, ways)| ways.meet(there)).inspect_err(|_| {
-            // One that knows of none only wants to know whether this program could take part.
+            // A sender that knows no cluster is only probing whether this version supports the protocol.
             self.is_met.fetch_or(!there.clusters.is_empty(), Ordering::Relaxed);
         })
     }
@@ -583,7 +611,7 @@ mod tests {
         Options { state, ram_bytes: 0, resumes: false, accepts_loss: false, cluster: Cluster::default() }
     }
 
-    /// Each goes to a place of its own.
+    /// Stores shard 0 of each stripe in `ids`. Consecutive ids go to different shard directories.
     fn put(store: &ShardStore, ids: std::ops::Range<u64>) {
         let payload = vec![7; 4096];
         for id in ids.map(StripeId) {
@@ -638,7 +666,7 @@ mod tests {
         assert_eq!(list(&store, None), names([0, 1]));
         assert_eq!(list(&store, None), names([0, 1]), "the same again");
         store.close().expect("closes");
-        // Its disk seems not to be mounted.
+        // Without its lock file, the shard directory looks like an unmounted disk.
         std::fs::remove_file(options.places()[1].join("lock")).expect("removes");
         let store = ShardStore::open(&options).expect("opens");
         assert_eq!(list(&store, None), names([0, 2]));
@@ -718,7 +746,7 @@ mod tests {
         let store = ShardStore::open(&options).expect("opens");
         put(&store, 0..2);
         drop(store);
-        // As after a power cut that the index and the file's size survived.
+        // Simulate a power failure that preserved the index and the file's size, but not all of its data.
         let [torn, whole] = [0, 1].map(|place| options.places()[place].join("seg-0000000000000000.kos"));
         let file = std::fs::File::options().write(true).open(torn).expect("a segment");
         file.write_all_at(&[0; 512], 5000).expect("tears it");

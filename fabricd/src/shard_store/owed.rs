@@ -1,16 +1,16 @@
-//! The shards that a node is writing. The leader asks how old the oldest is: mounts send some past it, so only the node knows
-//! that its disk hangs.
+//! Tracks the shard writes in progress on a node. The leader polls the age of the oldest write to detect a
+//! stalled disk. It cannot measure this itself, because mounts also send shards directly to the nodes.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use kos_types::lock;
 
-/// When each began: one for each connection at most.
+/// The start times of the shard writes in progress, at most one per connection.
 #[derive(Default)]
 pub(super) struct Owed(Mutex<Vec<Instant>>);
 
-/// One of them, until it is dropped.
+/// Counts a shard write as in progress until this guard is dropped.
 pub(super) struct Owing<'a>(&'a Owed, Instant);
 
 impl Owed {

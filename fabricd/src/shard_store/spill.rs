@@ -1,4 +1,4 @@
-//! Room in the memory of a node that keeps shards: what was used least lately moves to disk.
+//! Spills the least recently used shards of a shard node to disk when its memory tier is nearly full.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -10,9 +10,10 @@ use crate::storage::eviction::{HIGH, LOW};
 use crate::storage::shards;
 use crate::sync::thread::Worker;
 
-/// Time between looks at how much memory is used.
+/// Interval between checks of the memory tier's usage.
 const PERIOD: Duration = Duration::from_millis(200);
-/// Stripes whose shards move together: others wait for them.
+/// Maximum number of stripes that are spilled in one batch. Shard writes and frees are blocked during a
+/// batch.
 const STRIPES_MAX: usize = 32;
 
 pub(super) fn start(store: Arc<Inner>) -> Result<Worker> {
@@ -50,7 +51,7 @@ fn round(store: &Inner) -> Result<()> {
         }
         let left = store.shards.to_disk(&moving)?;
         drop(nothing_changes);
-        // The old bytes go once the index cannot name them again.
+        // Free the copies in memory only after the updated index is durable.
         store.sync_index()?;
         left.iter().try_for_each(|spot| store.shards.tiers.free(spot))?;
         ids.iter().for_each(|&id| store.lru.remove(id));

@@ -1,4 +1,5 @@
-//! The state of a node that had the metadata and shards of its own becomes one that keeps shards, beside a copy of the metadata.
+//! Converts a standalone node into a cluster member. Its database, which holds both the metadata and the
+//! shard index, is split into a metadata replica and a separate shard index.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,14 +17,15 @@ use crate::node::Options;
 use crate::storage::location::TierId;
 use crate::storage::shards;
 
-/// Records that are written at once.
+/// The number of index records per database write.
 const AT_ONCE: usize = 8192;
 
 fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Go on with it wherever an earlier process was cut short. `mark` says that tables are those of such a node.
+/// Performs a pending conversion, or resumes an interrupted one. `mark` is the record that identifies the new
+/// database as a shard index.
 pub(super) fn run(options: &Options, mark: Change) -> Result<()> {
     let failed = |e: io::Error| Error::io("cannot create the metadata replica", &e);
     let Some(state) = options.state.first() else { return Ok(()) };
@@ -35,12 +37,14 @@ pub(super) fn run(options: &Options, mark: Change) -> Result<()> {
     if !moved.exists() {
         fs::rename(&own, &moved).and_then(|()| sync(&copy)).and_then(|()| sync(state)).map_err(failed)?;
     }
-    // The daemon that had them had all, and those with copies take part in the record from now on.
+    // The epochs of the old mirrors are no longer needed: this database is complete, and the cluster state
+    // tracks the replicas from now on.
     metadata::forget_epochs(&moved).map_err(failed)?;
     if own.exists() {
         return Ok(());
     }
-    // Copies on its other disks are left behind, and would be taken for the metadata one day.
+    // Delete the metadata mirrors on the other disks. They are no longer updated, and could later be mistaken
+    // for current metadata.
     for other in super::index::listed(options)?.others() {
         if let Err(e) = gone(fs::remove_dir_all(other.dir.join(TABLES))) {
             kos_types::log!("fabricd: {}: cannot delete an old metadata mirror: {e}", other.dir.display());

@@ -8,7 +8,8 @@ use kos_rpc::ShardName;
 use kos_rpc::limits::SHARDS_NAMED_MAX;
 use kos_types::lock;
 
-/// At most [`SHARDS_NAMED_MAX`] names. Further shards are added when these have been dealt with.
+/// The set of unreadable shards, limited to [`SHARDS_NAMED_MAX`]. Further shards are added once the leader
+/// has dealt with these.
 #[derive(Default)]
 pub(super) struct Unreadable(Mutex<BTreeSet<ShardName>>);
 

@@ -1,4 +1,5 @@
-//! Tells waiters that jobs changed, without saying which: whoever hears it looks.
+//! Notifies waiting threads that something has changed, such as a job or a file lock. The waiters must find
+//! out for themselves what it was.
 
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
@@ -18,7 +19,7 @@ impl ChangeCounter {
         self.heard.notify_all();
     }
 
-    /// Wait until it has rung since `seen`, at most `max`. Answers how often it has.
+    /// Waits up to `max` for the counter to differ from `seen`. Returns its current value.
     pub(crate) fn wait(&self, seen: u64, max: Duration) -> u64 {
         let rung = lock(&self.rung);
         let waited = self.heard.wait_timeout_while(rung, max, |rung| *rung == seen);

@@ -1,4 +1,5 @@
-//! Work that costs as much for many as for one: whoever comes while it is done waits, and is taken along the next time.
+//! Group commit, for work that costs about as much for many items as for one. Callers that arrive while a
+//! batch is running wait in a queue. The first of them then runs the next batch on behalf of the others.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -9,9 +10,9 @@ use kos_types::{Error, Kind, Result, lock};
 
 use super::timed_lock::{LOOK, goes_on};
 
-/// What one who waits is told.
+/// The message that wakes a queued caller.
 enum Word<T, R> {
-    /// It is his turn, and he takes others along.
+    /// The caller must run the next batch. The message returns the caller's own items to it.
     Turn(Vec<T>),
     Done(Vec<R>),
 }
@@ -25,19 +26,20 @@ struct Waiting<T, R> {
 }
 
 struct State<T, R> {
-    /// It is somebody's turn.
+    /// Whether a caller is currently running a batch.
     is_taken: bool,
     waiting: VecDeque<Waiting<T, R>>,
     last: u64,
 }
 
-/// One turn after the other, of at most `max` items but for what one brings.
+/// Combines the items of concurrent callers into batches, and runs one batch at a time. A batch has at most
+/// `max` items, unless a single caller submits more.
 pub(crate) struct Turns<T, R> {
     max: usize,
     state: Mutex<State<T, R>>,
 }
 
-/// Ends with this, and the next one begins.
+/// The exclusive right to run a batch. Dropping it passes that right to the next queued caller.
 struct Turn<'a, T, R>(&'a Turns<T, R>);
 
 impl<T, R> Drop for Turn<'_, T, R> {
@@ -45,7 +47,7 @@ impl<T, R> Drop for Turn<'_, T, R> {
         let mut state = lock(&self.0.state);
         state.is_taken = false;
         while let Some(next) = state.waiting.pop_front() {
-            // Whoever gives up is no more among them.
+            // Callers that timed out have already removed themselves from the queue.
             if next.tell.send(Word::Turn(next.items)).is_ok() {
                 state.is_taken = true;
                 return;
@@ -59,11 +61,14 @@ impl<T, R> Turns<T, R> {
         Self { max, state: Mutex::new(State { is_taken: false, waiting: VecDeque::new(), last: 0 }) }
     }
 
-    /// Have `act` done with these items, alone or with those of others, and `settle` with what it answered, while the next turn
-    /// has begun. Both answer as many as they are given, in their order.
+    /// Processes `items`, possibly in one batch with the items of other callers, and returns their results.
+    ///
+    /// `act` processes a batch exclusively. `settle` then post-processes its results, while the next batch
+    /// may already be running. Both must return one result per input, in order.
     ///
     /// # Errors
-    /// Those of `is_of_use`; `TimedOut` when others take a minute.
+    /// Any error of the health check, which is called periodically while waiting; `TimedOut` after a minute
+    /// in the queue.
     pub(crate) fn run(
         &self,
         items: Vec<T>,
@@ -85,13 +90,13 @@ impl<T, R> Turns<T, R> {
         let mut rest = results.split_off(own);
         for (count, tell) in others {
             let after = rest.split_off(count);
-            // He waits for it.
+            // The send cannot fail: a caller whose items are in a batch always waits for the results.
             _ = tell.send(Word::Done(std::mem::replace(&mut rest, after)));
         }
         Ok(results)
     }
 
-    /// Wait for a turn, or for somebody who has done it.
+    /// Waits until this caller must run a batch, or until another caller has processed its items.
     fn enter(&self, items: Vec<T>, is_of_use: impl Fn() -> Result<()>) -> Result<Word<T, R>> {
         let mut state = lock(&self.state);
         if !std::mem::replace(&mut state.is_taken, true) {
@@ -113,7 +118,8 @@ impl<T, R> Turns<T, R> {
             }
             if let Err(e) = goes_on(began, &is_of_use) {
                 let mut state = lock(&self.state);
-                // Else it is being done.
+                // If this caller is no longer queued, its items are already being processed, so it must keep
+                // waiting.
                 if let Some(at) = state.waiting.iter().position(|one| one.number == number) {
                     state.waiting.remove(at);
                     return Err(e);
@@ -122,7 +128,8 @@ impl<T, R> Turns<T, R> {
         }
     }
 
-    /// Add the items of those who wait; answers who they are, each with the count of his.
+    /// Moves the items of queued callers into the batch `items`. Returns each such caller's item count and
+    /// reply channel.
     fn take_along(&self, items: &mut Vec<T>) -> Vec<(usize, Tell<T, R>)> {
         let (mut others, mut state) = (Vec::new(), lock(&self.state));
         while state.waiting.front().is_some_and(|next| items.len() + next.items.len() <= self.max)

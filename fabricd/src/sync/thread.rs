@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use kos_types::{Error, Result};
 
-/// The thread's side: when to end.
+/// The stop signal that a worker thread polls.
 pub(crate) struct Stop(Receiver<()>);
 
 impl Stop {
-    /// Wait; false when the thread is to end.
+    /// Sleeps for `time`. Returns false, without waiting any longer, if the thread must stop.
     pub(crate) fn sleep(&self, time: Duration) -> bool {
         self.0.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
     }
 
-    /// Whether the thread is to end.
+    /// Whether the thread must stop.
     pub(crate) fn is_set(&self) -> bool {
         self.0.try_recv() == Err(TryRecvError::Disconnected)
     }
 }
 
-/// The thread; it ends when this is dropped.
+/// The handle of a background thread. Dropping it signals the thread to stop and joins it.
 pub(crate) struct Worker {
     name: &'static str,
     stop: Option<Sender<()>>,

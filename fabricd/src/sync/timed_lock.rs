@@ -1,5 +1,5 @@
-//! A lock of one holder at a time that is waited for only so long, as its holder may wait for a disk that hangs. It goes
-//! with what it guards into the threads that ask the disk.
+//! A mutex whose waiters time out, because its holder may be blocked on a hung disk. The guard can be sent to
+//! the thread that performs the disk I/O.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use kos_types::{Error, Kind, Result};
 use parking_lot::{ArcMutexGuard, Mutex, RawMutex};
 
-/// More than any holder takes that the disk answers in the end.
+/// Maximum wait for the lock. It exceeds the time that any holder needs while the disk is responding.
 const LIMIT: Duration = Duration::from_mins(1);
-/// Between two looks whether waiting is of use.
+/// Interval between health checks while a thread is waiting.
 pub(super) const LOOK: Duration = Duration::from_millis(500);
 
-/// Whether somebody who has waited since then is to wait longer.
+/// Checks whether a thread that has been waiting since `began` should keep waiting.
 ///
 /// # Errors
-/// Those of `is_of_use`; `TimedOut` after a minute.
+/// Any error of the health check; `TimedOut` after a minute.
 pub(super) fn goes_on(began: Instant, is_of_use: impl Fn() -> Result<()>) -> Result<()> {
     is_of_use()?;
     if began.elapsed() < LIMIT {
@@ -24,18 +24,18 @@ pub(super) fn goes_on(began: Instant, is_of_use: impl Fn() -> Result<()>) -> Res
     Err(Error::new(Kind::TimedOut, "metadata: timed out waiting for earlier changes"))
 }
 
-/// The lock.
+/// A mutex whose waiters give up after a minute, or as soon as a health check fails.
 #[derive(Debug, Default)]
 pub(crate) struct TimedLock(Arc<Mutex<()>>);
 
-/// Whoever has this has the lock.
+/// The guard of a `TimedLock`. It may be dropped on any thread.
 pub(crate) type Held = ArcMutexGuard<RawMutex, ()>;
 
 impl TimedLock {
-    /// Take it, while `is_of_use` does not answer with an error.
+    /// Acquires the lock. The health check is called first, and periodically while waiting.
     ///
     /// # Errors
-    /// Those of `is_of_use`; `TimedOut` when others have it for a minute.
+    /// Any error of the health check; `TimedOut` if the lock is not acquired within a minute.
     pub(crate) fn take(&self, is_of_use: impl Fn() -> Result<()>) -> Result<Held> {
         is_of_use()?;
         if let Some(held) = self.0.try_lock_arc() {
@@ -93,7 +93,7 @@ mod tests {
             assert!(lock.take(useful).is_err(), "nobody begins to wait");
             is_of_use.store(true, Ordering::SeqCst);
             let other = scope.spawn(|| lock.take(useful).map(drop));
-            // In another thread than the one that took it.
+            // Release the lock on a different thread from the one that acquired it.
             scope.spawn(move || drop(held));
             other.join().expect("no panic").expect("free again");
         });

@@ -1,4 +1,5 @@
-//! A mount on another machine sends its clock, so that the leader can detect that it was paused.
+//! Tests that a remote mount sends its clock with each request, which lets a leader detect that its own
+//! machine was paused.
 
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
@@ -13,7 +14,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::{SocketHost, node};
 
-/// Records the clocks that it is asked about.
+/// A `Host` that records the client clock of every request.
 struct Recorder(SocketHost, Arc<Mutex<Vec<ClientClock>>>);
 
 impl Host for Recorder {

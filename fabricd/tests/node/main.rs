@@ -1,4 +1,6 @@
-//! A node without a mount.
+//! Integration tests of the node as a library, without FUSE. Each test opens real nodes in temporary
+//! directories, and calls them directly or over local sockets. The modules cover client clocks, the
+//! sealed-file cache, redundancy, sessions and batched changes.
 
 mod clocks;
 mod near;
@@ -15,7 +17,7 @@ use fabricd::{Node, Options, Session, Sessions, Who};
 use kos_rpc::{Claim, Cluster, ControlInfo, Host, Peer};
 use kos_types::{Error, Kind, Result};
 
-/// Far more than anything takes here.
+/// Timeout for `wait_for`, far longer than any of these tests should need.
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
@@ -26,7 +28,7 @@ fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-/// One whose state is here.
+/// Opens a standalone node, without a memory tier, in the data directory `state`.
 fn node(state: &Path) -> Arc<Node> {
     let options = Options {
         state: vec![state.to_owned()],
@@ -38,7 +40,7 @@ fn node(state: &Path) -> Arc<Node> {
     Arc::new(Node::open(&options).expect("node"))
 }
 
-/// Lets mounts in to sessions, and has no control files.
+/// A minimal RPC host that admits mounts and has no control files.
 struct SocketHost(Arc<Sessions>);
 
 impl Host for SocketHost {

@@ -1,4 +1,4 @@
-//! Copies of sealed files on nodes that keep shards: real ones, with certificates, and a leader that has the file.
+//! Tests the sealed-file cache with real shard nodes, connected over TLS to a leader that stores the files.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpListener};
@@ -24,10 +24,10 @@ use crate::{SocketHost, node, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(10);
 const TIER: u64 = 64 << 20;
-/// Bytes of a file: several stripes, and an end that is no whole piece.
+/// The size of a test file: several stripes, ending in a partial block.
 const LEN: usize = (9 << 20) + 12_345;
 
-/// A leader that has files.
+/// A leader that stores the test files and serves them over the network.
 struct First {
     dir: TempDir,
     authority: Authority,
@@ -56,7 +56,8 @@ impl First {
         Self { dir, authority, node, sessions, server: Some(server), addr }
     }
 
-    /// A file with bytes that follow from its name.
+    /// Creates a file with pseudo-random contents seeded by its name. Returns its cache assignment and its
+    /// contents.
     fn file(&self, name: &str, len: usize) -> (NearFile, Vec<u8>) {
         let (cred, kind) = (Cred { uid: 0, gid: 0 }, FileKind::File);
         let (name, target) = (name.as_bytes().to_vec(), Vec::new());
@@ -94,7 +95,7 @@ impl Drop for First {
     }
 }
 
-/// A node that keeps shards, as the first one sees it.
+/// A shard node, with a client that calls it under the leader's identity.
 struct Store {
     id: NodeId,
     state: PathBuf,
@@ -104,7 +105,7 @@ struct Store {
 }
 
 impl Store {
-    /// One that knows where the leader is, or does not.
+    /// Starts a shard node. It is given the leader's address only if `knows` is set.
     fn new(first: &First, id: u16, knows: bool) -> Self {
         let (id, state) = (NodeId(id), first.dir.path().join(id.to_string()));
         first.authority.admit(id, &state).expect("signs");
@@ -136,7 +137,7 @@ impl Store {
         self.client.near(files.map(<[_]>::to_vec), PATIENCE)?.near()
     }
 
-    /// How much of a copy is there.
+    /// Returns how many bytes of `file` the node has cached, or `None` if it has no entry.
     fn has(&self, file: &NearFile) -> Option<u64> {
         let status = self.near(None).expect("a status");
         status.files.into_iter().find(|(seal, _)| *seal == file.seal).map(|(_, there)| there)
@@ -163,7 +164,7 @@ impl Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // Gives the memory back, also after a failure.
+        // Closing the node unmounts its memory tier, which must also happen when a test fails.
         let closed = self.store.take().map(ShardStore::close);
         assert!(thread::panicking() || closed.is_none_or(|closed| closed.is_ok()));
     }
@@ -174,7 +175,7 @@ fn a_chain_of_nodes_gives_a_file_on_and_only_its_head_asks_for_shards() {
     let first = First::new();
     let (file, bytes) = first.file("model", LEN);
     let chain = [Store::new(&first, 2, true), Store::new(&first, 3, false), Store::new(&first, 4, false)];
-    // The last first: each waits for the one before it.
+    // Start at the end of the chain, so that each node has to wait for its source.
     chain[2].near(Some(&[chain[1].from(&file)])).expect("told");
     chain[1].near(Some(&[chain[0].from(&file)])).expect("told");
     chain[0].near(Some(&[file])).expect("told");
@@ -212,7 +213,7 @@ fn who_is_fed_by_nobody_goes_to_the_shards() {
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
     let nobody = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("an address");
     let sources = [without.addr, silent.local_addr().expect("an address"), nobody];
-    // It is to have a copy, and never gets one.
+    // This node is assigned the file but can never fetch it, because it does not know the leader.
     without.near(Some(&[file])).expect("told");
     for (id, addr) in (3..).zip(sources) {
         let taker = Store::new(&first, id, true);
@@ -234,7 +235,7 @@ fn copies_are_dropped_when_nobody_wants_or_reads_them_and_outlive_a_crash() {
     assert_eq!(status.files.len(), 2, "another leader may want them");
     let status = node.near(None).expect("a status");
     assert_eq!(status.files, [(one.seal, one.size)], "somebody reads it");
-    // As after kill -9: the memory stays.
+    // Drop the node without closing it. As after `kill -9`, the memory tier stays mounted.
     drop(node.store.take());
     let (store, addr) = Store::start(&node.state);
     let identity = Identity::of(&first.dir.path().join("first")).expect("an identity");
@@ -260,7 +261,7 @@ fn copies_have_half_of_the_memory_and_make_way_for_shards() {
     assert!(room > TIER / 100 * 45 && room <= TIER / 2, "{room}");
     node.await_copy(&files[1]);
     assert!(node.path(&files[0]).exists() && node.has(&files[2]).is_none(), "two have room");
-    // In memory for good, and more than there is beside the copies.
+    // Store more pinned shards than fit alongside the cache entries.
     let payload = vec![7; 1 << 20];
     for id in (0..50).map(StripeId) {
         let layout = Layout::plain(4 * payload.len());

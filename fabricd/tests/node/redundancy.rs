@@ -34,7 +34,7 @@ fn start_store(state: &Path, addr: SocketAddr) -> (ShardStore, SocketAddr) {
     (store, addr)
 }
 
-/// Node 1 leads and stores shards too.
+/// A cluster of three nodes. Node 1 is the leader and also stores shards.
 struct Trio {
     leader: Node,
     stores: [Option<ShardStore>; 2],
@@ -135,7 +135,7 @@ fn shards_on(stripe: &Scattered, node: u16) -> usize {
 fn a_write_that_one_node_cannot_take_is_degraded_and_recoded_later() {
     let mut trio = Trio::start();
     trio.stop_third();
-    // The ids of the stripes start the placement at each of the nodes.
+    // Placement rotates with the stripe id, so three files cover every starting node.
     let files = ["a", "b", "c"].map(|name| trio.write(name, Policy::default()));
     for file in files {
         let stripe = trio.stripe(file);
@@ -189,7 +189,8 @@ fn a_drained_node_with_an_unmounted_disk_may_not_go() {
     wait_for("the missing shard", || trio.leader.redundancy().lost == 1);
     assert_eq!(trio.client(NodeId(3)).list(None, 1, PATIENCE), Ok(Vec::new()));
 
-    // The drain of node 2 has more to do, and so ends later than that of node 3 would.
+    // Node 2 has more shards to move. Once its drain is complete, node 3 has had enough time to be wrongly
+    // reported as drained.
     [3, 2].into_iter().for_each(|node| trio.leader.drain(NodeId(node), true).expect("drains"));
     wait_for("the drain of node 2", || trio.may_go(2));
     assert!(!trio.may_go(3));

@@ -1,4 +1,4 @@
-//! Logged sessions from their beginning to their end: nothing of them stays in the tables.
+//! Tests the lifecycle of persisted sessions, and that an ended session leaves nothing in the metadata.
 
 use std::io::{self, Read as _};
 use std::net::Shutdown;
@@ -64,7 +64,7 @@ fn a_session_is_kept_for_its_client_and_then_forgotten() {
     assert_eq!(session.propose_numbered(1, 0, mkdir("a")), Ok(made.clone()), "done once");
     drop((session, hub));
 
-    // Through a restart, too.
+    // The session and its recorded replies also survive a restart.
     Arc::into_inner(first).expect("the only one").close().expect("close");
     let second = node(state.path());
     let hub = Sessions::new(Arc::clone(&second)).expect("hub");
@@ -86,7 +86,7 @@ fn a_session_is_kept_for_its_client_and_then_forgotten() {
     assert_eq!(records(state.path()), 0);
 }
 
-/// An earlier daemon lent copies of sealed files, which mounts go on reading.
+/// After a restart, mounts may still be reading cached copies that the previous daemon lent them.
 #[test]
 fn nothing_is_unsealed_before_the_mounts_have_said_what_they_read() {
     let state = tempfile::tempdir().expect("temporary directory");
@@ -122,7 +122,7 @@ fn nothing_is_unsealed_before_the_mounts_have_said_what_they_read() {
     Arc::into_inner(second).expect("the only one").close().expect("close");
 }
 
-/// Mounts keep what they have read of a sealed file.
+/// A mount caches a sealed file's contents while it has the file open, so unsealing must fail.
 #[test]
 fn a_seal_stays_while_a_mount_has_the_file_open() {
     let state = tempfile::tempdir().expect("temporary directory");
@@ -142,7 +142,8 @@ fn a_seal_stays_while_a_mount_has_the_file_open() {
     Arc::into_inner(node).expect("the only one").close().expect("close");
 }
 
-/// A node that makes copies of files.
+/// A read-only client, such as a node that fills its cache, gets no persisted session and does not delay
+/// shutdown.
 #[test]
 fn nobody_waits_for_who_only_reads() {
     let state = tempfile::tempdir().expect("temporary directory");
@@ -192,7 +193,8 @@ fn what_a_mount_has_open_without_a_name_outlives_the_daemon() {
     Arc::into_inner(second).expect("the only one").close().expect("close");
 }
 
-/// A mount that is killed does not ask to have dropped what it had open without a name, or was about to open.
+/// A killed mount cannot request that its unnamed files be freed, so the node must free them, whether they
+/// were open or only just created.
 #[test]
 fn what_a_lost_mount_had_without_a_name_goes_unless_it_comes_back() {
     let state = tempfile::tempdir().expect("temporary directory");
@@ -216,14 +218,14 @@ fn what_a_lost_mount_had_without_a_name_goes_unless_it_comes_back() {
     session.open(open, Access::Write).expect("open");
     after(Duration::from_secs(600));
     assert_eq!(there(), [true; 4], "it is there");
-    // Whoever asks again is answered again, and has it.
+    // A repeated request gets the recorded reply, and the new connection becomes responsible for the file.
     assert_eq!(make(&session, 2), made);
     drop(session);
     after(Duration::from_secs(600));
     assert_eq!(there(), [false, false, true, true]);
     local.close(shared, Access::Read);
     assert_eq!(there(), [false, false, true, true], "nobody has asked for what it did not have open again");
-    // What goes with its session goes at once.
+    // When a mount leaves cleanly, its unnamed files are freed immediately.
     let session = join(&hub, Some(claim));
     let last = make(&session, 5);
     session.leave();
@@ -233,7 +235,7 @@ fn what_a_lost_mount_had_without_a_name_goes_unless_it_comes_back() {
     Arc::into_inner(node).expect("the only one").close().expect("close");
 }
 
-/// Sessions and their answers in the tables of a node that is closed.
+/// Counts the records of sessions and of their replies in the metadata of a closed node.
 fn records(state: &Path) -> usize {
     let db = rocksdb::DB::open_for_read_only(&rocksdb::Options::default(), state.join("meta"), false)
         .expect("metadata");
@@ -246,7 +248,7 @@ fn more_than_are_kept_end_early() {
     let state = tempfile::tempdir().expect("temporary directory");
     let node = node(state.path());
     let hub = Sessions::new(Arc::clone(&node)).expect("hub");
-    // As many as there may be mounts, and 256 that have gone.
+    // The node retains `MOUNTS_MAX` + 256 sessions, so this is four too many.
     let claims: Vec<_> = (0..MOUNTS_MAX + 260).map(|_| join(&hub, None).claim()).collect();
     hub.expire(Instant::now()).expect("expire");
     let left: Vec<_> = node.sessions().expect("sessions").into_iter().map(|(id, ..)| id).collect();
@@ -324,7 +326,8 @@ fn a_client_that_was_away_for_too_long_gets_another_session() {
     client.propose(mkdir("b")).expect("made in another session");
     assert_ne!(node.sessions().expect("sessions"), before);
 
-    // A mount has buffered under leases that others may have now.
+    // A client that uses leases must be fenced instead: it may have buffered writes under leases that other
+    // mounts now hold.
     let create = Op::Create {
         parent: ROOT,
         name: b"log".to_vec(),
@@ -361,7 +364,8 @@ fn a_client_that_was_away_for_too_long_gets_another_session() {
     assert_eq!(node.sessions().expect("sessions"), []);
 }
 
-/// A mount that waits for a lock has a connection in use at all times.
+/// A mount that waits for a lock always has a connection in use. That connection must not carry requests into
+/// the old session after the mount has started a new one.
 #[test]
 fn nothing_is_asked_in_a_session_that_the_mount_has_lost_or_left() {
     let state = tempfile::tempdir().expect("temporary directory");
@@ -394,8 +398,8 @@ fn nothing_is_asked_in_a_session_that_the_mount_has_lost_or_left() {
     assert_eq!(node.sessions().expect("sessions"), []);
 }
 
-/// Pass on what is said over `front`. The first time that `loses` is set the answer does not arrive, and the server goes on
-/// waiting.
+/// Proxies connections from the socket `front` to `back`. When `loses` is set, the next connection loses its
+/// first response and is closed on the client's side only.
 fn pass_on(front: &Path, back: &Path, loses: &Arc<AtomicBool>) {
     let listener = UnixListener::bind(front).expect("listen");
     let (back, loses) = (back.to_owned(), Arc::clone(loses));
@@ -407,7 +411,7 @@ fn pass_on(front: &Path, back: &Path, loses: &Arc<AtomicBool>) {
                 (client.try_clone().expect("a copy"), server.try_clone().expect("a copy"));
             let is_lost = loses.swap(false, Ordering::SeqCst);
             thread::spawn(move || {
-                // Either may go before the other.
+                // Errors are expected here, because either side may close first.
                 _ = io::copy(&mut asks, &mut asked);
                 if !is_lost {
                     _ = asked.shutdown(Shutdown::Write);

@@ -1,4 +1,4 @@
-//! Changes proposed together are applied or refused one by one.
+//! Tests that the changes in a batch succeed or fail individually.
 
 use std::sync::Arc;
 
@@ -49,7 +49,7 @@ fn each_is_answered_in_its_place_and_survives_a_restart() {
         match reply {
             Ok(Reply::Attr(attr)) => assert_eq!(first.lookup(ROOT, name.as_bytes()), Ok(attr.clone())),
             other => {
-                // Of a name that came right before it, perhaps in the group before.
+                // Every seventh name duplicates the previous one, which may be in the previous commit group.
                 assert_eq!(i % 7, 6, "{other:?}");
                 assert_eq!(other.as_ref().map_err(kos_types::Error::kind), Err(Kind::Exists));
             }

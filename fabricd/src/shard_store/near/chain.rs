@@ -1,4 +1,5 @@
-//! A copy that comes from another node's, which may itself be growing; but for what this node has in shards.
+//! Fills a cache entry from another node's cache. That node may still be fetching the file itself, so nodes
+//! form a pipelined chain. Blocks that are in this node's own shards are read locally.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -13,19 +14,21 @@ use super::own::Own;
 use super::table::PIECE;
 use crate::sync::thread::Stop;
 
-/// Pieces that are asked for before the first is there. They come one after the other, so that each node of a chain is one or two
-/// behind the one before it.
+/// Maximum number of block requests in flight. Blocks arrive in order, so each node of a chain is only one or
+/// two blocks behind its source.
 const UNDER_WAY: usize = 8;
-/// So long the other node may say nothing.
+/// Timeout for any response from the source node.
 const STILL: Duration = Duration::from_secs(2);
-/// The same that what it has is not further: it may be the last of a long chain that has just begun.
+/// How long to keep retrying while the source node responds but does not have the next block. It may be at
+/// the end of a long chain that has just started.
 const BEHIND: Duration = Duration::from_secs(5);
-/// What the other one does not have yet is asked for again after this.
+/// Delay before requesting a block again that the source node did not have yet.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Bytes mapped at once, whole huge pages: they count as the process's memory meanwhile.
+/// Size of the part of a cache entry that is mapped at once, a multiple of the huge page size. It is limited
+/// because mapped pages count towards the process's memory.
 const WINDOW: u64 = 32 << 20;
 
-/// The mapped part of a copy.
+/// The part of a cache entry that is currently mapped for writing.
 struct Window<'a> {
     growing: &'a Growing,
     start: u64,
@@ -33,7 +36,8 @@ struct Window<'a> {
 }
 
 impl Window<'_> {
-    /// Where a piece belongs; they come nearly in order.
+    /// Returns the buffer for the block at offset `at`, and moves the window if necessary. That is rare,
+    /// because blocks arrive almost in order.
     fn piece(&mut self, at: u64, len: usize) -> Result<&mut [u8]> {
         let start = at / WINDOW * WINDOW;
         if self.map.is_none() || self.start != start {
@@ -49,10 +53,11 @@ impl Window<'_> {
     }
 }
 
-/// Draw what lacks.
+/// Fetches the rest of a cache entry from the node `from`.
 ///
 /// # Errors
-/// `Interrupted` when something else is to be done, `NoSpace`; all others are of the other node.
+/// `Interrupted` if the fetch was cancelled; `NoSpace` if memory is full. Any other error is attributed to
+/// the source node.
 pub(super) fn draw(
     near: &Near,
     growing: &Growing,
@@ -67,7 +72,7 @@ pub(super) fn draw(
         if stop.is_set() { Err(ends()) } else { Ok(()) }
     };
     let mut window = Window { growing, start: 0, map: None };
-    // One until it is there, so that none comes out of turn.
+    // Request one block at a time until the source delivers one, so that retries do not reorder the blocks.
     let mut max = 1;
     let (mut under_way, mut heard) = (VecDeque::<(u64, usize)>::new(), Instant::now());
     loop {
@@ -95,7 +100,7 @@ pub(super) fn draw(
                 near.there(growing)?;
                 max = 1;
                 stop.sleep(PAUSE);
-                // Those behind it come first now.
+                // The repeated request queues behind the requests that are already in flight.
                 under_way.push_back(ask(at, len)?);
             }
             Err(e) => return Err(e),

@@ -1,4 +1,4 @@
-//! Makes the copies that there are to be, one after the other.
+//! The worker that fetches the files which the leader has assigned to this node's cache, one file at a time.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,17 +14,17 @@ use super::{Near, chain, scattered};
 use crate::shard_store::Inner;
 use crate::sync::thread::{Stop, Worker};
 
-/// Between looks whether copies are in use no more, or there is room.
+/// Interval at which the idle worker checks whether entries can be evicted or memory has become available.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// Whom it asks, while there is something to draw.
+/// The connections to a source node and to the leader. They stay open only while there are files to fetch.
 struct Sources<'a> {
     store: &'a Inner,
     node: Option<ShardClient>,
     fabric: Option<Client>,
 }
 
-/// Begin to make copies, where there is a memory tier.
+/// Starts the worker that fills the cache. It exits immediately if the node has no memory tier.
 pub(in crate::shard_store) fn start(store: Arc<Inner>) -> Result<Worker> {
     Worker::start("copier", move |stop| {
         let Some(near) = &store.near else { return };
@@ -39,7 +39,7 @@ pub(in crate::shard_store) fn start(store: Arc<Inner>) -> Result<Worker> {
                 Ok(true) => continue,
                 Ok(false) => {}
                 Err(e) if e.kind() == Kind::Interrupted => continue,
-                // The file is another one by now, or finds no room.
+                // These failures are expected: the file has changed, or it does not fit.
                 Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::Stale) => {}
                 Err(e) => near.events.add("uncopied", &e.to_string()),
             }
@@ -74,11 +74,11 @@ impl<'a> Sources<'a> {
         scattered::draw(near, growing, self.fabric()?, stop)
     }
 
-    /// What the node has itself behind what is there.
+    /// Returns a reader for the parts of the file's remaining range that are in this node's own shards.
     fn own(&mut self, growing: &Growing, there: u64) -> Own<'a> {
         let file = growing.file;
         let map = self.fabric().and_then(|fabric| fabric.extents(file.seal.ino, there, file.size - there));
-        // Where nobody says where the bytes are, all come from the other node.
+        // If the leader does not provide the extents, all blocks are fetched from the source node.
         Own::new(self.store, map.map(|map| map.extents).unwrap_or_default())
     }
 
@@ -99,11 +99,11 @@ impl<'a> Sources<'a> {
         Ok(self.node.insert(client))
     }
 
-    /// Nothing is to be drawn now.
+    /// Closes the connections, because there is nothing to fetch now.
     fn leave(&mut self) {
         self.node = None;
         if let Some(fabric) = self.fabric.take() {
-            // Without, the leader sees the connections end.
+            // A failure is harmless: the leader also notices when the connections close.
             drop(fabric.leave());
         }
     }

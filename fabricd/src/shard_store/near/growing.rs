@@ -1,4 +1,5 @@
-//! The files of a copy that is being made: its bytes, which are filled in place, and one as long as what is there of them.
+//! The two files of a cache entry that is being fetched: the data file, which is filled in place, and a
+//! progress file whose length tells readers how many bytes are valid.
 
 use std::fs::File;
 use std::io;
@@ -17,17 +18,18 @@ pub(super) fn failed(e: &io::Error) -> Error {
     Error::io("copy", e)
 }
 
-/// Such a copy.
+/// A cache entry that is still being fetched.
 pub(super) struct Growing {
     pub(super) file: NearFile,
-    /// Most of it is data.
+    /// Whether the file consists mostly of data rather than holes.
     pub(super) is_dense: bool,
     bytes: File,
     progress: File,
 }
 
 impl Growing {
-    /// Make them, or go on where `there` is not 0.
+    /// Creates the entry's data and progress files, or reopens them to resume the fetch if some bytes are
+    /// already filled.
     pub(super) fn open(dir: &Path, file: NearFile, there: u64) -> Result<Self> {
         let open = |path: &Path, len: u64| {
             let mut how = File::options();
@@ -39,12 +41,13 @@ impl Growing {
         Ok(Self { file, is_dense: is_dense(file.size, file.bytes), bytes, progress })
     }
 
-    /// A range to be filled. Where most of the file is data there is memory for it, else [`populate`] sees to that.
+    /// Maps a range for writing. For a dense file this also allocates the memory; for a sparse file, the
+    /// caller must call [`populate`].
     pub(super) fn map(&self, range: Range<u64>) -> Result<MmapMut> {
         let len = (range.end - range.start) as usize;
         let map = mapped_file::map(&self.bytes, range.start, len).map_err(|e| failed(&e))?;
         let pages = if self.is_dense { Advice::HugePage } else { Advice::NoHugePage };
-        // A kernel without huge pages reads it slower.
+        // Ignore a failure: without huge pages, reads are only slower.
         drop(map.advise(pages));
         if self.is_dense {
             populate(&map, 0..len)?;
@@ -52,14 +55,16 @@ impl Growing {
         Ok(map)
     }
 
-    /// So many bytes are there: whoever reads it meanwhile may know. Answers how much memory it takes.
+    /// Publishes the length of the valid prefix to concurrent readers. Returns the bytes of memory that the
+    /// entry uses.
     pub(super) fn show(&self, there: u64) -> Result<u64> {
         self.progress.set_len(there).map_err(|e| failed(&e))?;
         self.bytes.metadata().map(|about| about.blocks() * 512).map_err(|e| failed(&e))
     }
 }
 
-/// Take the memory for a range that begins at a page: a store where there is none would be a signal, and this an error.
+/// Allocates the memory for a range that starts at a page boundary. If memory is exhausted, this returns an
+/// error, whereas writing to the mapping would raise SIGBUS.
 pub(super) fn populate(map: &MmapMut, range: Range<usize>) -> Result<()> {
     let taken = map.advise_range(Advice::PopulateWrite, range.start, range.end - range.start);
     taken.map_err(|e| Error::new(Kind::NoSpace, format!("cache: cannot allocate memory: {e}")))

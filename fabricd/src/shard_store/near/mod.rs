@@ -1,5 +1,13 @@
-//! Copies of sealed files that a node has near their readers, in its memory tier. The leader says which; here they are
-//! made, given to other nodes in pieces, and given up where shards need their memory. [`kos_rpc::near`] says where they are.
+//! A shard node's cache of sealed files: complete copies in the memory tier, which local applications read
+//! directly.
+//!
+//! The leader sends a prioritized list of files to cache, and `table` decides what to fetch and evict.
+//! `copier` fetches each file either from another node's cache (`chain`) or from its shards (`scattered`).
+//! The node serves cached blocks to other nodes, even from an incomplete entry. [`kos_rpc::near`] defines the
+//! file names.
+//!
+//! The cache uses at most half of the memory tier, and shrinks when shards need the memory. A complete entry
+//! that an application has open is not evicted.
 
 mod chain;
 mod copier;
@@ -25,24 +33,25 @@ use crate::events::Events;
 use crate::storage::eviction::{HIGH, LOW};
 use crate::storage::mapped_file;
 
-/// Files of a list.
+/// Maximum number of files that the leader may assign to the cache.
 const LIST_MAX: usize = 4096;
-/// What is soon there is waited for, so that it need not be asked for again: half as long as who asks waits for a word.
+/// How long a request waits for a block that is still being fetched, which saves a retry. This is half of the
+/// requester's timeout.
 const SOON: Duration = Duration::from_secs(1);
-/// What failed is not tried again for so long.
+/// Delay before a failed fetch is retried.
 const REST: Duration = Duration::from_secs(2);
 
-/// The copies of a node.
+/// A shard node's cache of sealed files.
 pub(super) struct Near {
     dir: PathBuf,
     table: Mutex<Table>,
-    /// Something was told, or has arrived.
+    /// Notified when the leader sends a new list of files, and when blocks arrive.
     changed: Condvar,
     events: Arc<Events>,
 }
 
 impl Near {
-    /// Go on with the copies that an earlier process left in `dir`.
+    /// Opens the cache in `dir`, keeping the complete entries that an earlier process left there.
     pub(super) fn open(dir: PathBuf, events: Arc<Events>) -> Result<Self> {
         let mut table = Table::default();
         fs::create_dir_all(&dir).map_err(|e| failed(&e))?;
@@ -51,7 +60,7 @@ impl Near {
             let about = entry.metadata().map_err(|e| failed(&e))?;
             match entry.file_name().to_str().and_then(near::seal_of) {
                 Some(seal) => table.found(seal, about.len(), about.blocks() * 512),
-                // One that was not whole.
+                // The file belongs to an incomplete entry.
                 None => fs::remove_file(entry.path()).map_err(|e| failed(&e))?,
             }
         }
@@ -62,7 +71,8 @@ impl Near {
         self.changed.wait_timeout(table, time).unwrap_or_else(PoisonError::into_inner).0
     }
 
-    /// Have these copies and no others, if that has changed. `usage` is that of the memory tier.
+    /// Handles a poll by the leader and returns the cache's status. `files` is the new list of files to
+    /// cache, or `None` if it is unchanged. `usage` is the used and total bytes of the memory tier.
     pub(super) fn tell(&self, files: Option<Vec<NearFile>>, usage: (u64, u64)) -> Result<NearStatus> {
         let mut table = lock(&self.table);
         match &files {
@@ -86,14 +96,14 @@ impl Near {
         Ok(NearStatus { files: table.progress(), room: table.room(usage) })
     }
 
-    /// Drop what nobody wants or reads.
+    /// Evicts the entries that the leader no longer lists and that no application has open.
     fn tidy(&self, table: &mut Table) {
         for seal in table.surplus() {
             self.drop_idle(table, seal);
         }
     }
 
-    /// Drop a copy that nobody reads in place; answers what it took.
+    /// Evicts an entry unless an application has it open. Returns the bytes freed.
     fn drop_idle(&self, table: &mut Table, seal: Seal) -> u64 {
         let Some(copy) = table.copies.get(&seal) else { return 0 };
         if copy.whole && mapped_file::is_open_elsewhere(&near::whole(&self.dir, seal)) {
@@ -102,7 +112,7 @@ impl Near {
         self.remove(table, seal)
     }
 
-    /// Have nobody find a copy any more; answers what it took.
+    /// Deletes an entry even if it is in use. Returns the bytes of memory that it occupied.
     fn remove(&self, table: &mut Table, seal: Seal) -> u64 {
         let Some(copy) = table.remove(seal) else { return 0 };
         let growing = [near::progress(&self.dir, seal), near::growing(&self.dir, seal)];
@@ -118,7 +128,7 @@ impl Near {
         copy.taken
     }
 
-    /// Drop copies that nobody reads in place, the least important first, until `bytes` are free.
+    /// Evicts entries that no application has open, lowest priority first, until `bytes` have been freed.
     pub(super) fn shrink(&self, bytes: u64) {
         let mut table = lock(&self.table);
         let mut freed = 0;
@@ -130,14 +140,15 @@ impl Near {
         }
     }
 
-    /// A shard of so many bytes comes into memory: copies go before it is full.
+    /// Evicts entries if storing a shard of `bytes` would take the memory tier above its high watermark.
     pub(super) fn make_way(&self, (used, total): (u64, u64), bytes: u64) {
         if used + bytes > total / 100 * HIGH {
             self.shrink(used + bytes - total / 100 * LOW);
         }
     }
 
-    /// Fill `out` with a piece of a copy, and answer its checksum.
+    /// Reads the block at offset `at` of a cache entry into `out`, for another node. Returns the block's
+    /// checksum.
     pub(super) fn piece(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32> {
         let away = || Error::new(Kind::NotFound, "cache: the block is not cached on this node");
         if !at.is_multiple_of(PIECE as u64) || out.is_empty() || out.len() > PIECE {
@@ -173,7 +184,8 @@ impl Near {
         Ok(sum)
     }
 
-    /// What the copier is to work at now, if there is anything.
+    /// Chooses the next file to fetch, makes space for it and opens its entry. Returns `None` if nothing can
+    /// be fetched now.
     fn begin(&self, usage: (u64, u64)) -> Result<Option<Growing>> {
         let mut table = lock(&self.table);
         table.has_news = false;
@@ -197,7 +209,7 @@ impl Near {
         growing.map(Some)
     }
 
-    /// Wait until there may be something to do.
+    /// Waits up to `time` for the leader to send a new list of files.
     fn rest(&self, time: Duration) {
         let table = lock(&self.table);
         if !table.has_news {
@@ -205,7 +217,8 @@ impl Near {
         }
     }
 
-    /// Bytes of a copy have arrived, with the checksums of their pieces. Who reads it meanwhile sees them now.
+    /// Records that the range `bytes` has been fetched, with the checksums of its blocks, and publishes the
+    /// progress to readers.
     fn arrived(&self, growing: &Growing, bytes: Range<u64>, sums: &[u32]) -> Result<()> {
         let mut table = lock(&self.table);
         let copy = table.drawn(growing.file.seal)?;
@@ -216,12 +229,12 @@ impl Near {
         Ok(())
     }
 
-    /// How much of what is being made is there.
+    /// Returns the length of the entry's fetched prefix. Fails with `Interrupted` if the fetch was cancelled.
     fn there(&self, growing: &Growing) -> Result<u64> {
         lock(&self.table).drawn(growing.file.seal).map(|copy| copy.there)
     }
 
-    /// A copy is whole: programs may read it in place from now on.
+    /// Marks a fully fetched entry as complete, so that applications can read it directly.
     fn finish(&self, growing: &Growing) -> Result<()> {
         let (mut table, seal) = (lock(&self.table), growing.file.seal);
         let copy = table.drawn(seal)?;
@@ -234,7 +247,7 @@ impl Near {
         fs::remove_file(near::progress(&self.dir, seal)).map_err(|e| failed(&e))
     }
 
-    /// What was begun is not finished now; with `rests`, not soon either.
+    /// Abandons the current fetch, and optionally delays the next attempt for this file.
     fn give_up(&self, seal: Seal, rests: bool) {
         let mut table = lock(&self.table);
         table.drawing = None;
@@ -243,7 +256,7 @@ impl Near {
         }
     }
 
-    /// Drop all, also those that are read: the node ends.
+    /// Deletes all entries at shutdown, including those that are in use.
     pub(super) fn end(&self) -> Result<()> {
         *lock(&self.table) = Table::default();
         fs::remove_dir_all(&self.dir).map_err(|e| failed(&e))

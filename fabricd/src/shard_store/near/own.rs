@@ -1,14 +1,15 @@
-//! What a node has of a file in shards that it keeps itself: that needs no other node.
+//! Reads parts of a file from this node's own shards, so that filling the cache does not fetch them over the
+//! network.
 
 use kos_types::{Extent, Source, StripeId};
 
 use crate::shard_store::Inner;
 use crate::storage::shards;
 
-/// The part of a file whose bytes are known to be where these extents say.
+/// Reads the range of a file that `extents` covers, using only local shards.
 pub(super) struct Own<'a> {
     store: &'a Inner,
-    /// In order, without gaps.
+    /// The file's extents, sorted by offset and without gaps.
     extents: Vec<Extent>,
 }
 
@@ -17,7 +18,8 @@ impl<'a> Own<'a> {
         Self { store, extents }
     }
 
-    /// Fill `out` with the file's bytes from `at` on. False where some are elsewhere, and then it has anything in it.
+    /// Fills `out` from offset `at` of the file. Returns false if any of the range is not available locally;
+    /// the contents of `out` are then unspecified.
     pub(super) fn read(&self, at: u64, out: &mut [u8]) -> bool {
         let end = at + out.len() as u64;
         let first = self.extents.partition_point(|extent| extent.off + extent.len <= at);
@@ -46,7 +48,8 @@ impl<'a> Own<'a> {
     }
 
     fn read_stripe(&self, id: StripeId, at: usize, out: &mut [u8]) -> bool {
-        // What is damaged comes from elsewhere, too; the leader's scrub finds it.
+        // Treat errors as "not available locally". The data is then fetched from another node, and the
+        // leader's scrub finds the damage.
         let here = shards::of_stripe(&self.store.db, id).unwrap_or_default();
         here.iter().any(|shard| self.store.shards.read_alone(id, shard.1, at, out).unwrap_or(false))
     }
@@ -72,7 +75,7 @@ mod tests {
         let options =
             Options { state, ram_bytes: 0, resumes: false, accepts_loss: false, cluster: Cluster::default() };
         let store = ShardStore::open(&options).expect("opens");
-        // Half of it is text, which is compressed.
+        // Half of the data is repetitive, so that it compresses.
         let byte = |n: u32| if n % 64 < 32 { b'a' } else { n.wrapping_mul(2_654_435_761).to_be_bytes()[0] };
         let data: Vec<u8> = (0..LEN as u32).map(byte).collect();
         for (id, compress) in [(StripeId(1), Compress::None), (StripeId(2), Compress::Lz4)] {
@@ -81,7 +84,7 @@ mod tests {
             assert_eq!(coded.len() < LEN, compress == Compress::Lz4);
             let mut room = Vec::new();
             let sealed = stripe::seal(id, policy.geometry, &layout, &coded, &mut room).expect("seals");
-            // Parity beside the data is of no use.
+            // Store one data shard and one parity shard. The parity shard must not be used for reads.
             for index in [1, 5] {
                 let shard = &sealed[usize::from(index)];
                 let bytes = [&shard.header[..], shard.payload, &shard.table].concat();

@@ -1,4 +1,5 @@
-//! A copy that comes from the nodes that have the file's shards, several stripes at a time.
+//! Fills a cache entry by reading the file's stripes from the nodes that store their shards, several stripes
+//! in parallel.
 
 use std::ops::Range;
 use std::path::Path;
@@ -17,16 +18,16 @@ use super::growing::{Growing, populate};
 use super::table::PIECE;
 use crate::sync::thread::Stop;
 
-/// What one thread fills at a time: a stripe, where the file was written in one go.
+/// Size of the range that a thread fetches at a time. For a sequentially written file, this is one stripe.
 const PART: u64 = STRIPE_BYTES_MAX as u64;
-/// More of them fill a slow link so that other nodes hardly get a word in.
+/// Number of fetch threads. More threads would saturate a slow link and starve the traffic of other nodes.
 const THREADS: usize = 2;
-/// How often a part follows extents that move away under it.
+/// Maximum number of retries for a range whose extents compaction moves during the fetch.
 const TRIES_MAX: u32 = 16;
-/// For a leader that is away.
+/// How long to wait for an unreachable leader.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Ask the leader where bytes are, as somebody who mounts nothing.
+/// Connects to the leader as a read-only client without a mount, in order to look up extents.
 pub(super) fn connect(state: &Path) -> Result<Client> {
     let first =
         followed(state).ok_or_else(|| Error::new(Kind::NotFound, "the address of the leader is unknown"))?;
@@ -39,14 +40,14 @@ struct Drawing<'a> {
     near: &'a Near,
     growing: &'a Growing,
     client: &'a Client,
-    /// Where the next part begins.
+    /// The offset of the next range that no thread has claimed yet.
     next: Mutex<u64>,
 }
 
-/// Draw what lacks.
+/// Fetches the rest of a cache entry from the file's shards.
 ///
 /// # Errors
-/// `Interrupted` when something else is to be done; `Stale` when the file is another one by now; `NoSpace`, `Io`.
+/// `Interrupted` if the fetch was cancelled; `Stale` if the file has changed; `NoSpace`; `Io`.
 pub(super) fn draw(near: &Near, growing: &Growing, client: &Client, stop: &Stop) -> Result<()> {
     let next = near.there(growing)?;
     let parts = (growing.file.size - next).div_ceil(PART);
@@ -61,7 +62,7 @@ pub(super) fn draw(near: &Near, growing: &Growing, client: &Client, stop: &Stop)
 }
 
 impl Drawing<'_> {
-    /// Fill one part after the other. After an error nobody begins another one.
+    /// Fetches ranges until the file is complete. After an error, no thread starts another range.
     fn run(&self, stops: impl Fn() -> bool) -> Result<()> {
         let run = || {
             while let Some(part) = self.take()? {
@@ -75,7 +76,8 @@ impl Drawing<'_> {
         run().inspect_err(|_| *lock(&self.next) = self.growing.file.size)
     }
 
-    /// The next part; a longer one is a hole, and the copy has it already.
+    /// Claims the next range to fetch. A range longer than `PART` is a hole, for which nothing needs to be
+    /// written.
     fn take(&self) -> Result<Option<Range<u64>>> {
         let size = self.growing.file.size;
         let mut next = lock(&self.next);
@@ -85,7 +87,7 @@ impl Drawing<'_> {
         }
         let mut end = (start / PART + 1) * PART;
         if !self.growing.is_dense {
-            // Files may be exbibytes of it.
+            // Skip a hole in one step, because it can span exbibytes.
             let first = self
                 .client
                 .extents(self.growing.file.seal.ino, start, size - start)?
@@ -113,7 +115,7 @@ impl Drawing<'_> {
             }
             for extent in &extents {
                 match self.fill_extent(extent, &mut map, (extent.off - part.start) as usize) {
-                    // Compaction has put its bytes elsewhere.
+                    // Compaction has moved the data, so fetch the extents again.
                     Err(e) if e.kind() == Kind::NotFound && tries < TRIES_MAX => {
                         tries += 1;
                         break;
@@ -140,7 +142,8 @@ impl Drawing<'_> {
             populate(to, off / BLOCK_BYTES * BLOCK_BYTES..range.end)?;
         }
         match &extent.source {
-            // A piece of another node may have been there that was damaged.
+            // Zero the range explicitly: an earlier attempt may have left a corrupted block from another node
+            // here.
             Source::Hole => to[range].fill(0),
             Source::Inline(bytes) => to[range].copy_from_slice(bytes),
             &Source::Stripe(id, from) => self.client.read_stripe(id, from, &mut to[range])?,

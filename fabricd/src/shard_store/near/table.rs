@@ -1,4 +1,5 @@
-//! Which copies there are, which there are to be, and what comes next. It touches no files.
+//! The bookkeeping of a node's sealed-file cache: which entries exist, which the leader wants, and which to
+//! fetch or evict next. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -9,32 +10,33 @@ use kos_types::{Error, Kind, Result, Seal};
 
 use crate::storage::eviction::LOW;
 
-/// Nodes give each other copies in pieces of this, each with its checksum.
+/// Size of the blocks in which nodes transfer cache entries. Each block has its own checksum.
 pub(super) const PIECE: usize = 1 << 20;
 
-/// Whether most of a file is data: then its holes may cost memory, and it is drawn from other nodes.
+/// Whether at least 7/8 of a file is data rather than holes. A dense file gets memory for its holes too, and
+/// can be fetched from another node's cache.
 pub(super) const fn is_dense(size: u64, bytes: u64) -> bool {
     bytes >= size / 8 * 7
 }
 
-/// One copy.
+/// The state of one cached file, complete or partial.
 #[derive(Debug, Default)]
 pub(super) struct Copy {
     pub(super) size: u64,
-    /// Bytes that are there from the first one on.
+    /// The length of the contiguous prefix that has been fetched.
     pub(super) there: u64,
-    /// Ranges behind them that are there too, by their beginnings.
+    /// Ranges beyond the contiguous prefix that arrived out of order, as a map from start to end.
     ahead: BTreeMap<u64, u64>,
-    /// What it takes of memory.
+    /// The bytes of memory that the entry occupies.
     pub(super) taken: u64,
     pub(super) whole: bool,
-    /// A checksum for each piece, or 0 where none is known; none at all where the file is mostly holes.
+    /// The checksum of each block, or 0 if it is unknown. Empty for a sparse file.
     sums: Vec<u32>,
 }
 
 impl Copy {
     fn new(size: u64, bytes: u64) -> Self {
-        // What is dense fits the memory.
+        // A dense file fits in memory, so its block count is bounded. The size of a sparse file is not.
         let pieces = if is_dense(size, bytes) { size.div_ceil(PIECE as u64) as usize } else { 0 };
         Self { size, sums: vec![0; pieces], ..Self::default() }
     }
@@ -51,21 +53,22 @@ impl Copy {
 
 #[derive(Debug, Default)]
 pub(super) struct Table {
-    /// What there is to be, the most important first; none until it is told.
+    /// The files that the leader wants cached, highest priority first. `None` until the first list arrives.
     list: Option<Vec<NearFile>>,
     pub(super) copies: BTreeMap<Seal, Copy>,
-    /// Copies that two questions left out, one after the other: a new leader has to hear of them before it can name them.
+    /// Entries to evict, because they were unlisted in two consecutive polls. One poll is not enough: a new
+    /// leader can list an entry only after it has learned of it.
     surplus: BTreeSet<Seal>,
-    /// It is another list than when the copier looked.
+    /// The list of files has changed since the fetch worker last checked it.
     pub(super) has_news: bool,
-    /// What the copier works at; taken away when it is to stop.
+    /// The file that is being fetched. Clearing this field cancels the fetch.
     pub(super) drawing: Option<NearFile>,
-    /// What failed, and until when it is left alone.
+    /// Files whose fetch failed, each with the earliest time for a retry.
     resting: BTreeMap<Seal, Instant>,
 }
 
 impl Table {
-    /// A whole copy of an earlier process.
+    /// Adds a complete entry that an earlier process left in the cache.
     pub(super) fn found(&mut self, seal: Seal, size: u64, taken: u64) {
         let copy = Copy { there: size, taken, whole: true, ..Copy::new(size, taken) };
         self.copies.insert(seal, copy);
@@ -83,7 +86,7 @@ impl Table {
         self.listed().any(|file| file.seal == seal)
     }
 
-    /// The leader asks, and may say what there is to be.
+    /// Handles a poll by the leader, which may include a new list of files to cache.
     pub(super) fn asked(&mut self, files: Option<Vec<NearFile>>, usage: (u64, u64)) {
         let before: BTreeSet<Seal> = self.unlisted().into_iter().collect();
         if let Some(files) = files {
@@ -92,12 +95,13 @@ impl Table {
         self.surplus = self.unlisted().into_iter().filter(|seal| before.contains(seal)).collect();
     }
 
-    /// Copies that are to go as soon as nobody reads them.
+    /// Returns the entries to evict as soon as no application has them open.
     pub(super) fn surplus(&self) -> Vec<Seal> {
         self.surplus.iter().copied().collect()
     }
 
-    /// There is to be this. What is being made goes on only where it would be next, from the same node.
+    /// Replaces the list of files to cache. The current fetch continues only if its file is still next and
+    /// has the same source node.
     fn tell(&mut self, mut files: Vec<NearFile>, usage: (u64, u64)) {
         let mut known = BTreeSet::new();
         files.retain(|file| known.insert(file.seal));
@@ -109,12 +113,13 @@ impl Table {
         }
     }
 
-    /// Of each copy how much is there.
+    /// Returns the number of fetched bytes of each entry.
     pub(super) fn progress(&self) -> Vec<(Seal, u64)> {
         self.copies.iter().map(|(&seal, copy)| (seal, copy.there)).collect()
     }
 
-    /// Bytes that all copies may take: half of the memory, and what shards leave of it.
+    /// Returns the cache's capacity in bytes: the memory that shards leave below the low watermark, but at
+    /// most half of the tier.
     pub(super) fn room(&self, (used, total): (u64, u64)) -> u64 {
         let shards = used.saturating_sub(self.taken(|_| true));
         (total / 2).min((total / 100 * LOW).saturating_sub(shards))
@@ -124,7 +129,8 @@ impl Table {
         self.copies.iter().filter(|(seal, _)| which(**seal)).map(|(_, copy)| copy.taken).sum()
     }
 
-    /// The first on the list that is not there and has room beside those before it.
+    /// Returns the next file to fetch: the first incomplete file on the list that fits together with the
+    /// files before it and is not waiting for a retry.
     pub(super) fn next(&self, usage: (u64, u64), now: Instant) -> Option<NearFile> {
         let unlisted: BTreeSet<Seal> = self.unlisted().into_iter().collect();
         let mut left = self.room(usage).saturating_sub(self.taken(|seal| unlisted.contains(&seal)));
@@ -137,19 +143,19 @@ impl Table {
         self.listed().find(is_next).copied()
     }
 
-    /// How much there must be less of other copies for this one.
+    /// Returns how many bytes of other entries must be evicted for `file` to fit.
     pub(super) fn missing(&self, file: &NearFile, usage: (u64, u64)) -> u64 {
         (self.taken(|seal| seal != file.seal) + file.bytes).saturating_sub(self.room(usage))
     }
 
-    /// Copies that are not to be there.
+    /// Returns the entries that are not on the leader's list.
     fn unlisted(&self) -> Vec<Seal> {
         let Some(list) = &self.list else { return Vec::new() };
         let listed: BTreeSet<Seal> = list.iter().map(|file| file.seal).collect();
         self.copies.keys().filter(|seal| !listed.contains(seal)).copied().collect()
     }
 
-    /// All copies, in the order in which they go.
+    /// Returns all entries in eviction order: unlisted entries first, then by rising priority.
     pub(super) fn least_important(&self) -> Vec<Seal> {
         let listed: Vec<Seal> = self.listed().rev().map(|file| file.seal).collect();
         let known: BTreeSet<Seal> = listed.iter().copied().collect();
@@ -157,12 +163,12 @@ impl Table {
         others.chain(listed).collect()
     }
 
-    /// Those that go before this one.
+    /// Returns the listed files with a lower priority than `than`, lowest first.
     pub(super) fn less_important(&self, than: Seal) -> Vec<Seal> {
         self.listed().rev().map(|file| file.seal).take_while(|seal| *seal != than).collect()
     }
 
-    /// The copier begins with this, or goes on with it. Answers how much is there.
+    /// Starts or resumes fetching `file`. Returns the number of bytes already fetched.
     pub(super) fn begin(&mut self, file: NearFile) -> u64 {
         self.drawing = Some(file);
         let copy = self.copies.entry(file.seal).or_insert_with(|| Copy::new(file.size, file.bytes));
@@ -170,10 +176,10 @@ impl Table {
         copy.there
     }
 
-    /// What the copier works at.
+    /// Returns the entry for `seal`, which is being fetched.
     ///
     /// # Errors
-    /// `Interrupted` when it is to do something else.
+    /// `Interrupted` if the fetch was cancelled.
     pub(super) fn drawn(&mut self, seal: Seal) -> Result<&mut Copy> {
         let is_drawn = self.drawing.is_some_and(|file| file.seal == seal);
         let copy = self.copies.get_mut(&seal).filter(|_| is_drawn);
@@ -190,10 +196,12 @@ impl Table {
         self.copies.remove(&seal)
     }
 
-    /// The checksum of a piece that is there, or 0, and whether its copy is whole; none while it is not there.
+    /// Returns a block's checksum (0 if unknown) and whether its entry is complete, or `None` if the block
+    /// has not been fetched yet.
     ///
     /// # Errors
-    /// `Invalid` where it is none of the file; `NotFound` where there are none.
+    /// `Invalid` if the range is not a block of the file; `NotFound` for a sparse file, which is not served
+    /// in blocks.
     pub(super) fn piece(&self, seal: Seal, at: u64, len: usize) -> Result<Option<(u32, bool)>> {
         let Some(copy) = self.copies.get(&seal) else { return Ok(None) };
         if at >= copy.size || len as u64 != (copy.size - at).min(PIECE as u64) {
@@ -204,7 +212,8 @@ impl Table {
         Ok((at + len as u64 <= copy.there).then_some((sum, copy.whole)))
     }
 
-    /// The first checksum of a piece that an earlier process has drawn.
+    /// Records a block's checksum when it is first read. Entries inherited from an earlier process start
+    /// without checksums.
     pub(super) fn learn(&mut self, seal: Seal, at: u64, sum: u32) {
         let copy = self.copies.get_mut(&seal);
         if let Some(known) = copy.and_then(|copy| copy.sums.get_mut((at / PIECE as u64) as usize)) {
@@ -220,7 +229,7 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
-    /// Used and total; shards have what copies do not.
+    /// The used and total bytes of an empty memory tier.
     const USAGE: (u64, u64) = (0, 100 * MIB);
 
     fn file(ino: u64, size: u64) -> NearFile {
@@ -242,7 +251,7 @@ mod tests {
         table.found(a.seal, a.size, a.size);
         let used = (30 * MIB, 100 * MIB);
         assert_eq!((table.room(used), table.next(used, now)), (50 * MIB, Some(c)), "two of them are half");
-        // Shards have 45.
+        // Shards now use 45 MiB in addition to the 30 MiB entry.
         let used = (75 * MIB, 100 * MIB);
         assert_eq!((table.room(used), table.next(used, now)), (35 * MIB, None));
         table.rest(c.seal, now + std::time::Duration::from_secs(1));
@@ -261,7 +270,7 @@ mod tests {
         assert_eq!(table.surplus(), []);
         table.asked(Some(vec![a]), USAGE);
         assert_eq!(table.surplus(), [b.seal]);
-        // As another leader.
+        // A new leader starts with an empty list.
         table.asked(Some(Vec::new()), USAGE);
         assert_eq!(table.surplus(), [b.seal]);
         table.asked(None, USAGE);
