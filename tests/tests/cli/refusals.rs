@@ -1,4 +1,5 @@
-//! What is refused, what is not ours, and states that are lost.
+//! Tests of how `kos` handles invalid usage, directories that do not belong to kosfs, and lost data
+//! directories.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::ffi::OsStrExt;
@@ -57,7 +58,7 @@ fn a_state_that_is_not_ours_is_refused_and_never_wiped() {
     }
     assert!(!place.mount().exists());
 
-    // Neither as the second of two.
+    // The foreign directory is also refused as the second of two data directories.
     let first = place.root.path().join("first");
     let said = place.on(&[&first, &place.state()], &["up"], 1);
     assert!(names(&said, &place.state()) && !first.exists(), "{said}");
@@ -127,7 +128,7 @@ fn without_root_up_says_what_to_type() {
     assert!(!place.state().exists() && !place.mount().exists());
 }
 
-/// In a mount namespace whose /dev holds what programs need and no fuse.
+/// Runs `kos up` in a mount namespace whose /dev has the basic devices but no /dev/fuse.
 #[test]
 fn without_dev_fuse_up_says_what_to_type() {
     let place = Place::new();
@@ -141,7 +142,7 @@ fn without_dev_fuse_up_says_what_to_type() {
     let typed = ["modprobe fuse", "--device /dev/fuse"];
     assert!(said.contains("/dev/fuse: ") && typed.iter().any(|line| said.contains(line)), "{said}");
     assert!(!place.state().exists() && !place.mount().exists(), "nothing was made: {said}");
-    // The same command where it is there.
+    // The same command succeeds when /dev/fuse exists.
     place.expect(&["up"], 0);
     place.expect(&["down", "--wipe"], 0);
 }
@@ -221,7 +222,7 @@ fn several_states_belong_together() {
         assert!(names(&said, one), "{states:?}: {said}");
     }
     place.is_gone();
-    // The first one remembers the others.
+    // The first data directory records the others, so they may be omitted or reordered.
     let known: [&[&Path]; 4] = [&[one], &[one, two], &[one, three, two], &[one, two, three]];
     for states in known {
         place.on(states, &["up"], 0);
@@ -257,11 +258,12 @@ fn a_lost_state_is_degraded_and_loses_nothing() {
     assert!(place.read("file") == data && place.read("more") == data);
     place.expect(&["down"], 0);
 
-    // As the message says: an empty disk is taken on purpose only.
+    // An empty disk is used only after the administrator creates its lock file, as the node's message
+    // instructs.
     fs::create_dir_all(lost.join("shards/0")).expect("mkdir");
     File::create(lost.join("shards/0/lock")).expect("touch");
     place.expect(&["up"], 0);
-    // The two others hold three shards of each stripe until it has its part.
+    // Until rebalancing finishes, the other two directories each hold three shards of every stripe.
     wait_for("an even spread", || place.health() == Some(0));
     assert!(place.read("file") == data && place.read("more") == data);
     place.write_synced("third", &data);
@@ -322,7 +324,7 @@ fn a_lost_first_state_is_not_taken_for_a_new_one() {
     let data = Rng::new(10).bytes(LEN);
     place.write("file", &data);
     place.expect(&["down"], 0);
-    // As a program has left it that kept no copy.
+    // Remove the metadata mirror, as if the directories came from a version without mirrors.
     fs::remove_dir_all(place.states[1].join("meta")).expect("remove");
     let bytes = shard_bytes(&place.states[1]);
     fs::rename(&first, &aside).expect("rename");

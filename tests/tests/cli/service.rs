@@ -1,4 +1,5 @@
-//! `kos up` as a service manager starts it: readiness by sd_notify(3), and a main process that stays.
+//! Tests of `kos up` under a service manager: readiness notification through sd_notify(3), and a stable main
+//! PID.
 
 use std::fs;
 use std::os::linux::net::SocketAddrExt;
@@ -14,7 +15,7 @@ use crate::place::*;
 
 const SOCKET: &str = "NOTIFY_SOCKET";
 
-/// `kos up`, which is to tell `socket`.
+/// Builds a `kos up` command that sends its notifications to `socket`.
 fn up(place: &Place, socket: &str) -> Command {
     let mut command = place.command();
     command.arg("up").arg("--state").arg(place.state()).arg("--mount").arg(place.mount());
@@ -22,13 +23,13 @@ fn up(place: &Place, socket: &str) -> Command {
     command
 }
 
-/// What a start said when it ended: the main process.
+/// Reads the readiness notification of a finished `kos up`, and returns the `MAINPID` that it reports.
 fn main_process(manager: &UnixDatagram) -> Pid {
     let mut bytes = [0; 4096];
     let said = loop {
         let len = manager.recv(&mut bytes).expect("a message, now that it has ended");
         let said = str::from_utf8(&bytes[..len]).expect("text");
-        // On a busy machine it may have asked for more time before.
+        // Skip timeout extensions, which `kos up` may send first on a busy machine.
         if !said.starts_with("EXTEND_TIMEOUT_USEC=") {
             break said.to_owned();
         }
@@ -59,14 +60,14 @@ fn a_service_manager_hears_of_the_mount_and_of_the_supervisor() {
         let environment = fs::read(format!("/proc/{}/environ", pid.as_raw_nonzero())).expect("environment");
         assert!(!String::from_utf8_lossy(&environment).contains(SOCKET), "it would tell the manager, too");
     }
-    // A crash is its matter, and not the manager's; nor is an upgrade.
+    // The supervisor handles crashes and upgrades, so the main PID does not change.
     place.write_synced("file", b"words");
     place.signal(Signal::KILL);
     wait_for("the next daemon", || place.pid().is_some_and(|pid| pid != daemon));
     assert_eq!(place.read("file"), b"words");
     place.expect(&["upgrade"], 0);
     assert_eq!(place.supervisors(), [main]);
-    // One that runs already is as ready.
+    // `kos up` also reports readiness if the node is already running.
     expect(up(&place, &path), 0);
     assert_eq!(main_process(&listening), main);
     place.write("file", b"not synced");
@@ -125,7 +126,8 @@ fn a_service_that_ends_is_waited_for_and_leaves_no_open_directory() {
     place.signal(Signal::CONT);
     down.join().expect("down");
     place.is_gone();
-    // The machine may be on its way down, and comes up without the mount.
+    // The mount point stays write-protected, because the machine may be shutting down and will boot without
+    // the mount.
     assert!(fs::write(place.mount().join("file"), "").is_err());
     expect(up(&place, &path.to_string_lossy()), 0);
     assert_eq!(place.read("file"), b"not synced");
@@ -153,7 +155,8 @@ fn a_disk_that_is_not_mounted_gets_no_new_state() {
     assert!(entries(&disk).is_empty() && !place.states[1].exists() && !place.mount().exists());
 }
 
-/// As fstab asks for it before the first start.
+/// A mount from fstab may be attempted before the node's first start. It must fail without touching the data
+/// directory.
 #[test]
 fn a_mount_without_a_node_leaves_the_state_to_be_made() {
     let place = Place::new();

@@ -1,4 +1,4 @@
-//! Who speaks with the kernel: `KOS_SESSION`.
+//! Tests of selecting the FUSE backend with `KOS_SESSION`.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,7 @@ use kos_tests::unnamed::SESSION;
 
 use crate::place::*;
 
-/// The kernel's switch for io_uring.
+/// The directory of FUSE module parameters, which includes `enable_uring`.
 const PARAMETERS: &str = "/sys/module/fuse/parameters";
 
 fn threads(place: &Place) -> Vec<String> {
@@ -22,7 +22,7 @@ fn log(place: &Place) -> String {
     fs::read_to_string(place.state().join("log/fabricd.log")).expect("log")
 }
 
-/// `kos up` by a session.
+/// Builds a `kos up` command that selects the given FUSE backend.
 fn up(place: &Place, session: &str) -> Command {
     let mut up = place.command();
     up.arg("up").arg("--state").arg(place.state()).arg("--mount").arg(place.mount());
@@ -45,7 +45,7 @@ fn rings_take_the_requests_where_the_kernel_has_them() {
     place.expect(&["down", "--wipe"], 0);
 }
 
-/// In a mount namespace where the kernel's switch is not to be found.
+/// Hides the FUSE module parameters in a mount namespace, to simulate a kernel without FUSE over io_uring.
 #[test]
 fn without_rings_requests_come_by_dev_fuse_and_the_log_says_so() {
     let place = Place::new();

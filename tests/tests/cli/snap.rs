@@ -11,7 +11,7 @@ use rustix::fs::{FallocateFlags, XattrFlags, fallocate, getxattr, removexattr, s
 use crate::back::{fill, tree};
 use crate::place::{LEN, Place, expect};
 
-/// A node, and a directory of another one that gets its snapshots.
+/// A source node, and a directory on a second node that receives the source's snapshots.
 struct Sites {
     here: Place,
     _there: Place,
@@ -26,7 +26,8 @@ impl Sites {
         Self { here, copy: there.mem("copy"), _there: there }
     }
 
-    /// Type a line in the test's own directory; `$COPY` is that of the other node.
+    /// Runs a bash command in the source's test directory and asserts its exit code. `$COPY` is the
+    /// destination directory.
     fn sh(&self, line: &str, code: i32) -> String {
         let mut command = Command::new("bash");
         let line = format!("export KOS_MOUNT=mnt; kos() {{ \"$KOS\" \"$@\"; }}; {line}");
@@ -39,7 +40,7 @@ impl Sites {
         self.here.mount().join("snap").join(name)
     }
 
-    /// Take one, and write it to the file `stream`. Answers how long that is.
+    /// Takes a snapshot and sends it to the file `stream`. Returns the stream's length in bytes.
     fn send(&self, name: &str, more: &str) -> u64 {
         fs::create_dir(self.snapshot(name)).expect("takes a snapshot");
         self.sh(&format!("kos snap send {name} {more} > stream"), 0);
@@ -50,7 +51,7 @@ impl Sites {
         fs::metadata(self.here.root.path().join(name)).expect("a stream").len()
     }
 
-    /// Have only so many bytes of it arrive. Answers the line that goes on.
+    /// Receives only the first `bytes` of the stream. Returns the resume command that the receiver prints.
     fn break_off(&self, bytes: u64) -> String {
         let said = self.sh(&format!("head -c {bytes} stream > part; kos snap receive $COPY < part"), 1);
         said.trim_end().split_once("to resume, run: ").unwrap_or_else(|| panic!("{said}")).1.to_owned()
@@ -93,7 +94,7 @@ fn all_arrives_as_it_was_and_then_only_what_has_changed() {
     assert_eq!(attribute(&copy.join("deep"), "user.kos.compress"), "none");
     assert_eq!(fs::metadata(copy.join("null")).expect("stat").rdev(), rustix::fs::makedev(1, 3));
 
-    // One that is sealed again, and has the size and time that it had.
+    // Modify a sealed file but preserve its size, mtime and seal. The change must still be detected.
     let (large, time) = (mem.join("large"), fs::metadata(mem.join("large")).and_then(|was| was.modified()));
     removexattr(&large, "user.kos.seal").expect("unseals");
     let changed = open(&large);
@@ -106,7 +107,7 @@ fn all_arrives_as_it_was_and_then_only_what_has_changed() {
     fs::rename(mem.join("deep"), mem.join("moved")).expect("rename");
     fs::hard_link(mem.join("moved/model"), mem.join("deep")).expect("link");
     fs::remove_file(mem.join("fifo")).expect("unlink");
-    // Without the list that its directory gives it.
+    // Create a file without the ACL that it would inherit from its directory.
     sites.sh("echo new > mnt/mem/files/new; setfacl -b mnt/mem/files/new", 0);
     let len = sites.send("two", "--since one");
     assert!(len < 20_000, "{len} bytes");
@@ -119,7 +120,7 @@ fn all_arrives_as_it_was_and_then_only_what_has_changed() {
             .contains("already contains the snapshot two")
     );
 
-    // Somebody has changed what he should not.
+    // A file that was modified at the destination makes the receive fail.
     open(&mem.join("text")).write_all_at(b"here", 9).expect("write");
     open(&copy.join("text")).write_all_at(b"there", 300_000).expect("write");
     sites.send("three", "--since two");
@@ -170,7 +171,8 @@ fn what_came_before_a_break_or_damage_is_not_sent_again() {
     sites.has("one");
 }
 
-/// Change something below a directory, or try to. All that it makes has one of few names.
+/// Attempts one random change under `top`. Names come from a small set, so that changes often affect the same
+/// paths.
 fn change(top: &Path, rng: &mut Rng) -> std::io::Result<()> {
     let mut path = || (0..=rng.below(3)).fold(top.to_owned(), |path, _| path.join(rng.below(4).to_string()));
     let (one, other) = (path(), path());
@@ -195,10 +197,11 @@ fn any_changes_arrive_through_any_breaks() {
         done += (0..60).filter(|_| change(&top, &mut rng).is_ok()).count();
         let since = if round == 0 { String::new() } else { format!("--since {}", round - 1) };
         let len = sites.send(&round.to_string(), &since);
-        // Behind its head.
+        // Choose two interruption points after the stream's header.
         let [early, late] = [(); 2].map(|()| 200 + rng.below(len - 200));
         sites.break_off(early.min(late));
-        // As after a kill: it has done more than it has noted.
+        // Save the progress marker. Restoring it below simulates a receiver that was killed after applying
+        // more than it recorded.
         let mut mark = [0; 1024];
         let noted = getxattr(&sites.copy, "user.kosfs.received", &mut mark).expect("how far it is");
         let line = sites.break_off(early.max(late));
@@ -214,7 +217,8 @@ fn any_changes_arrive_through_any_breaks() {
     assert!(done > 40, "only {done} changes were possible");
 }
 
-/// How often a receiver has to note how far it is within so many bytes of a stream: it never goes back behind that.
+/// Counts the mandatory checkpoints in the first `bytes` of a stream. A receiver never resumes from before a
+/// checkpoint that it has passed.
 fn turns(stream: &[u8], bytes: u64) -> usize {
     const TURN: u8 = 2;
     let (mut at, mut turns) = (1 + stream.iter().position(|byte| *byte == b'\n').expect("a line"), 0);
@@ -224,7 +228,7 @@ fn turns(stream: &[u8], bytes: u64) -> usize {
         if end as u64 > bytes {
             return turns;
         }
-        // The number of its step, and nothing but its kind.
+        // A checkpoint message consists of only a varint step number and the message kind.
         turns += usize::from(matches!(message, [0..128, TURN] | [128..=255, 0..128, TURN]));
         at = end;
     }

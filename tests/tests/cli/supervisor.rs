@@ -1,4 +1,5 @@
-//! The process that holds the daemon's mount: who it is, and that nothing of it is left behind.
+//! Tests of the supervisor, which keeps the mount alive while the daemon restarts: startup, upgrades, and
+//! cleanup on exit.
 
 use std::fs;
 use std::io::Write;
@@ -65,7 +66,7 @@ fn both_may_be_killed_and_up_cleans_up() {
     place.is_gone();
 }
 
-/// As when a container is killed that kosfs was started in.
+/// Simulates killing a container in which kosfs runs. The FUSE connection must not outlive the processes.
 #[test]
 fn the_last_ones_of_a_mount_namespace_can_be_killed() {
     let place = Place::new();
@@ -82,7 +83,7 @@ fn the_last_ones_of_a_mount_namespace_can_be_killed() {
     rustix::mount::mount("none", &list, "fusectl", MountFlags::empty(), None).expect("fusectl");
     let connection = list.join((major(dev) << 20 | minor(dev)).to_string());
     assert!(connection.exists());
-    // It starts no other one, and is the last there.
+    // Pause the supervisor so that it starts no new daemon, and is the last process in the namespace.
     assert!(place.send(above, Signal::STOP) && place.send(daemon, Signal::KILL));
     let threads = format!("/proc/{}/task", daemon.as_raw_nonzero());
     wait_for("the end of all but the first", || fs::read_dir(&threads).map_or(0, Iterator::count) <= 1);
@@ -93,7 +94,7 @@ fn the_last_ones_of_a_mount_namespace_can_be_killed() {
     }
     let hangs = connection.exists();
     if hangs {
-        // Else sync(2) would wait for it on this machine.
+        // Abort the leaked connection, or every sync(2) on the host would hang on it.
         fs::write(connection.join("abort"), "1").expect("abort");
     }
     assert!(!hangs);
@@ -150,7 +151,8 @@ fn an_upgrade_needs_a_node() {
     assert!(said.contains("not running"), "{said}");
 }
 
-/// `kos` in a directory of its own, beside a program that is the daemon.
+/// Copies `kos` into a new directory, and lets `program` create the `fabricd` next to it. Returns the path of
+/// the new `kos`.
 fn beside(place: &Place, name: &str, program: impl FnOnce(&Path)) -> PathBuf {
     let dir = place.root.path().join(name);
     fs::create_dir(&dir).expect("mkdir");
@@ -217,13 +219,13 @@ fn a_program_that_does_not_come_to_serve_gives_way_to_the_one_before() {
     }
     assert_eq!(place.read("file"), b"before and after and after");
     assert_eq!(place.status(0)["health"], "ok");
-    // What it goes back to is what it goes on with.
+    // After a rollback, a crash must restart the previous version, not the broken one.
     place.signal(Signal::KILL);
     file.write_all(b", always").expect("write");
     drop(file);
     assert_eq!(place.read("file"), b"before and after and after, always");
     wait_for("the next daemon", || place.pid().is_some());
-    // What cannot even say its version is not tried.
+    // A binary that cannot report its version is rejected without stopping the daemon.
     let silent = beside(&place, "silent", |program| kos_tests::copy_binary("mount-kosfs", program));
     let serving = place.pid();
     let said = upgrade(&place, &silent, 1);
@@ -240,7 +242,7 @@ fn other_sessions_have_no_supervisor() {
     assert!(place.supervisors().is_empty() && run(&place)["supervisor"].is_null());
     let said = place.expect(&["upgrade"], 1);
     assert!(said.contains("kos down; kos up"), "{said}");
-    // Without anybody to hand over to it goes on.
+    // Without a supervisor to take the mount, the daemon ignores the upgrade signal.
     place.signal(Signal::HUP);
     let log = place.state().join("log/fabricd.log");
     wait_for("the refusal", || fs::read_to_string(&log).expect("log").contains("ignoring SIGHUP"));
@@ -249,9 +251,9 @@ fn other_sessions_have_no_supervisor() {
     place.is_gone();
 }
 
-/// A supervisor whose daemon has just crashed, as `kos` sees it.
+/// Starts a fake process that `kos` takes for a supervisor whose daemon has just crashed.
 fn alone(place: &Place) -> Child {
-    // Until its trap is set a signal kills it.
+    // The script signals readiness after installing its trap, because an earlier SIGTERM would kill it.
     let script = "trap 'exit 0' TERM; : > \"$READY\"; while :; do sleep 0.02; done";
     let ready = place.root.path().join("supervisor-is-ready");
     drop(fs::remove_file(&ready));

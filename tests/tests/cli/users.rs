@@ -1,7 +1,7 @@
-//! A node of a user who is not root, mounted by fusermount3.
+//! Tests of a node run by an unprivileged user, which mounts through fusermount3.
 //!
-//! Each test runs once more in a mount namespace where users may use /dev/fuse, as on a machine that udev has set up, whatever
-//! the mode of this one's.
+//! Each test re-executes itself in a mount namespace in which all users can open /dev/fuse, as udev normally
+//! arranges. The tests therefore do not depend on the permissions of the host's device.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -18,15 +18,16 @@ use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
 use crate::place::*;
 
-/// One whom /etc/passwd names: fusermount3 asks.
+/// The unprivileged user, `nobody`. fusermount3 requires a user that is listed in /etc/passwd.
 const USER: u32 = 65534;
 const INSIDE: &str = "KOS_TEST_INSIDE";
-/// What udev and systemd have done elsewhere.
+/// A script that makes /dev/fuse accessible to all users and mounts fusectl, as udev and systemd normally do.
 const SETUP: &str = "mount -t tmpfs none /mnt && mknod /mnt/fuse c 10 229 && chmod 666 /mnt/fuse &&
     mount --bind /mnt/fuse /dev/fuse &&
     { mountpoint -q /sys/fs/fuse/connections || mount -t fusectl none /sys/fs/fuse/connections; } && exec \"$@\"";
 
-/// Whether this is the run in the namespace; starts that one where it is not.
+/// Returns true inside the prepared namespace. Otherwise runs the named test there, asserts that it passes,
+/// and returns false.
 fn inside(test: &str) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
@@ -45,7 +46,7 @@ fn inside(test: &str) -> bool {
     false
 }
 
-/// A place of the user's, and the programs where the user may run them.
+/// Creates a test environment owned by `USER`, with the binaries bind-mounted where that user can run them.
 fn place() -> Place {
     let place = Place::new();
     let root = place.root.path();
@@ -57,7 +58,7 @@ fn place() -> Place {
     place
 }
 
-/// `kos` as the user types it.
+/// Runs `kos` as `USER`, asserts its exit code, and returns its output.
 fn kos(place: &Place, args: &[&str], code: i32) -> String {
     let mut command = Command::new(place.root.path().join("bin/kos"));
     command.uid(USER).gid(USER).current_dir(place.root.path());
@@ -68,7 +69,7 @@ fn kos(place: &Place, args: &[&str], code: i32) -> String {
     expect(command, code)
 }
 
-/// Do it in a thread that is the user's.
+/// Runs `act` in a thread that has the credentials of `USER`.
 fn as_user<T: Send + 'static>(what: &str, act: impl FnOnce() -> io::Result<T> + Send + 'static) -> T {
     within(what, move || {
         let (uid, gid) = (Uid::from_raw(USER), Gid::from_raw(USER));
@@ -114,7 +115,7 @@ fn a_user_has_a_node_of_their_own() {
         let file = File::options().read(true).write(true).open(&path)?;
         assert_eq!((file.metadata()?.uid(), file.metadata()?.gid()), (USER, USER));
         #[expect(unsafe_code, reason = "a mapping")]
-        // SAFETY: nobody else changes the file.
+        // SAFETY: no other thread or process modifies the file while it is mapped.
         let (mut stores, loads) = unsafe { (MmapMut::map_mut(&file)?, Mmap::map(&file)?) };
         assert!(loads[..] == data[..]);
         stores[..4].copy_from_slice(b"mine");
@@ -122,7 +123,7 @@ fn a_user_has_a_node_of_their_own() {
         assert_eq!(&loads[..4], b"mine");
         let dir = path.parent().expect("directory");
         assert_eq!(fs::read_dir(dir)?.count(), 1);
-        // As on any filesystem: what is for root alone.
+        // As on any filesystem, only root may change a file's owner.
         assert!(is_denied(&chown(&path, Some(0), None)));
         fs::set_permissions(dir, Permissions::from_mode(0o700))
     });
@@ -137,7 +138,7 @@ fn a_user_has_a_node_of_their_own() {
     assert!(own.starts_with("policy = \"fair\"\n"), "{own}");
     let jobs = place.mount().join("jobs");
     let said = as_user("a job", move || {
-        // It is also held to what it names.
+        // A job that is restricted with `--writes` must also work on an unprivileged node.
         let region = jobs.with_file_name("mem/region");
         fs::write(&region, "")?;
         fs::write(

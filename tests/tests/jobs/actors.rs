@@ -1,4 +1,4 @@
-//! Jobs that stay and answer messages, and jobs that tell of their end.
+//! Tests of actors, which are long-running jobs that answer messages, and of completion callbacks.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -10,7 +10,8 @@ use rustix::process::Signal;
 
 use crate::{Jobs, value};
 
-/// Adds up what it is told. Its state holds the sum and how many messages are in it, so that one that comes twice counts once.
+/// An actor that sums the numbers it receives. Its state includes a message count, so that a redelivered
+/// message is added only once.
 const COUNTER: &str = r#"#!/bin/bash
 #KOS --actor=STATE
 read -r sum count < "$KOS_STATE"
@@ -48,7 +49,7 @@ fn an_actor_answers_in_order_and_goes_on_elsewhere_with_its_state() {
     let name = value(&jobs.read("adder", "status"), "node").trim_matches('"').to_owned();
     let agents = daemon.agents();
     let its = agents.iter().find(|agent| agent.name() == name).expect("its agent");
-    // It is back at once, and would be given it again.
+    // Drain the agent first. Otherwise it would restart immediately and get the actor again.
     its.ctl("drain");
     its.send(Signal::KILL);
     send(11..=20);
@@ -71,11 +72,11 @@ fn the_end_of_a_job_is_posted_to_who_asked_for_it() {
     let mut daemon = Daemon::start();
     let jobs = Jobs::of(&daemon);
     let server = TcpListener::bind("127.0.0.1:0").expect("a port");
-    // All of it is the address, and no pattern.
+    // Brackets and braces in the URL must be sent literally, not expanded as a pattern.
     let path = "/ended[1-2]{a,b}";
     let url = format!("http://{}{path}", server.local_addr().expect("its address"));
     fs::write(jobs.dir.join("told"), format!("#!/bin/sh\n#KOS --callback={url}\nexit 4\n")).expect("dropped");
-    // It is followed to where it has moved.
+    // The callback must follow a redirect.
     for (path, answer) in [(path, "301 Moved\r\nLocation: /there"), ("/there", "204 No Content")] {
         let (mut caller, _) = server.accept().expect("a call");
         caller.set_read_timeout(Some(Duration::from_secs(30))).expect("a limit");

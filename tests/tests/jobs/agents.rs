@@ -1,4 +1,4 @@
-//! Jobs that agents run, while agents and the daemon are killed, stopped and replaced.
+//! Tests of running jobs while their agents or the daemon are killed, paused or upgraded.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +11,7 @@ use rustix::process::Signal;
 
 use super::{Jobs, runs, value};
 
-/// Jobs that write down when each of their attempts begins and ends.
+/// A helper that submits jobs which log the start and end of each attempt.
 struct Watched {
     jobs: Jobs,
     logs: PathBuf,
@@ -25,7 +25,8 @@ impl Watched {
         Self { jobs, logs }
     }
 
-    /// Its log is locked by all of an attempt's processes: who finds it so runs at the same time as another one.
+    /// Submits a job that sleeps for `seconds`. Each attempt locks the job's log, so finding the log locked
+    /// reveals overlapping attempts.
     fn drop(&self, name: &str, options: &str, seconds: &str) {
         let log = self.logs.join(name);
         let script = format!(
@@ -36,11 +37,11 @@ impl Watched {
         fs::write(self.jobs.dir.join(name), script).expect("drop");
     }
 
-    /// Begins and ends so far, each with its time.
+    /// Returns the job's `begin` and `end` entries with their times. Panics if two attempts overlapped.
     fn log(&self, name: &str) -> Vec<(String, Duration)> {
         let text = fs::read_to_string(self.logs.join(name)).unwrap_or_default();
         assert!(!text.contains("twice"), "two attempts of {name} ran at the same time: {text}");
-        // The last line may be half there.
+        // Ignore a last line that is only partially written.
         let lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
         let words = lines.map(|line| line.trim().split_once(' ').expect("two words"));
         words.map(|(what, at)| (what.to_owned(), Duration::from_nanos(at.parse().expect("a time")))).collect()
@@ -54,7 +55,7 @@ impl Watched {
         value(&self.jobs.read(name, "status"), "node").trim_matches('"').to_owned()
     }
 
-    /// All have ended well, and the last attempt of each to its end.
+    /// Waits for the jobs, and asserts that each succeeded and that its last attempt ran to completion.
     fn all_done(&self, names: &[String]) {
         for name in names {
             assert_eq!(self.jobs.wait(name), "0\n", "{name}: {}", self.jobs.read(name, "status"));
@@ -100,7 +101,7 @@ fn jobs_of_a_killed_agent_go_on_elsewhere_at_once() {
 fn an_agent_that_is_stopped_loses_its_jobs_and_goes_on_later() {
     let mut daemon = Daemon::with_agents(4);
     let watched = Watched::of(&daemon);
-    // One has room.
+    // Three jobs on four agents leave one agent free to take over.
     let names = names(3);
     names.iter().for_each(|name| watched.drop(name, "", "4"));
     wait_for("all to run", || names.iter().all(|name| watched.begins(name) == 1));
@@ -140,7 +141,7 @@ fn jobs_of_agents_do_not_notice_that_the_daemon_is_killed_or_replaced() {
     let watched = Watched::of(&daemon);
     let names = names(12);
     for (n, name) in names.iter().enumerate() {
-        // Some end while there is no daemon.
+        // Vary the durations, so that some jobs finish while the daemon is down.
         watched.drop(name, "", ["0.2", "1", "2.5"][n % 3]);
     }
     for round in 0..6 {
@@ -154,7 +155,8 @@ fn jobs_of_agents_do_not_notice_that_the_daemon_is_killed_or_replaced() {
     daemon.stop();
 }
 
-/// A job writes a line each tenth of a second, and finds each of them there once, whatever becomes of the daemon.
+/// A job writes a line every 100 ms while the daemon is upgraded, killed and paused. Each line must appear
+/// exactly once.
 #[test]
 fn a_job_outlives_upgrades_crashes_and_a_daemon_that_stands_still() {
     let daemon = Daemon::supervised(0);
@@ -182,7 +184,7 @@ n=0; until [ -e stop ]; do n=$((n + 1)); echo $n; echo $n >> $KOS_RESULT/lines; 
         goes_on();
     }
     assert_eq!(daemon.serving_pid(), Some(serving));
-    // Also while nobody could tell it that its job is over.
+    // The job must also survive a daemon that is killed while paused, and so cannot notify the agent.
     kos_tests::send(serving, Signal::STOP);
     kos_tests::send(serving, Signal::KILL);
     wait_for("the next daemon", || daemon.serving_pid().is_some_and(|pid| pid != serving));
@@ -229,8 +231,8 @@ fn agents_end_with_the_node_and_their_jobs_with_them() {
     wait_for("the agents' end", || !runs(&socket));
 }
 
-/// The kernel's rules hold a job back from opening what it does not name, and the mount from the rest; also the next
-/// daemon's, as the job goes on.
+/// The kernel's sandbox stops a job from opening undeclared files, and the mount blocks attribute changes to
+/// them. The mount's restriction must survive a daemon restart.
 #[test]
 fn a_job_changes_attributes_of_the_regions_it_names_alone() {
     let daemon = Daemon::with_agents(1);
@@ -266,6 +268,6 @@ change /kos/mem/other/file; chmod 600 {mem}/two/moved && echo changed
     let mut command = std::process::Command::new("getfattr");
     let attributes = command.args(["-d", "-m", "user.a"]).arg(other.join("file")).output().expect("getfattr");
     assert!(attributes.stdout.is_empty(), "{attributes:?}");
-    // Everybody else changes what he may.
+    // Processes outside the job are not restricted.
     fs::set_permissions(other.join("file"), fs::Permissions::from_mode(0o600)).expect("chmod");
 }

@@ -1,4 +1,4 @@
-//! What of a job's data was there when it began.
+//! Tests that a job reports how much of its input was cached on its node when it started.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Every way of dropping a file.
+//! Tests of the many ways in which programs can submit a job by placing a file in the `jobs` directory.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -16,7 +16,8 @@ use crate::{Jobs, SECONDS_MAX, sh, sh_as};
 const UTIME: Timespec = Timespec { tv_sec: 1_000_000_000, tv_nsec: 0 };
 const SCRIPT: &str = "#!/bin/sh\necho done > $KOS_RESULT/out\n";
 
-/// Drop a script by a shell line that finds it as `$1` and the jobs' directory as `$2`, and wait for its result.
+/// Submits a script with the shell command `how`, and checks that the job succeeds. The command gets the
+/// script as `$1` and the `jobs` directory as `$2`.
 fn drop_by(jobs: &Jobs, how: &str, name: &str) {
     let source = tempfile::Builder::new().prefix("kos-job").tempdir().expect("temporary directory");
     let script = source.path().join(name);
@@ -34,7 +35,7 @@ fn drop_by(jobs: &Jobs, how: &str, name: &str) {
     assert!(!jobs.dir.join(name).exists(), "{how}: the name stays");
 }
 
-/// An empty file waits for its bytes, whoever has made it.
+/// An empty job file is not submitted until it is written, even if another mount created it.
 #[test]
 fn who_writes_a_file_that_another_mount_made_drops_it() {
     let mut daemon = Daemon::start();
@@ -82,7 +83,8 @@ fn files_are_dropped_as_programs_do_it() {
     assert_eq!(daemon.complaints(), [""; 0]);
 }
 
-/// As copiers do by the file's name, when it is a job already.
+/// Copy tools set attributes by path after closing the file, when it has already become a job. These calls
+/// must succeed.
 #[test]
 fn what_is_set_after_the_close_is_taken_and_the_job_runs_once() {
     let mut daemon = Daemon::start();
@@ -97,14 +99,16 @@ fn what_is_set_after_the_close_is_taken_and_the_job_runs_once() {
         assert!(!path.exists() && File::open(&path).is_err(), "the name stays");
         assert_eq!((jobs.wait("copied"), jobs.status("copied", "id")), ("0\n".into(), nth.to_string()));
     }
-    // The error is close(2)'s, which the standard library hides.
+    // Writing an invalid job file appears to succeed, because the standard library ignores the error from
+    // close(2).
     fs::write(&path, "words").expect("write");
     assert!(!path.exists() && jobs.dir.join("rejected/copied").exists());
     File::create_new(&path).expect("another file");
     daemon.stop();
 }
 
-/// As install(1) does, which looks whether the name is there and sets its mode whatever it finds.
+/// install(1) checks whether the path exists and then sets its mode regardless. This must succeed in every
+/// job state.
 #[test]
 fn who_sets_attributes_finds_the_name_whatever_the_job_does() {
     let mut daemon = Daemon::start();
@@ -136,7 +140,8 @@ fn who_sets_attributes_finds_the_name_whatever_the_job_does() {
     daemon.stop();
 }
 
-/// As programs do that show a file only when it is whole: it has no name before it is a job, and none after.
+/// Some programs publish a file atomically with `O_TMPFILE` and linkat. The link submits the job, and the
+/// file remains unnamed.
 #[test]
 fn a_file_without_a_name_is_dropped_by_its_link() {
     let mut daemon = Daemon::that_makes_unnamed();
@@ -155,7 +160,8 @@ fn a_file_without_a_name_is_dropped_by_its_link() {
         assert!(!jobs.dir.join(name).exists(), "the name stays");
         assert_eq!(file.metadata().expect("stat").nlink(), 0);
     }
-    // One that editors leave is a file there, as it is when it is renamed in.
+    // Linking to an ignored name, such as an editor's dotfile, creates an ordinary file, just as a rename
+    // does.
     let ignored = unnamed(&jobs.dir).expect("O_TMPFILE");
     ignored.write_all_at(SCRIPT.as_bytes(), 0).expect("write");
     link(&ignored, &jobs.dir.join(".ignored")).expect("link");
@@ -171,7 +177,8 @@ fn a_file_without_a_name_is_dropped_by_its_link() {
     assert_eq!(daemon.complaints(), [""; 0]);
 }
 
-/// The kernel may still know a name that has just become a job: the next file of that name is another one.
+/// The kernel may still cache the name of a file that has just become a job. Reusing the name must create a
+/// new file.
 #[test]
 fn a_name_is_used_again_at_once() {
     let mut daemon = Daemon::start();
@@ -206,7 +213,8 @@ fn ignored_names_are_only_files() {
     daemon.stop();
 }
 
-/// The job is there when close returns, begins only after the last writer closed, and the last verdict counts.
+/// A job exists as soon as close returns, but starts only after the last writer closes the file. The contents
+/// at the last close decide whether it is accepted.
 #[test]
 fn the_last_close_starts_it_and_the_last_verdict_counts() {
     let mut daemon = Daemon::start();
@@ -260,7 +268,7 @@ fn an_executable_is_a_job_as_it_is() {
     assert_eq!(jobs.wait("id"), "0\n", "{}", jobs.read("id", "status"));
     assert!(jobs.read("id", "stdout").starts_with("uid=0"));
     assert!(fs::read(jobs.by_name("id").join("spec")).expect("spec") == program);
-    // A larger one stays on the mount.
+    // An executable above the size limit is rejected, with the advice to store it under /kos/mem instead.
     program.resize(limits::JOB_SPEC_BYTES_MAX + 1, 0);
     fs::write(jobs.dir.join("large"), &program).expect("write");
     assert!(jobs.why_rejected("large").contains("command = [\"/kos/mem/PROGRAM\"]"));
@@ -304,11 +312,11 @@ fn it_runs_as_its_submitter_with_nothing_inherited() {
     let signals = jobs.read("signals", "stdout");
     for line in signals.lines() {
         let (_, mask) = line.split_once('\t').expect("a mask");
-        // 32 and 33 are the C library's own, and it lets nobody change them.
+        // Ignore signals 32 and 33, which the C library reserves and does not let programs change.
         let mask = u64::from_str_radix(mask, 16).expect("hexadecimal") & !(3 << 31);
         assert_eq!(mask, 0, "{signals}");
     }
-    // What a job may not be seen by: who may not read its file.
+    // A user who may not read the job file may not inspect the job either.
     let secret = sh_as(4321, "umask 077; printf '#!/bin/sh\\n' > secret; cat by-name/secret/wait", &jobs.dir);
     assert!(secret.status.success(), "{secret:?}");
     assert!(!sh_as(4322, "cat by-name/secret/status", &jobs.dir).status.success());

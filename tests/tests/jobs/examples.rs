@@ -1,4 +1,4 @@
-//! The examples print what their scripts say.
+//! Runs the examples and compares their output with the `Expected:` section of each `run.sh`.
 
 use std::fs;
 use std::process::Command;
@@ -44,7 +44,7 @@ fn with_agents_one_of_which_is_killed() {
     runs("agents", None);
 }
 
-/// Its `run.sh` computes for a minute, and is in `make soak`.
+/// A quick test of the `cc` example. The example's full `run.sh` takes a minute, so only `make soak` runs it.
 #[test]
 fn a_compiler_that_sends_its_work_behaves_as_one_that_does_not() {
     let mut daemon = Daemon::start();

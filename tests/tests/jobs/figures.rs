@@ -1,4 +1,4 @@
-//! Jobs as they are counted, found and measured.
+//! Tests of the job counts, search and resource usage under `sched`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -93,7 +93,7 @@ fn jobs_are_counted_and_found_with_the_kind_of_their_reason() {
 fn what_a_job_uses_is_told_while_it_runs() {
     let mut daemon = Daemon::start();
     let jobs = Jobs::of(&daemon);
-    // Not its first process: that only waits.
+    // Do the work in a child process, to check that usage covers more than the job's main process.
     let body = "perl -e '$x = 1 x ($ARGV[0] << 20); 1 while 1' 64 & wait";
     for sandbox in ["full", "light"] {
         drop_script(&jobs, sandbox, &format!("--cpus=1 --mem=1G --time=1h --sandbox={sandbox}"), body);
@@ -115,7 +115,8 @@ fn what_a_job_uses_is_told_while_it_runs() {
     daemon.stop();
 }
 
-/// `KOS_JOBS=100000` is as many as there may be. Times are shown with `--nocapture`.
+/// Pages through a long job list. `KOS_JOBS=100000` tests the maximum number of jobs, and `--nocapture` shows
+/// query times.
 #[test]
 fn pages_of_many_jobs_follow_each_other() {
     let count: usize = std::env::var("KOS_JOBS").map_or(600, |count| count.parse().expect("KOS_JOBS"));

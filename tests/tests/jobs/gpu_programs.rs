@@ -1,8 +1,9 @@
-//! Programs of people that use GPU memory: `examples/python/kosgpu.py`, and the same in C.
+//! Tests of the example clients of the GPU memory tier: `examples/python/kosgpu.py` and its C equivalent.
 
 use crate::gpus::on_machine;
 
-/// What all of them begin with. `read` copies from the GPU, as no library for arrays knows the one here.
+/// Common setup for the test scripts. It defines `read` and `write` as explicit CUDA copies, because no array
+/// library supports the simulated GPU.
 const BEGIN: &str = r#"
 cat >begin.py <<'PYTHON'
 import ctypes, json, os, struct, subprocess, sys

@@ -1,11 +1,12 @@
-//! Jobs on a machine with a GPU: a device node says that there is one, and what tests have in place of NVIDIA's libraries
-//! (kernels/stand-in) is called by all programs of the node.
+//! Tests of GPU jobs on a simulated GPU: a fake device node, with kernels/stand-in replacing NVIDIA's
+//! libraries.
 
 use std::process::Command;
 
 use kos_tests::{binary, repository};
 
-/// In mounts of its own, as that node is for nobody else.
+/// A script that sets up the simulated GPU and starts a node. It runs in its own mount namespace, so that
+/// other tests do not see the device.
 const MACHINE: &str = r#"
     set -eu
     # Copies of the mounts of tests beside this one would keep those alive.
@@ -34,7 +35,8 @@ const MACHINE: &str = r#"
     }
 "#;
 
-/// What a shell says on that machine, by lines; the first is about the GPU.
+/// Runs a bash script against a node with a simulated GPU. Returns the output lines, the first of which
+/// describes the GPU.
 pub(crate) fn on_machine(script: &str) -> Vec<String> {
     let root = tempfile::tempdir().expect("temporary directory");
     let mut command = Command::new("unshare");
@@ -91,7 +93,7 @@ fn a_kernel_reads_sealed_regions_where_they_lie_in_the_gpus_memory() {
     assert!(why.contains("files need 69 MiB"), "{why}");
 }
 
-/// What `make gpu-bench` measures, with little of it.
+/// Runs the benchmark of `make gpu-bench` with a small data size.
 #[test]
 fn gpu_memory_stands_beside_copies_in_a_table() {
     let lines = on_machine(r#"python3 -B "$EXAMPLE/../../tests/gpu/bench.py" "$(dirname "$KOS")" 64"#);

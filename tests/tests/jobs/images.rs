@@ -1,10 +1,11 @@
-//! Jobs with an image's files in place of the machine's.
+//! Tests of jobs that use a container image as their root filesystem.
 
 use kos_tests::Daemon;
 
 use super::{Jobs, sh, sh_as};
 
-/// A shell with its libraries in `root/`, and the same as `docker save` packs it.
+/// A script that builds a minimal image with a shell, both unpacked in `root/` and as `app.tar` in `docker
+/// save` format.
 const IMAGE: &str = r#"set -e; mkdir -p root/bin root/data; cp /bin/sh /bin/cat /bin/ls root/bin
 for lib in $(ldd /bin/sh /bin/cat /bin/ls | grep -o '/[^ :]*' | sort -u); do
     mkdir -p "root$(dirname "$lib")"; cp -L "$lib" "root$lib"

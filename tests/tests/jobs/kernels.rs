@@ -1,4 +1,4 @@
-//! Jobs that name a kernel of the registry.
+//! Tests of jobs that run a compute kernel from the registry, or a WebAssembly module.
 
 use std::fs;
 use std::process::Command;
@@ -15,7 +15,8 @@ fn everybody_adds_kernels_and_runs_them_as_himself() {
     let done = sh_as(4001, "mkdir own && echo 'source = { cuda = \"own.cu\" }' > own/kernel.toml", &kernels);
     assert!(done.status.success(), "{done:?}");
     assert!(!sh_as(4002, "mv own other || rm own/kernel.toml", &kernels).status.success());
-    // Not a word of C: the compiler's message shows who may write beside the source.
+    // Use invalid source code. The resulting build log shows that the job can write to its owner's kernel
+    // directory.
     fs::write(kernels.join("own/own.cu"), "nonsense").expect("source");
     let done = sh_as(4001, "printf 'kernel = \"own\"\\nthreads = 1\\n' > own", &jobs.dir);
     assert!(done.status.success(), "{done:?}");
@@ -38,7 +39,7 @@ fn a_kernel_waits_for_gpus_that_nobody_has() {
     daemon.stop();
 }
 
-/// Jobs have a /tmp of their own.
+/// Jobs have a private /tmp, which must not hide binaries that are installed under the host's /tmp.
 #[test]
 fn a_node_that_was_built_in_tmp_runs_kernels() {
     let programs = tempfile::tempdir_in("/tmp").expect("temporary directory");
@@ -66,7 +67,8 @@ fn a_node_that_was_built_in_tmp_runs_kernels() {
     daemon.stop();
 }
 
-/// A first build has the program that runs kernels later than the others.
+/// During an initial build, `kos-kernel` is finished after the other binaries, so a node may start without
+/// it.
 #[test]
 fn kernels_wait_until_their_program_is_installed() {
     let programs = tempfile::tempdir().expect("temporary directory");
@@ -78,7 +80,7 @@ fn kernels_wait_until_their_program_is_installed() {
     let region = daemon.mount().join("mem/region");
     fs::write(&region, [0; 8]).expect("a region");
     for sandbox in ["full", "light"] {
-        // Others run, and have the launcher look for the program in vain.
+        // Other jobs still run. They also make the launcher look for `kos-kernel` while it is missing.
         fs::write(jobs.dir.join("other"), format!("#!/bin/sh\n#KOS --sandbox={sandbox}\ntrue\n"))
             .expect("a job");
         assert_eq!(jobs.wait("other"), "0\n");
@@ -123,7 +125,8 @@ fn programs_in_wasm_see_what_their_job_names() {
     daemon.stop();
 }
 
-/// Each thread writes where it is, by the whole grid: once, or the sum is another.
+/// A kernel in which each thread adds its global index and the grid size to its own element. Running a thread
+/// twice, or with the wrong grid, changes the result.
 const PLACE: &str = "__global__ void place(int *out, int n) {
     int i = blockIdx.x * blockDim.x + threadIdx.x;
     if (i < n) atomicAdd(&out[i], i + (int)(gridDim.x * blockDim.x));
@@ -146,7 +149,7 @@ fn a_kernel_that_can_be_split_runs_on_several_agents_as_on_one() {
         let out = out.display();
         let text =
             format!("kernel = \"place\"\nthreads = {COUNT}\nparts = {parts}\nargs = [\"{out}\", {COUNT}]\n");
-        // One that opens nothing else finds its kernel all the same.
+        // A job that restricts its file access with `writes` must still be able to load its kernel.
         let text = if name == "alone" { format!("{text}writes = [\"{out}\"]\n") } else { text };
         fs::write(jobs.dir.join(name), text).expect("dropped");
         jobs.wait(name)

@@ -1,4 +1,4 @@
-//! What becomes of a job: output, waiting, its end by itself, by others, and by the node's.
+//! Tests of a job's lifecycle: output, waiting, normal exit, cancellation and node restarts.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -11,7 +11,7 @@ use rustix::fs::{XattrFlags, setxattr};
 
 use crate::{Jobs, runs, sh, value};
 
-/// A number that no other process has in its command line.
+/// Returns a long, unique `sleep` duration by which a test can find its process in /proc.
 fn unusual(n: u32) -> String {
     format!("{}.{n}", 100_000 + std::process::id())
 }
@@ -46,7 +46,8 @@ fn output_grows_while_it_runs_and_the_exit_status_is_kept() {
     daemon.stop();
 }
 
-/// The end that closes first keeps a port busy, as a rule.
+/// The side that closes a TCP connection first normally blocks its port in `TIME_WAIT`. This must not affect
+/// the next job.
 #[test]
 fn a_job_finds_the_ports_free_that_an_earlier_one_had() {
     let mut daemon = Daemon::start();
@@ -75,7 +76,8 @@ fn what_others_cannot_flush_is_no_matter_of_a_job() {
     let mut theirs = File::create_new(daemon.mem().join("large")).expect("create");
     fchown(&theirs, Some(4321), None).expect("chown");
     theirs.write_all(&[7; 1 << 20]).expect("write");
-    // Only what is committed counts here.
+    // The rename succeeds because its quota check counts only committed data. Flushing the buffered data will
+    // then fail.
     fs::rename(daemon.mem().join("large"), small.join("large")).expect("rename");
     drop_script(&jobs, "job", "echo words > $KOS_RESULT/file");
     assert_eq!(jobs.wait("job"), "0\n", "{}", jobs.read("job", "status"));
@@ -91,7 +93,7 @@ fn kill_ends_the_whole_job() {
     let mut daemon = Daemon::start();
     let jobs = Jobs::of(&daemon);
     let sleep = unusual(1);
-    // One child in the job's group, one in a group of its own, and all deaf to SIGTERM.
+    // Start one child in the job's process group and one in its own group. All processes ignore SIGTERM.
     let body = format!("trap '' TERM\nsleep {sleep} & set -m; sleep {sleep} & touch begun; wait");
     drop_script(&jobs, "deaf", &body);
     drop_script(&jobs, "polite", &format!("trap 'echo bye; exit 0' TERM; touch begun; sleep {sleep} & wait"));
@@ -176,7 +178,7 @@ fn what_cannot_be_started_says_so() {
     daemon.stop();
 }
 
-/// Where output is a file, /dev/stdout and /dev/stderr are that file, opened anew.
+/// Redirecting to /dev/stdout or /dev/stderr reopens the job's output file, which must not truncate it.
 #[test]
 fn what_is_printed_by_dev_stderr_is_appended() {
     let mut daemon = Daemon::start();
@@ -187,13 +189,14 @@ fn what_is_printed_by_dev_stderr_is_appended() {
     assert_eq!(jobs.wait("prints"), "0\n");
     assert_eq!(jobs.read("prints", "stderr"), "1\n2\n3\n4\n");
     assert_eq!(jobs.read("prints", "stdout"), "4\n5\n6\n7\n");
-    // Others empty it as any file.
+    // A process outside the job can still truncate the file.
     File::create(jobs.by_name("prints").join("stderr")).expect("truncate");
     assert_eq!(jobs.read("prints", "stderr"), "");
     daemon.stop();
 }
 
-/// Copiers read as many bytes as stat(2) says.
+/// The size of each virtual file must be accurate, because copy tools read only as many bytes as stat(2)
+/// reports.
 #[test]
 fn the_files_of_a_job_are_as_long_as_they_say() {
     let mut daemon = Daemon::start();
@@ -208,7 +211,8 @@ fn the_files_of_a_job_are_as_long_as_they_say() {
     daemon.stop();
 }
 
-/// Its owner may put anything where the output goes, and stops nobody else by it.
+/// A job's owner can replace the output file, for example with a FIFO. That job must fail without blocking
+/// others.
 #[test]
 fn output_goes_to_a_plain_file_only() {
     let mut daemon = Daemon::start();
@@ -225,7 +229,7 @@ fn output_goes_to_a_plain_file_only() {
     daemon.stop();
 }
 
-/// A reader of `wait` ends by a signal, and many of them stop nobody else.
+/// Reading a job's `wait` file is interruptible, and many blocked readers do not stall the mount.
 #[test]
 fn waiting_holds_nothing_up() {
     let mut daemon = Daemon::start();
@@ -236,11 +240,11 @@ fn waiting_holds_nothing_up() {
         cat.arg(jobs.by_name("slow").join("wait")).stdout(Stdio::piped()).spawn().expect("cat")
     };
     let mut waiters: Vec<_> = (0..40).map(|_| cat()).collect();
-    // More than the session has threads, and everything else still goes on.
+    // The mount must still respond with more waiters than it has FUSE threads.
     fs::write(daemon.mem().join("x"), "x").expect("write");
     let mut killed = waiters.pop().expect("one");
     std::thread::sleep(Duration::from_millis(300));
-    // Not SIGINT: what a shell starts in the background ignores that, and so would `cat`.
+    // Use SIGTERM, because `cat` would inherit an ignored SIGINT if the tests run as a background shell job.
     rustix::process::kill_process(rustix::process::Pid::from_child(&killed), rustix::process::Signal::TERM)
         .expect("SIGTERM");
     wait_for("the interrupted one", || killed.try_wait().expect("cat").is_some());
@@ -261,12 +265,13 @@ fn jobs_survive_the_nodes_end() {
     assert_eq!(jobs.wait("good"), "0\n");
     let once = format!("#KOS --restart=no\necho begun; sleep {sleep} & wait");
     drop_script(&jobs, "lost", &once);
-    // Names are in the log at once, where output may go with a killed node.
+    // Record attempts as file names. Names reach the metadata log immediately, but buffered output may be
+    // lost when the node is killed.
     let again = format!("[ -e go ] && exit 5; touch run-$(ls | wc -l); sleep {sleep} & wait");
     drop_script(&jobs, "again", &again);
     let attempt_runs =
         |n: u32| wait_for("attempt", || jobs.by_name("again").join(format!("work/run-{}", n - 1)).exists());
-    // It is 0 until it is begun.
+    // The attempt number is 0 until the job starts.
     wait_for("the first attempt", || jobs.status("again", "attempt") == "1");
     for end in [Daemon::kill, Daemon::stop] {
         wait_for("output", || jobs.read("lost", "stdout") == "begun\n");
@@ -322,7 +327,7 @@ fn fifty_jobs_in_a_row() {
         assert_eq!((jobs.wait("same"), jobs.read("same", "stdout")), ("0\n".into(), format!("{n}\n")));
     }
     assert_eq!(jobs.listed().len(), 50);
-    // Together, more than run at once.
+    // Submit more jobs at once than can run concurrently.
     for n in 0..30 {
         drop_script(&jobs, &format!("job-{n}"), &format!("echo {n}"));
     }

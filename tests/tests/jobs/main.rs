@@ -1,4 +1,8 @@
-//! Jobs as their users see them: files dropped into the jobs' directory, and what becomes of them.
+//! End-to-end tests of the job scheduler through its filesystem interface.
+//!
+//! A typical test starts its own daemon, submits jobs by writing files to the mount's `jobs` directory, and
+//! reads their `status`, `wait` and output files. `Jobs` wraps that directory. The modules cover submission,
+//! lifecycle, queueing, agent failures, services, compute kernels, GPUs and Slurm compatibility.
 
 mod actors;
 mod agents;
@@ -26,17 +30,17 @@ use std::process::{Command, Output};
 
 use kos_tests::{Daemon, JOBS_TREE};
 
-/// Seconds that a job of these tests may take on a busy machine.
+/// How long to wait for a job, in seconds, allowing for a busy machine.
 const SECONDS_MAX: &str = "60";
 
-/// The jobs' directory of a daemon.
+/// Access to the `jobs` directory of a daemon's mount.
 struct Jobs {
     dir: PathBuf,
 }
 
 impl Jobs {
     fn of(daemon: &Daemon) -> Self {
-        // Other users come through the temporary directory.
+        // Let other users traverse the temporary directory that contains the mount.
         let root = daemon.mount().parent().expect("root").to_path_buf();
         fs::set_permissions(root, fs::Permissions::from_mode(0o755)).expect("chmod");
         Self { dir: daemon.mount().join("jobs") }
@@ -46,7 +50,7 @@ impl Jobs {
         self.dir.join("by-name").join(name)
     }
 
-    /// What the job's `wait` reads, when it ended.
+    /// Waits for the job to finish, and returns the exit status as read from its `wait` file.
     fn wait(&self, name: &str) -> String {
         self.wait_at_most(name, SECONDS_MAX)
     }
@@ -63,7 +67,7 @@ impl Jobs {
         fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
     }
 
-    /// A value of the job's status, as it is written there.
+    /// Returns the raw value of `key` in the job's `status` file, including any quotes.
     fn status(&self, name: &str, key: &str) -> String {
         value(&self.read(name, "status"), key)
     }
@@ -73,7 +77,7 @@ impl Jobs {
         fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
     }
 
-    /// Names in the jobs' directory beside those that are always there.
+    /// Returns the sorted entries of the `jobs` directory, except its permanent subdirectories.
     fn listed(&self) -> Vec<String> {
         let entries = fs::read_dir(&self.dir).expect("lists");
         let names = entries.map(|entry| entry.expect("entry").file_name().into_string().expect("text"));
@@ -92,7 +96,7 @@ fn sh(script: &str, dir: &std::path::Path) -> Output {
     Command::new("bash").arg("-c").arg(script).current_dir(dir).output().expect("bash")
 }
 
-/// Run a shell line as a user who is nobody else here, in two further groups.
+/// Runs a bash script in `dir` with `uid` as user and group ID, and with supplementary groups 5001 and 5002.
 fn sh_as(uid: u32, script: &str, dir: &std::path::Path) -> Output {
     let id = uid.to_string();
     Command::new("setpriv")
@@ -102,7 +106,7 @@ fn sh_as(uid: u32, script: &str, dir: &std::path::Path) -> Output {
         .expect("setpriv")
 }
 
-/// Bytes of a process's command line: whether one that holds `word` lives.
+/// Returns true if the command line of any other process contains `word`.
 fn runs(word: &str) -> bool {
     let own = std::process::id().to_string();
     fs::read_dir("/proc").expect("/proc").flatten().any(|entry| {

@@ -1,4 +1,4 @@
-//! Jobs of several tasks, jobs that follow others, and whose turn it is.
+//! Tests of queueing: array jobs, retries, dependencies, scheduling policies and quotas.
 
 use std::fs;
 use std::thread;
@@ -102,12 +102,12 @@ fn jobs_follow_others_and_say_why_they_wait() {
     drop_script(&jobs, "first", "--name=first", "until [ -e go ]; do sleep 0.02; done; exit 3");
     drop_script(&jobs, "second", "--afternotok=first", "cat $KOS_MOUNT/jobs/by-name/first/wait");
     drop_script(&jobs, "third", "--afterok=first", "echo ran");
-    // close(2) returns before the node hears that the file is closed.
+    // Poll, because the kernel sends the FUSE release only after close(2) has returned.
     for name in ["second", "third"] {
         wait_for("the close", || jobs.status(name, "state") == "\"waiting\"");
     }
     assert_eq!(jobs.read("second", "why"), "it begins after these jobs have finished: 1\n");
-    // Until it has begun it is queued, too.
+    // Wait for the first job to start, because until then it is also listed as queued.
     wait_for("the first", || jobs.read("first", "why").starts_with("it runs on "));
     let mut queued = views(&jobs, "queued");
     queued.sort_unstable();
@@ -127,7 +127,7 @@ fn a_large_array_runs_to_its_end() {
     let tasks = 1000 * scale;
     let mut daemon = Daemon::start();
     let jobs = Jobs::of(&daemon);
-    // Each tenth fails at first.
+    // Every tenth task fails on its first attempt.
     let body = "echo $KOS_TASK; [ $KOS_ATTEMPT = 2 ] || [ $((KOS_TASK % 10)) != 0 ]";
     let options = format!("--array={tasks} --retries=1 --backoff=1 --sandbox=light");
     drop_script(&jobs, "large", &options, body);
@@ -172,7 +172,7 @@ fn a_suspended_job_stands_still() {
 fn a_job_saves_what_it_has_and_the_next_attempt_goes_on_from_there() {
     let mut daemon = Daemon::start();
     let jobs = Jobs::of(&daemon);
-    // The signal is for the program alone: what it runs would die of it.
+    // The checkpoint signal must go only to the main process, because it would kill the children.
     let body = "n=$(cat saved 2>/dev/null || echo 0); trap 'echo $n > saved.new; mv saved.new saved' USR1\n\
                 while [ $n -lt 1000 ]; do n=$((n + 1)); sleep 0.02; [ ! -e go ] || exit 0; done";
     for sandbox in ["full", "light"] {
@@ -202,7 +202,7 @@ fn the_policy_is_changed_while_jobs_run() {
     wait_for("its begin", || jobs.read("low", "stdout").len() > 3);
     drop_script(&jobs, "high", &format!("{all} --priority=9"), "echo ran");
     wait_for("a reason", || jobs.read("high", "why").contains("cpus, 0 are free on"));
-    // It is there whether or not the scheduler has seen it.
+    // The job appears in the queue even before the scheduler has examined it.
     let queue = fs::read_to_string(daemon.mount().join("sched/queue")).expect("reads");
     assert!(queue.starts_with("2\thigh\t"), "{queue}");
     let refused = fs::write(&policy, "policy = \"best\"\n").expect_err("no such policy");
@@ -252,7 +252,7 @@ fn nobody_holds_more_than_his_quota() {
     let said = String::from_utf8_lossy(&third.stderr).into_owned();
     assert!(!third.status.success() && said.contains("quota exceeded"), "{said}");
     assert!(jobs.why_rejected("third").starts_with("user 0 has reached the limit of 1 waiting jobs"));
-    // What stands still has its place.
+    // A suspended job still counts against the quota.
     fs::write(jobs.by_name("first").join("ctl"), "suspend").expect("suspended");
     wait_for("a pause", || jobs.status("first", "state") == "\"suspended\"");
     thread::sleep(Duration::from_secs(1));

@@ -1,4 +1,4 @@
-//! Programs whose parts run beside each other and on several workers, and reach each other.
+//! Tests of distributed jobs, whose ranks run concurrently on several workers and connect to each other.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,7 +10,8 @@ use super::{Jobs, value};
 
 const RANKS: usize = 4;
 
-/// The first part hears from all others, by its address and by its name, and answers; until a file is there they go on.
+/// A job in which every other rank connects to rank 0 by host name and exchanges a message. All ranks then
+/// run until `mem/end` exists.
 const PROGRAM: &str = r#"#!/usr/bin/python3
 #KOS --ranks=4 --cpus=1
 import os, socket, time
@@ -45,7 +46,7 @@ if os.path.exists("../../../mem/fail"):
 
 #[test]
 fn parts_of_a_program_reach_each_other_and_begin_and_fail_together() {
-    // More than one machine's agent can hold.
+    // Use several agents, because the ranks do not all fit on one.
     let mut daemon = Daemon::with_agents(5);
     let jobs = Jobs::of(&daemon);
     fs::write(jobs.dir.join("program"), PROGRAM).expect("drop");
@@ -83,7 +84,7 @@ fn parts_of_a_program_reach_each_other_and_begin_and_fail_together() {
 fn a_script_of_several_machines_starts_its_tasks_on_all() {
     let mut daemon = Daemon::with_agents(4);
     let jobs = Jobs::of(&daemon);
-    // No agent has three cores for this one.
+    // No agent has three cores, so both requests must be spread over several agents.
     for (name, options) in [("nodes", "-N 3"), ("tasks", "-n 3")] {
         let script = format!(
             "#!/bin/bash\n#SBATCH {options}\necho $SLURM_NNODES $SLURM_NTASKS\n\

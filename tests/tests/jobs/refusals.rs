@@ -1,4 +1,4 @@
-//! What is refused, by whom, and how it is told.
+//! Tests of rejected job submissions and of how the errors are reported.
 
 use std::fs::{self, File};
 use std::io::{self, Seek, Write};
@@ -43,7 +43,8 @@ fn a_bad_specification_fails_the_close_and_says_why() {
     fs::write(source.path().join("large"), [&b"#!/bin/sh\n"[..], &large].concat()).expect("write");
     let dropped = sh(&format!("cp large {}", jobs.dir.display()), source.path());
     assert!(!dropped.status.success() && jobs.why_rejected("large").contains("1 MiB"));
-    // Renaming and linking in are answered at once, and change nothing.
+    // Renaming or linking an invalid file into the directory fails immediately and leaves the source in
+    // place.
     for name in ["mem/wrong", "mem/other"] {
         fs::write(daemon.mount().join(name), "words").expect("write");
     }
@@ -54,7 +55,8 @@ fn a_bad_specification_fails_the_close_and_says_why() {
     daemon.stop();
 }
 
-/// The kernel releases a file some time after its close returned; here only once the copy is closed as well.
+/// A rejected file must be in `rejected` when close returns, even though the FUSE release comes later. A
+/// duplicate descriptor delays the release here.
 #[test]
 fn what_is_refused_is_kept_when_the_close_returns() {
     let mut daemon = Daemon::start();
@@ -63,15 +65,16 @@ fn what_is_refused_is_kept_when_the_close_returns() {
     let mut file = File::create(jobs.dir.join("bad")).expect("create");
     let mut copy = file.try_clone().expect("dup");
     file.write_all(b"just words\n").expect("write");
-    // As a child that was forked meanwhile, which does not care.
+    // Simulate a forked child that closes its descriptor and ignores the error. The writer must still get the
+    // error.
     drop(file.try_clone().expect("dup"));
     #[expect(unsafe_code, reason = "the standard library hides the error of close")]
-    // SAFETY: the descriptor is ours, and nothing else closes it.
+    // SAFETY: `into_raw_fd` gives up ownership of the descriptor, so nothing else closes it.
     let closed = unsafe { libc::close(file.into_raw_fd()) };
     assert_eq!((closed, io::Error::last_os_error().raw_os_error()), (-1, Some(libc::EINVAL)));
     assert_eq!(fs::read_to_string(&kept).expect("kept"), "just words\n");
     assert_eq!(jobs.listed(), [""; 0]);
-    // Its last writer may still make it a job.
+    // The remaining writer can still correct the file, and its close then submits the job.
     copy.set_len(0).and_then(|()| copy.rewind()).expect("truncate");
     copy.write_all(b"#!/bin/sh\n").expect("write");
     drop(copy);
@@ -107,7 +110,7 @@ fn other_kinds_of_files_are_refused() {
         assert_eq!(errno(fs::hard_link(&path, dir.join("mode"))), eperm, "{mode:o}");
     }
     assert_eq!(jobs.listed(), [""; 0]);
-    // As `umask 002` makes it, in a group of one's own.
+    // A group-writable file, as created under `umask 002`, is accepted if the group is the user's own.
     fs::write(mem.join("own"), "#!/bin/sh\n").expect("write");
     fs::set_permissions(mem.join("own"), fs::Permissions::from_mode(0o775)).expect("chmod");
     fs::rename(mem.join("own"), dir.join("own")).expect("a job");
@@ -133,7 +136,7 @@ fn a_file_of_another_user_is_nobodys_job() {
     let own = sh_as(4321, "mv theirs ../jobs/", &mem);
     assert!(own.status.success(), "{own:?}");
     assert_eq!((jobs.wait("theirs"), jobs.read("theirs", "stdout")), ("0\n".into(), "4321\n".into()));
-    // A name that root made and gave away does not run as root.
+    // A job file that root created and then gave to another user must not run as root.
     let given = File::create(jobs.dir.join("given")).expect("create");
     std::os::unix::fs::fchown(&given, Some(4321), Some(4321)).expect("chown");
     let written = sh_as(4321, "printf '#!/bin/sh\\nid -u' > given; true", &jobs.dir);
@@ -141,7 +144,7 @@ fn a_file_of_another_user_is_nobodys_job() {
     drop(given);
     assert!(jobs.by_name("given").symlink_metadata().is_err());
     assert!(jobs.why_rejected("given").contains("another user"));
-    // Nobody else can write what is being dropped, whatever the umask.
+    // A new job file is writable only by its owner, regardless of the umask.
     let open = sh("umask 0; touch open; stat -c %a open", &jobs.dir);
     assert_eq!(open.stdout, b"644\n");
     daemon.stop();
@@ -162,7 +165,7 @@ fn a_jobs_own_files_take_only_their_words() {
     assert_eq!(errno(fs::rename(jobs.dir.join("1"), daemon.mem().join("1"))), Some(libc::EPERM));
     fs::write(own.join("ctl"), "kill\n").expect("a job that ended is left alone");
     assert_eq!(jobs.status("x", "state"), "\"done\"");
-    // Copies of them work on the mount itself.
+    // Copying a job's virtual file to another path on the same mount must work.
     let copied =
         sh("cat status > ../../mem/status && cp status ../../mem/copy && cmp status ../../mem/copy", &own);
     assert!(copied.status.success(), "{copied:?}");

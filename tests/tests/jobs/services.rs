@@ -1,4 +1,4 @@
-//! Jobs that stay and answer at an address.
+//! Tests of services: long-running jobs that accept connections at a fixed address.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,8 +12,9 @@ use kos_tests::{Daemon, Rng, wait_for};
 
 use super::{Jobs, sh_as};
 
-/// Answers a line: with its version, copy and attempt; with all that follows; or by its end. Files of the test have it be not
-/// healthy.
+/// A line-based test server. `echo` echoes the rest of the stream, `exit` terminates the server, and other
+/// lines return its version, instance and attempt. Its health check fails while a matching `sick-*` file
+/// exists.
 const PROGRAM: &str = r#"#!/usr/bin/python3 -S
 #KOS --port=8000 --health=/ready OPTIONS
 import os, shutil, socketserver
@@ -32,7 +33,8 @@ socketserver.ThreadingTCPServer(("127.0.0.1", int(os.environ["PORT"])), Answer).
 "#;
 const USER: u32 = 4321;
 
-/// Answers its job's number, as it is named below `by-name`.
+/// Submits a version of the service `web`. Returns `../<job ID>`, which the `Jobs` helpers accept as a job
+/// name.
 fn drop_version(jobs: &Jobs, uid: u32, version: &str, options: &str) -> String {
     let text = PROGRAM.replace("VERSION", version).replace("OPTIONS", options);
     let dropped = sh_as(uid, &format!("cat > web <<'JOB'\n{text}JOB\n"), &jobs.dir);
@@ -60,7 +62,8 @@ fn who(address: &str) -> String {
     last_word(&connect(address).expect("connects"), "who\n")
 }
 
-/// Each agent of the machine has its own turns.
+/// Waits until exactly the given instances answer at `address`. Makes many requests, because each agent has
+/// its own round-robin order.
 fn await_copies(address: &str, copies: &[&str]) {
     let heard = || (0..12).map(|_| who(address)).collect::<BTreeSet<_>>();
     wait_for(&format!("{copies:?}"), || heard().iter().eq(copies));
@@ -77,7 +80,7 @@ fn copies_take_turns_at_one_address_and_are_replaced_when_they_end_or_are_not_he
     assert_eq!(jobs.read(&job, "nodes").lines().count(), 2);
     await_copies(&address, &["a-0-1", "a-1-1", "a-2-1"]);
 
-    // More than buffers hold, both ways at once, to each copy.
+    // Send each instance more data than the socket buffers hold, in both directions at once.
     let bytes = Rng::new(1).bytes(16 << 20);
     for _ in 0..3 {
         let (stream, mut back) = (connect(&address).expect("connects"), Vec::new());
@@ -107,7 +110,7 @@ fn copies_take_turns_at_one_address_and_are_replaced_when_they_end_or_are_not_he
     daemon.stop();
 }
 
-/// Set when it is dropped, so that threads of a test that fails end too.
+/// A guard that sets a stop flag on drop, so that background threads also exit when a test panics.
 struct Ends<'a>(&'a AtomicBool);
 
 impl Drop for Ends<'_> {
@@ -175,7 +178,7 @@ fn old_copies_leave_first_where_that_makes_room_and_come_back_without_the_new_ve
     await_why(&jobs, &old, "2 of 2 replicas are healthy");
     let nowhere = drop_version(&jobs, USER, "b", "--on=node=nowhere");
     await_why(&jobs, &nowhere, "no node has the label node=nowhere");
-    // Longer than one waits for room.
+    // Sleep longer than a new version waits for resources before old instances are stopped to free them.
     thread::sleep(Duration::from_secs(5));
     await_copies(&address, &["a-0-1", "a-1-1"]);
 

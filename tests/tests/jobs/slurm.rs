@@ -1,4 +1,4 @@
-//! Batch scripts as Slurm's users have them: what they find, where they begin, and the numbers of an array's tasks.
+//! Tests of Slurm batch scripts: their environment, working directory, output files and array task IDs.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::{Jobs, sh, sh_as, value};
 
-/// `kos` on a mount, with these variables.
+/// Runs `kos` against the test's mount, in `dir` and with the extra environment variables `env`.
 fn kos(jobs: &Jobs, dir: &Path, env: &[(&str, &str)], args: &[&str]) -> Output {
     let mut command = Command::new(binary("kos"));
     command.args(args).arg("--mount").arg(jobs.dir.join(".."));
@@ -20,7 +20,7 @@ fn said(output: &Output) -> String {
     [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned()).concat()
 }
 
-/// Submit a script with these lines behind its first one, and wait for its end.
+/// Submits a bash script with the body `lines`, waits for it, and returns its exit status.
 fn run(jobs: &Jobs, name: &str, lines: &str) -> String {
     let source = TempDir::new().expect("temporary directory");
     fs::write(source.path().join(name), format!("#!/bin/bash\n{lines}\n")).expect("script");
@@ -83,10 +83,10 @@ fn srun_runs_the_steps_of_a_script() {
         let why = jobs.read(sandbox, "stderr");
         assert!(why.contains("3 tasks of 1 cores") && why.contains("the job's 2 cores"), "{why}");
     }
-    // It has what it names of the mount, and Slurm's programs.
+    // `srun` is also available to a job that restricts its file access with `--reads`.
     let narrow = format!("#SBATCH -n 1\n#KOS --reads={}\nsrun echo yes", daemon.mem().display());
     assert_eq!(run(&jobs, "narrow", &narrow), "0\n", "{}", jobs.read("narrow", "stderr"));
-    // A login shell sets PATH anew.
+    // `srun` must still be found after a login shell resets PATH.
     fs::write(jobs.dir.join("login"), "#!/bin/bash -l\n#SBATCH -n 1\nPATH=/usr/bin:/bin\nsrun echo yes\n")
         .expect("drop");
     assert_eq!((jobs.wait("login"), jobs.read("login", "stdout")), ("0\n".into(), "yes\n".into()));
@@ -116,7 +116,7 @@ fn a_users_home_outlives_his_jobs_and_is_his_alone() {
         assert!(!sh_as(uid, "ls 0", &homes).status.success(), "{uid} looks into root's");
         assert!(!sh_as(uid, "mkdir 9", &homes).status.success());
     }
-    // What is in his own home is still found.
+    // Files in the user's real home directory are also visible in the job's home directory.
     if let Some(own) =
         fs::read_dir("/root").expect("lists").flatten().find(|own| own.file_name() == ".profile")
     {
@@ -153,7 +153,8 @@ fn the_submitters_environment_comes_along_as_export_says() {
             "{name}, by cp"
         );
     }
-    // A shell may have changed its variables since it began.
+    // When a shell writes the job file itself, its environment is unknown, because it may have changed since
+    // the shell started.
     let dropped = sh(&format!("export SAMPLE=1; cat all > {}/written", jobs.dir.display()), source.path());
     assert!(dropped.status.success(), "{dropped:?}");
     jobs.wait("written");
@@ -161,7 +162,8 @@ fn the_submitters_environment_comes_along_as_export_says() {
         jobs.read("written", "why")
             .contains("--export=ALL has no effect: the submitter's environment is unknown")
     );
-    // Of other jobs nothing comes along, and of no job is it to be read.
+    // Jobs other than Slurm scripts inherit no variables, and no job exposes inherited variables in its
+    // status files.
     fs::write(source.path().join("plain"), "#!/bin/sh\nenv\n").expect("script");
     let copy = Command::new("cp").arg("plain").arg(&jobs.dir).envs(env).current_dir(source.path()).status();
     assert!(copy.expect("cp").success());
@@ -195,7 +197,8 @@ fn each_task_of_an_array_is_known_by_a_number_of_its_own() {
     wait_for("two tasks", || {
         ["0", "1"].iter().all(|task| jobs.by_name("patient").join("work").join(task).exists())
     });
-    // One that waits, and one that runs: in whose place the other would begin.
+    // Cancel the waiting task before the running one. Otherwise the waiting task would start in the freed
+    // slot.
     for word in [format!("{id}_2"), (id + 2).to_string()] {
         let cancelled = kos(&jobs, Path::new("/"), &[], &["cancel", &word]);
         assert!(cancelled.status.success(), "{}", said(&cancelled));
@@ -262,7 +265,7 @@ fn a_name_means_a_job_that_can_still_be_cancelled() {
         said(&kos(&jobs, Path::new("/"), &[], &["cancel", "same"]))
             .contains("job 2 has already finished; its state is done")
     );
-    // Its link is only a link.
+    // Removing a job's symlink from `done` must not prevent `kos rm` from removing the job.
     assert!(sh("rm done/*", &jobs.dir).status.success());
     assert!(kos(&jobs, Path::new("/"), &[], &["rm", "--all"]).status.success());
     assert_eq!(jobs.listed(), [""; 0]);

@@ -1,5 +1,5 @@
-//! Slurm's commands, called as workflow tools were seen to call them: `tests/slurm` has a file for each tool, with what it passes and
-//! what it must be answered.
+//! Replays the Slurm commands that real workflow tools issue. `tests/slurm` has one file per tool, with its
+//! recorded calls and their expected output.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,13 +13,13 @@ use crate::{Jobs, value};
 
 const PLACES: [&str; 6] = ["@JOB@", "@DIR@", "@USER@", "@NODE@", "@RUN@", "@TWO_DAYS_AGO@"];
 
-/// One tool's calls, in a directory of the mount where jobs can write.
+/// Replays one tool's calls in a directory on the mount that jobs can write to.
 struct Client<'a> {
     commands: &'a Path,
     mount: PathBuf,
     dir: PathBuf,
     name: String,
-    /// What stands for each of the places.
+    /// The value to substitute for each placeholder in `PLACES`.
     known: [String; PLACES.len()],
 }
 
@@ -89,7 +89,8 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).expect("text")
 }
 
-/// Whether all lines that are wanted are there, and where nothing may differ no others.
+/// Compares a command's output with the expected output. The match must be exact if `ignored` is empty.
+/// Otherwise extra lines, whitespace and the part that `ignored` names may differ.
 fn is_answered(printed: &str, wanted: &str, ignored: &str) -> bool {
     if ignored.is_empty() {
         return printed == wanted;
@@ -100,15 +101,16 @@ fn is_answered(printed: &str, wanted: &str, ignored: &str) -> bool {
         line[..node.unwrap_or(line.len())].to_owned()
     };
     let printed: Vec<_> = printed.lines().map(plain).collect();
-    // Steps have a dot in their number.
+    // Skip the lines for job steps, whose IDs contain a dot.
     let mut wanted = wanted.lines().filter(|line| !line.split('|').next().is_some_and(|id| id.contains('.')));
     ignored == "what it prints" || wanted.all(|line| printed.contains(&plain(line)))
 }
 
 fn commands(daemon: &Daemon) -> PathBuf {
-    // Jobs do not see the machine's /tmp, where the program may have been built, too.
+    // Copy `kos` onto the mount, because it may have been built under the host's /tmp, which jobs cannot see.
     let (dir, kos) = (daemon.mem().join("bin"), daemon.mem().join("kos"));
-    // Not by this process: what other tests fork would have it open for writing.
+    // Copy with `cp`. If a concurrent test's child inherited a writable descriptor, executing the file would
+    // fail with `ETXTBSY`.
     assert!(Command::new("cp").arg(binary("kos")).arg(&kos).status().expect("cp").success());
     let made = Command::new(kos).arg("slurm").arg(&dir).output().expect("kos");
     assert!(made.status.success() && text(&made.stdout).starts_with("export PATH="), "{made:?}");
@@ -170,7 +172,7 @@ fn tools_are_answered_as_by_slurm() {
     daemon.stop();
 }
 
-/// The number that `sbatch` says of a script.
+/// Submits a script with `sbatch` and returns the job ID.
 fn batch(client: &Client<'_>, script: &str) -> String {
     fs::write(client.dir.join("script"), script).expect("script");
     let words = ["sbatch", "--parsable", "script"].map(str::to_owned);
@@ -185,7 +187,7 @@ fn a_job_is_warned_of_its_end_and_begins_again_when_it_asks_for_it() {
     let jobs = Jobs::of(&daemon);
     let commands = commands(&daemon);
     let client = client(&daemon, &commands, "own");
-    // What its step runs is told, and the script goes on.
+    // The warning signal goes to the step's process, while the batch script continues.
     let step = r#"$SIG{USR1} = sub { print "told\n"; exit 3 }; sleep 60"#;
     let script =
         format!("#!/bin/bash\n#SBATCH --time=0:30 --signal=USR1@28\nsrun perl -e '{step}'\necho then $?\n");
@@ -240,7 +242,7 @@ fn scancel_cancels_only_the_jobs_that_all_its_options_select() {
     for filter in ["--partition=gpu", "--nodelist=elsewhere", "--interactive"] {
         run(&format!("scancel --name=chosen {filter}"), "n\n");
     }
-    // A job that was submitted after those commands has ended, so a cancellation would have taken effect.
+    // Run another job to completion first, so that a wrong cancellation would have had time to take effect.
     fs::write(client.dir.join("later"), "#!/bin/sh\n").expect("a script");
     run("sbatch later", "");
     assert_eq!((Jobs::of(&daemon).wait("later"), state()), ("0\n".into(), "RUNNING\n".into()));

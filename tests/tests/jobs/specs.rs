@@ -1,4 +1,5 @@
-//! Files that people have, in `tests/specs`: each means what its author meant, which `expected.tsv` says.
+//! Runs the realistic job files in `tests/specs`, and compares their resources and results with
+//! `expected.tsv`.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +9,7 @@ use kos_tests::{Daemon, repository, wait_for};
 
 use crate::{Jobs, sh};
 
-/// Cores, memory, time and tasks, as the table has them.
+/// Formats a job's requested cores, memory, time and tasks like the columns of `expected.tsv`.
 fn asks(spec: &Spec) -> [String; 4] {
     let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     let array = &spec.array;
@@ -43,7 +44,7 @@ fn files_that_people_have_mean_what_their_authors_meant() {
         let spec = parse(&fs::read(specs.join(name)).expect("reads")).expect("a specification");
         assert_eq!(asks(&spec), [*cores, mem, time, tasks], "{name}");
         if *state == "ready" {
-            // Where there is a GPU it runs.
+            // The job waits only if the host has no GPU.
             if !Path::new("/dev/nvidia0").exists() {
                 wait_for("why it waits", || jobs.read(name, "why").contains(said));
             }
@@ -53,7 +54,7 @@ fn files_that_people_have_mean_what_their_authors_meant() {
         let (stdout, stderr) = (jobs.read(name, "stdout"), jobs.read(name, "stderr"));
         assert_eq!(jobs.status(name, "state"), format!("\"{state}\""), "{name}: {stderr}");
         let mut lines: Vec<_> = stdout.lines().collect();
-        // Those of an array come in any order.
+        // The tasks of an array job print in any order.
         if spec.array.count > 1 {
             lines.sort_unstable();
         }

@@ -1,4 +1,4 @@
-//! POSIX access control lists with the tools that people use.
+//! Tests of POSIX ACLs, using setfacl and getfacl.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -13,7 +13,7 @@ fn run(program: &str, args: &[&str], path: &Path) -> String {
     String::from_utf8(out.stdout).expect("text")
 }
 
-/// Entries of the list, by name of users.
+/// Returns the file's ACL entries as getfacl prints them, with user names.
 fn list(path: &Path) -> String {
     run("getfacl", &["-cpE"], path)
 }
@@ -22,7 +22,8 @@ fn mode(path: &Path) -> u32 {
     fs::metadata(path).expect("stat").mode() & 0o7777
 }
 
-/// Whether the user `nobody` can read a file: the kernel's answer, not ours.
+/// Returns true if a process running as `nobody` can read the file, which exercises the kernel's permission
+/// check.
 fn nobody_reads(path: &Path) -> bool {
     let out = Command::new("setpriv")
         .args(["--reuid=65534", "--regid=65534", "--clear-groups", "cat"])
@@ -35,7 +36,7 @@ fn nobody_reads(path: &Path) -> bool {
 #[test]
 fn a_list_grants_and_shows_in_the_mode() {
     let mut daemon = Daemon::start();
-    // The test's own directories are closed to others.
+    // Let other users traverse the test's temporary directory.
     fs::set_permissions(daemon.state().parent().expect("root"), fs::Permissions::from_mode(0o755))
         .expect("chmod");
     let path = daemon.mem().join("file");

@@ -1,4 +1,4 @@
-//! Compaction: many extents become few, policies are applied to what was there, and nothing is lost.
+//! Tests that compaction merges extents, applies changed policies to existing data, and loses nothing.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -20,10 +20,11 @@ fn set(path: &Path, name: &str, value: &str) {
     assert!(set.expect("setfattr, of the package attr").success(), "{name}={value}");
 }
 
-/// Blocks that are too many to go with the metadata.
+/// Number of 4 KiB blocks per flush, chosen so that the flush is too large to be stored inline in the
+/// metadata.
 const BLOCKS: usize = 40;
 
-/// Overwrite random blocks of a file, and sync it each time that there are so many.
+/// Overwrites `count` random blocks in both the file and `data`, syncing after every `synced` blocks.
 fn fragment(path: &Path, data: &mut [u8], rng: &mut Rng, (count, synced): (usize, usize)) {
     let file = OpenOptions::new().write(true).open(path).expect("open");
     for nth in 1..=count {
@@ -57,7 +58,7 @@ fn a_fragmented_file_gets_few_extents_and_the_same_bytes() {
     assert_eq!(fs::metadata(&path).and_then(|meta| meta.modified()).expect("stat"), modified);
     daemon.ctl("collect");
     assert!(stored(&daemon) < before, "{} of {before}: small stripes take more space", stored(&daemon));
-    // What is there now is left alone.
+    // A second pass must not rewrite the compacted file.
     pass(&daemon);
     assert_eq!(daemon.metric("kos_compact_extents_total"), joined);
     daemon.stop();
@@ -69,7 +70,7 @@ fn a_fragmented_file_gets_few_extents_and_the_same_bytes() {
 #[test]
 fn little_that_is_left_does_not_keep_a_stripe() {
     let mut daemon = Daemon::start();
-    // Two hundred files share a few stripes; most of them go.
+    // Pack 200 files into a few shared stripes, then delete most of the files.
     let data = Rng::new(2).bytes(50_000);
     for number in 0..200 {
         fs::write(daemon.mem().join(number.to_string()), &data).expect("write");
@@ -148,7 +149,7 @@ fn writers_lose_nothing_to_compaction_nor_to_kills_in_it() {
             }
             stop.store(true, Ordering::Relaxed);
         });
-        // It is still at it, or begins once more.
+        // Make sure that a compaction is under way, then kill the daemon at a random moment.
         daemon.ctl("compact");
         thread::sleep(std::time::Duration::from_millis(rng.below(700)));
         if round == 0 {

@@ -1,4 +1,4 @@
-//! Compressed stripes: smaller, and otherwise files as any others.
+//! Tests that compressed files use less space and otherwise behave like uncompressed files.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -8,10 +8,10 @@ use std::process::Command;
 use kos_tests::{Daemon, Rng, wait_for};
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 
-/// Bytes of a test's file: several stripes of 4+2 and an end that is not whole.
+/// Size of a test file: two full 4+2 stripes and a partial one.
 const LEN: usize = (9 << 20) + 12_345;
 
-/// Bytes that compress to about a third, with stretches that do not.
+/// Generates data that compresses to about a third of its size, with some incompressible runs.
 fn text(rng: &mut Rng, len: usize) -> Vec<u8> {
     let words: Vec<Vec<u8>> = (0..64).map(|_| rng.bytes(24)).collect();
     let mut out = Vec::with_capacity(len + 64);
@@ -93,7 +93,7 @@ fn damaged_compressed_stripes_are_decoded_around_and_repaired() {
         }
     }
     daemon.spawn();
-    // From the middle, so that only a part of a damaged stripe is asked for first.
+    // Start in the middle of the file, so that the first read covers only part of a corrupted stripe.
     let file = File::open(daemon.mem().join("file")).expect("open");
     let mut part = vec![0; 100_000];
     file.read_exact_at(&mut part, 5_000_000).expect("read");
@@ -131,7 +131,7 @@ fn random_operations_on_a_compressible_file_do_what_they_do_in_memory() {
                 model[at..at + len].copy_from_slice(&bytes);
             }
             4..8 => {
-                // Out of the kernel's cache, so that it is read from the stripes.
+                // Drop the page cache, so that the read has to decode the stripes.
                 fadvise(&file, 0, None, Advice::DontNeed).expect("fadvise");
                 let end = model.len().min(at + len);
                 let mut out = vec![0; end.saturating_sub(at)];

@@ -1,4 +1,4 @@
-//! The control tree as programs see it.
+//! Tests of the control files under `sys` and `nodes`.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -9,7 +9,7 @@ use std::process::Command;
 
 use kos_tests::{Daemon, Rng, wait_for};
 
-/// The directory of the one node there is.
+/// Returns the control directory of the only node, under `nodes`.
 fn own(daemon: &Daemon) -> PathBuf {
     let mut nodes = fs::read_dir(daemon.mount().join("nodes")).expect("nodes");
     nodes.next().expect("a node").expect("entry").path()
@@ -19,7 +19,7 @@ fn events(daemon: &Daemon) -> String {
     fs::read_to_string(daemon.mount().join("sys/events")).expect("events")
 }
 
-/// The value of a line `name value`.
+/// Parses the number from the line of `text` that has the form `<name> <number>`.
 fn number(text: &str, name: &str) -> u64 {
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.unwrap_or_else(|| panic!("{name} in {text}")).parse().expect("a number")
@@ -137,7 +137,7 @@ fn ctl_takes_commands_of_root() {
     let region = File::create(daemon.mem().join("region")).expect("create");
     (&region).write_all(&[7; 100_000]).expect("write");
     assert_eq!(metric("kos_stripes_written_total"), 0);
-    // As a shell's redirection does it: cut, written, closed.
+    // Write the command as a shell redirection would: truncate, write, close.
     fs::write(&ctl, "sync\n").expect("sync");
     assert_eq!(metric("kos_stripes_written_total"), 1);
     region.set_len(0).expect("truncate");
@@ -177,7 +177,7 @@ fn events_are_kept_and_can_be_followed() {
     assert!(read().ends_with("Z ctl collect\n"), "an open file grows");
     drop(file);
     daemon.stop();
-    // A directory that lost its disk: the node goes on without it, and says so.
+    // Simulate a failed shard directory. The node must start without it and log an event.
     fs::rename(daemon.state().join("shards/3"), daemon.state().join("gone")).expect("rename");
     fs::write(daemon.state().join("shards/3"), "no directory").expect("write");
     daemon.spawn();

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 
 use kos_tests::{Daemon, wait_for};
 
-/// Flip a bit in each 64 KiB of every segment of a place.
+/// Flips one bit per 64 KiB in every segment of a shard directory.
 fn corrupt(daemon: &Daemon, number: usize) {
     for path in daemon.segments_of(number) {
         let file = OpenOptions::new().read(true).write(true).open(&path).expect("segment");
@@ -32,7 +32,7 @@ fn delete(daemon: &Daemon, number: usize) {
     }
 }
 
-/// Give two places each other's segments.
+/// Swaps the first segment files of two shard directories.
 fn swap(daemon: &Daemon, a: usize, b: usize) {
     let (a, b) = (daemon.segments_of(a), daemon.segments_of(b));
     let (a, b) = (a.first().expect("segment"), b.first().expect("segment"));
@@ -42,17 +42,18 @@ fn swap(daemon: &Daemon, a: usize, b: usize) {
     fs::rename(aside, b).expect("rename");
 }
 
-/// The file reads right twice: around the damage, and once it is repaired, without new repairs.
+/// Asserts that the file reads correctly despite the damage and is repaired, and that after a restart it
+/// needs no further repair.
 fn reads_right(daemon: &mut Daemon, data: &[u8]) {
     daemon.spawn();
     let path = daemon.mem().join("file");
     assert!(fs::read(&path).expect("read") == data, "wrong bytes");
-    // By the reader, or before it came.
+    // Either the read or the background rebuild performs the repair.
     wait_for("repair", || daemon.metric("kos_stripes_under_replicated") == 0);
     for counter in ["kos_shards_bad_total", "kos_shards_repaired_total"] {
         assert!(daemon.metric(counter) > 0, "{counter}");
     }
-    // Said once it is done, so it may come after the counts.
+    // The repair is logged on completion, which may be after the counters change.
     wait_for("the news", || daemon.log().contains("repaired") || daemon.log().contains("rebuilt"));
     daemon.stop();
     daemon.spawn();

@@ -1,4 +1,5 @@
-//! State directories that come and go: a kill at any step loses nothing, and the next daemon goes on; and disks fill evenly.
+//! Tests of adding and draining data directories. A crash at any step must lose nothing, the restarted daemon
+//! must finish the operation, and disks must fill evenly.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +8,7 @@ use kos_rpc::Disks;
 use kos_tests::{Daemon, Rng, faulty_daemon, is_mounted, mark_state, wait_for};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-/// A node whose list of directories a test changes as `kos disk` does.
+/// A daemon whose list of data directories the test edits directly, as `kos disk` does.
 struct Node {
     daemon: Daemon,
     disks: Disks,
@@ -35,7 +36,7 @@ impl Node {
         self.disks.write().expect("writes");
     }
 
-    /// Whether the daemon says that this directory is gone.
+    /// Returns true once the daemon has finished draining `dir`.
     fn has_gone(&self, dir: &Path) -> bool {
         let disks = Disks::read(&self.daemon.state()).expect("reads").expect("a list");
         disks.find(dir).is_none_or(kos_rpc::disks::Disk::is_gone)
@@ -67,7 +68,7 @@ fn a_kill_at_any_step_of_a_disk_that_comes_and_goes_loses_nothing() {
         let data = Rng::new(60).bytes((9 << 20) + 12_345);
         fs::write(node.daemon.mem().join("file"), &data).expect("write");
         fs::File::open(node.daemon.mount()).and_then(|root| root.sync_all()).expect("sync");
-        // It may be killed in between, and is started again then.
+        // Waits for a condition, restarting the daemon if the failpoint aborts it.
         let go_on = |node: &mut Node, what: &str, done: &dyn Fn(&Node) -> bool| {
             wait_for(what, || {
                 if node.daemon.has_ended() {
@@ -109,7 +110,8 @@ fn a_disk_that_nobody_must_use_fills_as_the_others() {
     node.daemon.spawn();
     let data = Rng::new(61).bytes(150 << 20);
     fs::write(node.daemon.mem().join("file"), &data).expect("write");
-    // Each of three has two of six shards, which is as many as each of four may have.
+    // With four disks, two shards per disk is still a valid placement. Only balancing by usage moves data to
+    // the new disk.
     node.add(&dirs[2]);
     wait_for("its share", || segments(&dirs[2]) > 30 << 20);
     assert!(fs::read(node.daemon.mem().join("file")).expect("read") == data);

@@ -1,4 +1,4 @@
-//! To whom a failed flush is told.
+//! Tests of which file descriptors and calls report a failed flush.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -21,7 +21,7 @@ fn errors_are_told_once() {
     a_failed_flush_in_the_background_is_told_at_close();
 }
 
-/// close(2), whose error `File` keeps to itself.
+/// Closes a file and returns the result of close(2), which dropping a `File` discards.
 fn close(file: File) -> io::Result<()> {
     #[expect(unsafe_code, reason = "the standard library hides the error of close")]
     // SAFETY: the descriptor was owned by `file` alone and is not used after this.

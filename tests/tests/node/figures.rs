@@ -1,4 +1,4 @@
-//! Figures for people who look, beside what was done to get them.
+//! Checks the metrics under `sys` against known workloads.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -80,7 +80,7 @@ fn memory_is_told_by_type_and_state() {
         setxattr(&dir, "user.kos.type", name.as_bytes(), XattrFlags::empty()).expect("its type");
         dir
     });
-    // In whole MiB: shards are half as much again, and have headers.
+    // Round down to whole MiB to ignore shard headers. With parity, shards take 1.5 times the file size.
     let of = |name: &str, keys: [&str; 4]| {
         let row = rows(&daemon.mount(), "sys/memory").into_iter().find(|row| row.word("type") == name);
         keys.map(|key| row.as_ref().expect(name).count(key) / MIB)

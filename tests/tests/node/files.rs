@@ -1,4 +1,4 @@
-//! What programs do with files, on a real mount, also across restarts.
+//! Tests of ordinary POSIX file operations on a real mount, including across restarts.
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -46,7 +46,8 @@ fn the_kernel_remembers_paths_for_a_second() {
     let mut daemon = Daemon::start();
     let file = daemon.mem().join("file");
     fs::write(&file, "x").expect("write");
-    // It reads each request from the device.
+    // The daemon reads each FUSE request from /dev/fuse, so its number of read calls approximates the number
+    // of requests.
     let reads = || {
         let io = fs::read_to_string(format!("/proc/{}/io", daemon.pid())).expect("/proc");
         let line = io.lines().find_map(|line| line.strip_prefix("syscr: ")).expect("syscr");
@@ -61,7 +62,7 @@ fn the_kernel_remembers_paths_for_a_second() {
     daemon.stop();
 }
 
-/// How an NFS server names a file to its clients, for days.
+/// A persistent file handle from name_to_handle_at(2). NFS clients may hold such a handle for days.
 #[repr(C)]
 struct Handle {
     head: libc::file_handle,
@@ -74,7 +75,8 @@ impl Handle {
         let path = CString::new(path.as_os_str().as_bytes()).expect("a path");
         let head = libc::file_handle { handle_bytes: 128, handle_type: 0, f_handle: [] };
         let (mut handle, mut mount) = (Self { head, bytes: [0; 128] }, 0);
-        // SAFETY: the path ends with a zero, and there is room for as many bytes as the handle says.
+        // SAFETY: `path` is NUL-terminated, and `handle` has space for the 128 bytes that `handle_bytes`
+        // declares.
         let told = unsafe {
             libc::name_to_handle_at(
                 libc::AT_FDCWD,
@@ -89,7 +91,8 @@ impl Handle {
     }
 
     fn open(&mut self, mount: &File) -> io::Result<File> {
-        // SAFETY: the handle is as it was told, and what is opened is ours.
+        // SAFETY: the handle is unchanged since the kernel filled it in, and nothing else owns the new
+        // descriptor.
         unsafe {
             let fd = libc::open_by_handle_at(mount.as_raw_fd(), (&raw mut *self).cast(), libc::O_RDONLY);
             if fd < 0 { Err(io::Error::last_os_error()) } else { Ok(File::from_raw_fd(fd)) }
@@ -123,7 +126,7 @@ fn handles_of_files_outlive_the_mount() {
 fn what_chattr_fixes_stays_as_it_is_for_root_too() {
     let mut daemon = Daemon::start();
     let mem = daemon.mem();
-    // Some fail, each by itself.
+    // Asserts that each command fails with `EPERM`.
     let denied = |commands: &[&str]| {
         for command in commands {
             let out = Command::new("bash").args(["-c", command]).current_dir(&mem).output().expect("bash");
@@ -213,7 +216,8 @@ fn a_mount_in_use_is_cut_off_and_loses_nothing() {
     // SAFETY: nobody else writes this file while it is mapped.
     let mut map = unsafe { MmapOptions::new().map_mut(&file).expect("mmap") };
     map[..5000].fill(3);
-    // More than the kernel hands over in a moment.
+    // Dirty more mapped pages than the kernel can write back immediately, so that shutdown has to wait for
+    // them.
     let large = daemon.mem().join("large");
     let stores = OpenOptions::new().read(true).write(true).create_new(true).open(&large).expect("create");
     stores.set_len(32 << 20).expect("extend");
@@ -283,7 +287,7 @@ fn reads_go_on_while_what_they_read_is_replaced_and_freed() {
         for reader in 0..3 {
             let (path, stop) = (&path, &stop);
             scope.spawn(move || {
-                // Past the page cache, so that every read reaches the stripes.
+                // Bypass the page cache, so that every read reaches the stripes.
                 let direct = libc::O_DIRECT;
                 let file = OpenOptions::new().read(true).custom_flags(direct).open(path).expect("open");
                 let mut rng = Rng::new(reader);
@@ -302,7 +306,8 @@ fn reads_go_on_while_what_they_read_is_replaced_and_freed() {
         }
         stop.store(true, Ordering::Relaxed);
     });
-    // All but the last of 60 commits; the first bytes may never have been one of their own.
+    // Of the 60 committed versions, all but the last must be freed. The initial contents may never have been
+    // committed separately.
     let freed = || {
         let metrics = fs::read_to_string(daemon.mount().join("sys/metrics")).expect("metrics");
         let count = metrics.lines().find_map(|line| line.strip_prefix("kos_stripes_freed_total "));
@@ -329,14 +334,14 @@ fn zeros_are_holes() {
     file.write_all_at(&vec![0; 1 << 20], 4 << 20).expect("write");
     file.sync_all().expect("fsync");
     wait_for("the block count", || mapped() == 0);
-    // Sparse to the last byte a file can have.
+    // Extend the sparse file to the maximum file size.
     file.write_all_at(b"end", i64::MAX as u64 - 3).expect("write");
     file.sync_all().expect("fsync");
     let mut end = [0; 3];
     file.read_exact_at(&mut end, i64::MAX as u64 - 3).expect("read");
     assert_eq!((&end, file.metadata().expect("stat").len()), (b"end", i64::MAX as u64));
     let error = file.write_all_at(b"xx", i64::MAX as u64 - 1).expect_err("beyond");
-    // The VFS's own answer, on every filesystem.
+    // The VFS returns `EINVAL` here for every filesystem.
     assert_eq!(error.raw_os_error(), Some(libc::EINVAL));
     daemon.stop();
 }
@@ -450,7 +455,7 @@ fn a_listing_holds_every_entry_once() {
 #[test]
 fn a_clone_takes_no_space_and_no_inode_number_comes_again() {
     const LEN: usize = 20 << 20;
-    // In memory: that is nobody else's.
+    // Measure usage in the memory tier, which, unlike the disk, is not shared with other tests.
     let mut daemon = Daemon::with_ram(256 << 20);
     let mem = daemon.mem();
     rustix::fs::setxattr(&mem, "user.kos.durability", b"memory", XattrFlags::empty()).expect("policy");
@@ -471,7 +476,7 @@ fn a_clone_takes_no_space_and_no_inode_number_comes_again() {
     assert_eq!(copied, LEN);
     assert!(used() < before + LEN as u64 / 2, "{before} bytes before and {} after", used());
     assert!(fs::read(&copy).expect("read") == data);
-    // Read, also by others: nothing is changed by that.
+    // Reading a file does not update its access time.
     let times =
         |path: &Path| fs::metadata(path).map(|found| (found.atime(), found.atime_nsec())).expect("stat");
     let read = times(&copy);
@@ -497,7 +502,7 @@ fn a_clone_takes_no_space_and_no_inode_number_comes_again() {
     daemon.stop();
 }
 
-/// As Docker, podman and containerd keep layers.
+/// Uses kosfs directories as overlayfs layers, as Docker, podman and containerd do.
 #[test]
 fn an_overlay_lies_on_a_directory() {
     let mut daemon = Daemon::start();

@@ -1,5 +1,5 @@
-//! The daemon's own memory stays below what docs/PERFORMANCE.md states, whatever is asked of it, and nothing grows that
-//! nobody uses any more. The memory tier is apart: it is a tmpfs of a budget of its own.
+//! Tests that the daemon's memory use stays within the limits in docs/PERFORMANCE.md under any workload, and
+//! does not leak. The memory tier is excluded, because it is a tmpfs with its own budget.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -11,28 +11,28 @@ use std::time::Duration;
 use kos_tests::{Daemon, Rng, wait_for};
 
 const MIB: u64 = 1 << 20;
-/// What is stated, without what the kernel's own inodes take.
+/// The documented memory limit under load, excluding the `PER_INODE` allowance.
 const BOUND: u64 = 1024 * MIB;
-/// What is stated once nobody reads or writes.
+/// The documented memory limit of an idle daemon.
 const IDLE: u64 = 384 * MIB;
-/// What is stated for each inode that the kernel keeps.
+/// The documented extra bytes of daemon memory per inode in the kernel's cache.
 const PER_INODE: u64 = 100;
-/// Between looks at the daemon.
+/// Interval between samples of the daemon's memory use.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// How much is done; the soak asks for more.
+/// Returns the workload multiplier `KOS_SCALE`, which the soak run raises.
 fn scale() -> u64 {
     std::env::var("KOS_SCALE").map_or(1, |n| n.parse().expect("KOS_SCALE: a number"))
 }
 
-/// Bytes of the daemon's own: neither of files nor of the tier.
+/// Returns the daemon's resident anonymous memory, which excludes mapped files and the memory tier.
 fn own_bytes(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("RssAnon");
     line.trim().strip_suffix(" kB").expect("kB").parse::<u64>().expect("a number") << 10
 }
 
-/// The most it took while `work` was done.
+/// Runs `work` and returns the daemon's peak memory use during it.
 fn peak(pid: u32, what: &str, work: impl FnOnce()) -> u64 {
     let (most, ended) = (AtomicU64::new(own_bytes(pid)), AtomicBool::new(false));
     std::thread::scope(|scope| {
@@ -51,7 +51,7 @@ fn peak(pid: u32, what: &str, work: impl FnOnce()) -> u64 {
     most
 }
 
-/// Also when the work panics, or its watcher would go on.
+/// Sets a stop flag on drop, so that the sampling thread also exits if the workload panics.
 struct EndWhenDropped<'a>(&'a AtomicBool);
 
 impl Drop for EndWhenDropped<'_> {
@@ -69,7 +69,7 @@ fn in_threads(work: impl Fn(u64) + Sync) {
     });
 }
 
-/// Large files of bytes that do not compress, by requests of `request` bytes, and read again.
+/// Writes a large file of random data in requests of `request` bytes, reads it back, and deletes it.
 fn large(dir: &Path, thread: u64, request: usize) {
     let mut rng = Rng::new(thread);
     let path = dir.join(format!("large-{thread}"));
@@ -78,7 +78,7 @@ fn large(dir: &Path, thread: u64, request: usize) {
     for _ in 0..192 * MIB * scale() / request as u64 {
         file.write_all(&data).expect("write");
     }
-    // Scattered over what is there, so that a flush packs many pieces.
+    // Add scattered overwrites, so that one flush has to pack many small ranges.
     for _ in 0..2000 * scale() {
         let at = rng.below(192 * MIB - 4096);
         file.write_all_at(&data[..1 + rng.below(4096) as usize], at).expect("write");
@@ -146,10 +146,10 @@ fn memory_stays_below_what_is_stated() {
     daemon.stop();
 }
 
-/// Names and inodes that come and go, in the kernel's memory and out of it.
+/// Creating and deleting many files must not make the daemon grow.
 #[test]
 fn what_is_gone_takes_no_memory() {
-    // The database's tables of recent writes fill and are written out meanwhile: twice 32 MiB.
+    // Allow for RocksDB's two 32 MiB memtables, which fill and flush during the test.
     const NOISE: u64 = 80 * MIB;
     let mut daemon = Daemon::start();
     let pid = daemon.pid();

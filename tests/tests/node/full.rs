@@ -1,4 +1,5 @@
-//! A disk that others fill to the last block: errors that pass, and nothing acked is lost.
+//! Tests with a disk that other programs fill completely. Errors must be temporary, and no acknowledged write
+//! may be lost.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
@@ -28,14 +29,14 @@ fn health(daemon: &Daemon) -> String {
     fs::read_to_string(daemon.mount().join("sys/health")).expect("health")
 }
 
-/// What is on the state's disk.
+/// Returns the data directory's file sizes and the daemon's metrics, for failure messages.
 fn sizes(daemon: &Daemon) -> String {
     let du = Command::new("du").args(["-a", "--apparent-size", "-k"]).arg(daemon.state()).output();
     let metrics = fs::read_to_string(daemon.mount().join("sys/metrics")).expect("metrics");
     format!("{}\n{metrics}", String::from_utf8_lossy(&du.expect("du").stdout))
 }
 
-/// Fill the state's disk from outside, to the last block.
+/// Fills the daemon's disk completely with an unrelated file, and returns that file's path.
 fn fill(daemon: &Daemon) -> PathBuf {
     let path = daemon.state().join("foreign");
     let mut file = File::create(&path).expect("create");
@@ -50,7 +51,7 @@ fn a_disk_filled_by_others_stops_nothing_for_ever() {
     let mut daemon = Daemon::on_disk(DISK_BYTES);
     let (kept, late) = (daemon.mem().join("kept"), daemon.mem().join("late"));
     put(&kept, &contents(1)).expect("room");
-    // Taken by write(2) while there was room.
+    // This write is accepted into the buffer while the disk still has space.
     let mut file = File::create(&late).expect("create");
     file.write_all(&contents(2)).expect("room");
     let foreign = fill(&daemon);
@@ -58,7 +59,7 @@ fn a_disk_filled_by_others_stops_nothing_for_ever() {
     assert_eq!(put(&daemon.mem().join("new"), b"x").expect_err("no room").kind(), ErrorKind::StorageFull);
     assert!(fs::read(&kept).expect("reads need none") == contents(1));
     assert!(fs::read(&late).expect("from memory") == contents(2));
-    // Large attributes, until the metadata finds no room.
+    // Set large extended attributes until the metadata store runs out of space.
     let set = |number: u64| {
         let name = format!("user.{number}");
         rustix::fs::setxattr(&kept, name, &[7; 60_000], XattrFlags::empty())
@@ -73,7 +74,7 @@ fn a_disk_filled_by_others_stops_nothing_for_ever() {
     assert!(fs::read(&kept).expect("reads need none") == contents(1));
 
     fs::remove_file(foreign).expect("remove");
-    // What is in the way is said by whoever it stays in the way of.
+    // Retry fsync until it succeeds, collecting its errors for the failure message.
     let mut refused = Vec::new();
     let in_time = (0..6000).any(|_| {
         let synced = file.sync_all();
@@ -83,7 +84,8 @@ fn a_disk_filled_by_others_stops_nothing_for_ever() {
         synced.is_ok()
     });
     assert!(in_time, "{refused:?}\n{}", sizes(&daemon));
-    // 4+2 of each file; and what a refused commit had written stays until a restart, once.
+    // Expect 4+2 shards for both files, plus at most one set of shards from a failed commit, which stays
+    // until a restart.
     let shards: u64 =
         daemon.segments().iter().map(|path| fs::metadata(path).expect("segment").blocks() * 512).sum();
     assert!(shards < 39 << 20, "{refused:?}\n{}", sizes(&daemon));
@@ -101,16 +103,17 @@ fn a_disk_filled_by_others_stops_nothing_for_ever() {
     daemon.stop();
 }
 
-/// Programs that ask for safety while others are refused: the metadata's log must not take that for its end.
+/// Calls fsync while other changes fail for lack of space. The metadata log must not treat that as a
+/// permanent failure.
 #[test]
 fn syncs_beside_refused_changes_stop_nothing_for_ever() {
     const PROGRAMS: u8 = 6;
-    /// Refusals that each program lives through.
+    /// Number of `ENOSPC` errors that each thread provokes per round.
     const REFUSED: u32 = 20;
     let mut daemon = Daemon::on_disk(DISK_BYTES);
     let mem = daemon.mem();
     let path = |program: u8| mem.join(program.to_string());
-    // Large attributes go to the metadata at once.
+    // Use large extended attributes, because they are written to the metadata store immediately.
     let change = |program: u8, number: u64| -> std::io::Result<()> {
         let file = File::open(path(program))?;
         rustix::fs::fsetxattr(

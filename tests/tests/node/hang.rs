@@ -1,5 +1,5 @@
-//! Disks that hang: what needs them is never answered, as of a controller that is stuck. Nobody waits for ever, and
-//! when they answer again everything goes on.
+//! Tests with disks that stop responding, as with a stuck controller. No request may block forever, and the
+//! node must recover when the disks respond again.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
@@ -16,20 +16,20 @@ use kos_tests::{Daemon, Rng, binary, faulty_daemon, mark_state, seed, wait_for};
 use rustix::fs::Advice;
 
 const DISK_BYTES: u64 = 2 << 30;
-/// Several stripes and an end that is not whole.
+/// Size of a test file: two full stripes and a partial one.
 const LEN: usize = (9 << 20) + 12_345;
-/// Far more than any request may take, and less than for ever.
+/// Time after which an operation counts as hung. Far longer than any request may take.
 const DEADLINE: Duration = Duration::from_secs(240);
 
 /// A node whose disks can hang.
 struct Machine {
-    // Ends before its disk does.
+    // Declared first, so that the daemon is dropped before its disk.
     daemon: Daemon,
     power: PowerFs,
 }
 
 impl Machine {
-    /// One that waits a quarter of the time.
+    /// Starts a node whose timeouts are a quarter of their normal length.
     fn start() -> Self {
         Self::start_with(|daemon| {
             daemon.program = faulty_daemon();
@@ -56,7 +56,7 @@ impl Machine {
         })
     }
 
-    /// What is in a file, past the kernel's cache.
+    /// Reads a file after dropping it from the page cache.
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
         let path = self.daemon.mem().join(name);
         within("read", move || {
@@ -65,10 +65,10 @@ impl Machine {
         })
     }
 
-    /// Let a directory of the state hang, of which nothing is cached.
+    /// Stalls a subdirectory of the data directory, after dropping its segments from the page cache.
     fn hang(&self, dir: &str) -> Hang {
         let below = self.daemon.state().join(dir);
-        // Only there: another one may hang already.
+        // Open only this directory's segments, because another directory may already be stalled.
         let segments = self.daemon.segments().into_iter().filter(|segment| segment.starts_with(&below));
         segments.for_each(|segment| forget(&segment).expect("forget"));
         self.power.hang_dir(dir)
@@ -90,7 +90,7 @@ impl Machine {
         within("a control file", move || fs::read_to_string(path)).expect("control file")
     }
 
-    /// The exit code of a command of `kos`, and what it says.
+    /// Runs a `kos` subcommand on this node, and returns its exit code and output.
     fn kos(&self, name: &str, more: &[&OsStr]) -> (Option<i32>, String) {
         let mut command = Command::new(binary("kos"));
         command.arg(name).arg("--state").arg(self.daemon.state()).args(more);
@@ -110,12 +110,12 @@ impl Machine {
     }
 }
 
-/// Let the page cache go of a file.
+/// Drops a file's pages from the page cache.
 fn forget(path: &Path) -> io::Result<()> {
     Ok(rustix::fs::fadvise(File::open(path)?, 0, None, Advice::DontNeed)?)
 }
 
-/// Do something that must end.
+/// Runs `act` in a thread, and panics if it does not finish within `DEADLINE`.
 fn within<T: Send + 'static>(what: &str, act: impl FnOnce() -> T + Send + 'static) -> T {
     let (done, ended) = mpsc::channel();
     let begun = Instant::now();
@@ -127,7 +127,7 @@ fn within<T: Send + 'static>(what: &str, act: impl FnOnce() -> T + Send + 'stati
 
 #[test]
 fn a_hanging_place_is_read_around_and_written_past() {
-    // With the real limits.
+    // Use the production timeouts.
     let machine = Machine::start_with(|_| ());
     machine.put("before", 1).expect("write");
     let hang = machine.hang("shards/2");
@@ -172,7 +172,7 @@ fn a_write_goes_past_a_place_that_begins_to_hang() {
 #[test]
 fn what_is_fsynced_while_a_place_does_not_sync_survives_a_power_cut() {
     let mut machine = Machine::start();
-    // So that its segments are there.
+    // Create the segment files first, because the stall applies only to existing files.
     machine.put("before", 1).expect("write");
     let hang = machine.power.hang_syncs("shards/1");
     machine.put("first", 2).expect("the others are enough");
@@ -196,7 +196,7 @@ fn shards_that_did_not_become_stable_are_rebuilt() {
     wait_for("the rebuild", || {
         machine.metric("kos_shards_repaired_total") > 0 && machine.metric("kos_stripes_under_replicated") == 0
     });
-    // Any two others may hang now.
+    // After the rebuild, the file must stay readable when a different directory stalls.
     drop(hang);
     let first = machine.hang("shards/0");
     machine.has("file", 2);
@@ -212,7 +212,7 @@ fn when_the_metadata_does_not_sync_changes_end_and_go_on_later() {
     let mem = machine.daemon.mem();
     let mut open = File::options().write(true).open(mem.join("before")).expect("open");
     let hang = machine.power.hang_syncs("meta");
-    // Not even its size changes, but an fsync has something to say.
+    // Rewrite the same bytes, so that fsync has something to commit although the file does not change.
     open.write_all(&Rng::new(1).bytes(5000)).expect("into memory");
     let open = within("fsync", move || (open.sync_all(), open));
     assert!(matches!(open.0.map_err(|e| e.raw_os_error()), Err(Some(libc::EIO | libc::ETIMEDOUT))));
@@ -229,7 +229,7 @@ fn when_the_metadata_does_not_sync_changes_end_and_go_on_later() {
     assert_eq!(within("stat", move || fs::metadata(path)).expect("known").len(), LEN as u64);
     drop(hang);
     machine.is_well();
-    // What was refused is there or not.
+    // A mkdir that timed out may or may not have been applied.
     for number in 0..3 {
         let dir = mem.join(format!("dir{number}"));
         let made = within("mkdir", move || fs::create_dir(dir)).map_err(|e| e.kind());
@@ -248,7 +248,7 @@ fn when_the_metadata_does_not_sync_changes_end_and_go_on_later() {
     machine.daemon.stop();
 }
 
-/// The first change hangs in the append itself, on the thread that serves it.
+/// The first change blocks while appending to the metadata log, on the thread that serves the request.
 #[test]
 fn when_the_metadata_hangs_at_once_changes_end_and_go_on_later() {
     let mut machine = Machine::start();
@@ -260,7 +260,8 @@ fn when_the_metadata_hangs_at_once_changes_end_and_go_on_later() {
         let errno = result.expect_err("nobody knows").raw_os_error();
         assert!(matches!(errno, Some(libc::EIO | libc::ETIMEDOUT)), "{errno:?}");
     };
-    // Beside it, and behind it in its directory; more than there are threads to serve them.
+    // Issue more requests than there are FUSE threads, both in the blocked request's directory and in another
+    // one.
     let others: Vec<_> = (0..12)
         .map(|number| {
             let parent = if number % 2 == 0 { mem.clone() } else { mem.join("here") };
@@ -329,7 +330,7 @@ fn kos_up_says_that_the_metadata_hangs_and_kos_down_ends_beside_a_place_that_doe
     let hang = machine.hang("shards/1");
     machine.has("file", 1);
     let (code, said) = machine.kos("down", &[]);
-    // The process is gone when its last thread is, which waits for the disk.
+    // `kos down` may time out, because the process cannot exit while one of its threads waits for the disk.
     assert!(
         code == Some(0) && said.contains("stopped") || code == Some(1) && said.contains("goes on"),
         "{said}"
@@ -354,13 +355,13 @@ fn what_a_silent_place_held_is_rebuilt_after_a_minute() {
         assert!(begun.elapsed() < DEADLINE, "{}", machine.control("events"));
         thread::sleep(Duration::from_millis(500));
     }
-    // So one more may hang, which has two shards of some stripes.
+    // After the rebuild another directory may stall, even though it now holds two shards of some stripes.
     let more = machine.hang("shards/0");
     machine.has("file", 1);
     drop((more, hang));
     machine.is_well();
     machine.has("file", 1);
-    // Each shard is on a place of its own again.
+    // Each shard is in a separate directory again, so any two directories may stall.
     let hang = [machine.hang("shards/1"), machine.hang("shards/2")];
     machine.has("file", 1);
     drop(hang);
@@ -376,13 +377,13 @@ fn when_all_places_hang_requests_end_and_go_on_later() {
         assert!(matches!(error.and_then(|e| e.raw_os_error()), Some(libc::EIO | libc::ETIMEDOUT)), "{name}");
     }
     wait_for("health", || machine.control("health").contains("6 data directories do not answer"));
-    // Names are the metadata's.
+    // A rename still works, because it needs only the metadata.
     let (old, new) = (machine.daemon.mem().join("before"), machine.daemon.mem().join("renamed"));
     within("rename", move || fs::rename(old, new)).expect("rename");
     drop(hang);
     machine.is_well();
     machine.has("renamed", 1);
-    // What was written is still in memory, and flushed by itself.
+    // The data whose fsync failed is still buffered, and is flushed in the background.
     machine.has("meanwhile", 2);
     machine.put("meanwhile", 3).expect("write");
     machine.has("meanwhile", 3);

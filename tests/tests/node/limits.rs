@@ -18,7 +18,7 @@ fn trees_may_be_deeper_than_a_path_is_long() {
     let mut daemon = Daemon::start();
     let name = "d".repeat(250);
     let mut dir: OwnedFd = File::open(daemon.mem()).expect("mem").into();
-    // The kernel takes paths of 4095 bytes.
+    // The kernel accepts paths of at most 4095 bytes.
     let levels = (4095 - daemon.mem().as_os_str().len() - "/file".len()) / 251;
     let mut path = daemon.mem();
     let write = |dir: &OwnedFd| {
@@ -50,7 +50,7 @@ fn trees_may_be_deeper_than_a_path_is_long() {
     daemon.stop();
 }
 
-/// KOS_ENTRIES=1000000 for the long form.
+/// Set `KOS_ENTRIES=1000000` to run the long version of this test.
 #[test]
 fn a_large_directory_is_listed_while_it_grows() {
     let entries: usize = std::env::var("KOS_ENTRIES").map_or(20_000, |n| n.parse().expect("KOS_ENTRIES"));
@@ -109,13 +109,13 @@ fn few_open_files_are_raised_or_refused() {
     let told = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && told.contains("256 open files is too low"), "{told}");
 
-    // A low soft limit is the custom; the daemon takes what it is allowed.
+    // A low soft limit is common. The daemon must raise it to the hard limit.
     let mut child = limited("40:1024").stderr(Stdio::null()).spawn().expect("prlimit");
     wait_for("start", || daemon.state().join("run.json").exists());
     let limits = fs::read_to_string(format!("/proc/{}/limits", child.id())).expect("limits");
     let files = limits.lines().find(|line| line.starts_with("Max open files")).expect("a line");
     assert_eq!(files.split_whitespace().nth(3), Some("1024"), "{files}");
-    // More files open than the soft limit was.
+    // Keep more files open than the original soft limit allowed.
     let open: Vec<File> = (0..200)
         .map(|number| {
             let mut file = File::create(daemon.mem().join(number.to_string())).expect("create");

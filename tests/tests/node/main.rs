@@ -1,5 +1,8 @@
-//! A node alone, on a real mount: what programs see of it, also when its disks, its memory or the daemon fail. One program, so that
-//! its tests wait side by side, and it is linked once.
+//! Integration tests of a standalone node through a real FUSE mount.
+//!
+//! Each test starts its own `Daemon` and checks what programs observe, both in normal use and when disks
+//! fail, space or memory runs out, or the daemon crashes. The modules form one test binary, so that it is
+//! linked only once and tests that mostly wait can run in parallel.
 
 mod acl;
 mod compact;

@@ -1,4 +1,4 @@
-//! The memory tier: what survives what, and its budget.
+//! Tests of the memory tier: its size limit, and which data survives a crash, a shutdown or a reboot.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -9,7 +9,7 @@ use rustix::mount::{UnmountFlags, unmount};
 
 const MIB: u64 = 1 << 20;
 
-/// A directory whose files are of a class.
+/// Creates a directory whose files have the given durability class.
 fn class_dir(daemon: &Daemon, class: &str) -> std::path::PathBuf {
     let dir = daemon.mem().join(class);
     fs::create_dir(&dir).expect("mkdir");
@@ -56,7 +56,7 @@ fn fsynced_memory_survives_kill_and_moves_to_disk_at_the_end() {
     daemon.stop();
     assert!(!is_mounted(&daemon.ram()), "memory is given back");
     daemon.spawn();
-    // What is read comes back to memory, so this is asked first.
+    // Check the usage before reading, because reading moves data back into the memory tier.
     assert!(ram_used(&daemon) < MIB, "it is on disk now: {}", ram_used(&daemon));
     check(&daemon, "after a clean end");
     daemon.stop();
@@ -89,7 +89,7 @@ fn a_reboot_takes_memory_and_nothing_else() {
     assert!(fs::read(daemon.mem().join("kept")).expect("read") == data);
     let error = fs::read(dir.join("lost")).expect_err("an error, never zeros");
     assert_eq!(error.raw_os_error(), Some(libc::EIO));
-    // What comes after reuses the segments' numbers: old and new must not mix.
+    // New data reuses the lost segments' numbers. Freeing the lost file must not affect the new data.
     write(&dir.join("new"), &data);
     fs::remove_file(dir.join("lost")).expect("remove");
     assert!(fs::read(dir.join("new")).expect("read") == data);

@@ -1,4 +1,5 @@
-//! Metadata that is damaged, refused or of another program: nothing that was synced goes without a word.
+//! Tests with metadata that is corrupted, unwritable, or from another version. Synced data must never be lost
+//! silently.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -13,7 +14,7 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::io::Errno;
 
 const FILES: u64 = 200;
-/// More than stays with the metadata.
+/// Size of a test file, too large to stay inline in the metadata.
 const LEN: usize = 64 << 10;
 
 fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
@@ -28,7 +29,8 @@ fn put_all(daemon: &Daemon) {
     }
 }
 
-/// Files that are there, each of which must be whole, or empty as it was before it was written.
+/// Counts the intact test files. A file may be missing, unreadable or empty, but wrong contents cause a
+/// panic.
 fn found(daemon: &Daemon) -> u64 {
     let is_whole = |number: &u64| match fs::read(daemon.mem().join(number.to_string())) {
         Ok(bytes) if bytes.is_empty() => false,
@@ -47,7 +49,7 @@ fn found(daemon: &Daemon) -> u64 {
     (0..FILES).filter(is_whole).count() as u64
 }
 
-/// Files of the tables whose names end so, the largest first.
+/// Returns the RocksDB files with the extension `ending`, largest first.
 fn tables(daemon: &Daemon, ending: &str) -> Vec<PathBuf> {
     let files = fs::read_dir(daemon.state().join("meta")).expect("tables");
     let mut files: Vec<_> = files.map(|file| file.expect("file").path()).collect();
@@ -56,7 +58,7 @@ fn tables(daemon: &Daemon, ending: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Flip a bit in each of these bytes of a file.
+/// Flips one bit at each of the given byte offsets in a file.
 fn flip(path: &Path, at: impl IntoIterator<Item = u64>) {
     let file = File::options().read(true).write(true).open(path).expect("file");
     for at in at {
@@ -66,12 +68,13 @@ fn flip(path: &Path, at: impl IntoIterator<Item = u64>) {
     }
 }
 
-/// What the segments hold.
+/// Returns the contents of all segment files by path.
 fn shards(daemon: &Daemon) -> BTreeMap<PathBuf, Vec<u8>> {
     daemon.segments().into_iter().map(|path| (path.clone(), fs::read(path).expect("segment"))).collect()
 }
 
-/// The start is refused, says what to type, and changes nothing; then the loss is accepted.
+/// Asserts that startup fails, suggests `--accept-loss`, and leaves the shards untouched. Then accepts the
+/// loss and starts the daemon.
 fn refused_until_the_loss_is_accepted(daemon: &mut Daemon) {
     let before = shards(daemon);
     let said = daemon.try_spawn().expect_err("damaged");
@@ -109,7 +112,7 @@ fn what_was_synced_is_not_given_up_for_a_damaged_log() {
     flip(&log, [middle]);
     daemon.spawn();
     assert_eq!(found(&daemon), FILES, "as it was");
-    // What was replayed is in tables by now.
+    // Fill the log again, because the replayed entries have been moved to SST files.
     put_all(&daemon);
     daemon.kill();
     let log = tables(&daemon, "log").swap_remove(0);
@@ -128,7 +131,7 @@ fn a_damaged_table_is_refused_and_the_rest_of_it_can_be_had() {
     put_all(&daemon);
     daemon.stop();
     let table = tables(&daemon, "sst").swap_remove(0);
-    // The index of the shards comes last, before what describes the file.
+    // Aim at the shard index, whose keys sort last and so precede the SST file's own index and footer.
     let len = fs::metadata(&table).expect("table").len();
     flip(&table, (len / 2..len * 3 / 4).step_by(512));
     refused_until_the_loss_is_accepted(&mut daemon);
@@ -139,10 +142,11 @@ fn a_damaged_table_is_refused_and_the_rest_of_it_can_be_had() {
     daemon.stop();
 }
 
-/// An attribute whose bytes a start does not look at.
+/// An extended attribute whose value is not read during startup.
 const ATTRIBUTE: &str = "user.large";
 
-/// With two state directories, of which `damage` is done to the largest table in the first.
+/// Starts a populated node with two data directories, after applying `damage` to the largest SST file of the
+/// first metadata mirror.
 fn with_a_copy(damage: impl FnOnce(&Path)) -> (Daemon, tempfile::TempDir) {
     let mut daemon = Daemon::unstarted(0);
     let second = tempfile::tempdir().expect("directory");
@@ -153,7 +157,7 @@ fn with_a_copy(damage: impl FnOnce(&Path)) -> (Daemon, tempfile::TempDir) {
     daemon.spawn();
     put_all(&daemon);
     let value = Rng::new(FILES).bytes(50_000);
-    // A block of the table ends behind the first, so that the second has its own.
+    // The first attribute fills an SST block, so that the second attribute gets a block of its own.
     for (name, value) in [("user.before", &value[..8192]), (ATTRIBUTE, &value)] {
         setxattr(daemon.mem().join("0"), name, value, XattrFlags::empty()).expect("setxattr");
     }
@@ -194,7 +198,8 @@ fn damage_that_is_met_while_the_node_runs_has_it_go_on_with_another_copy() {
     daemon.stop();
 }
 
-/// A quota of the machine, or a disk that fails, below RocksDB: that refuses every change from then on.
+/// After a disk quota or I/O error, RocksDB rejects all further writes. The node must report this, and
+/// recover once the fault clears.
 #[test]
 fn metadata_that_was_refused_is_told_and_goes_on_by_itself() {
     for (errno, told) in [(Errno::DQUOT, Some(ErrorKind::StorageFull)), (Errno::IO, None)] {
@@ -225,7 +230,8 @@ fn metadata_that_was_refused_is_told_and_goes_on_by_itself() {
     }
 }
 
-/// What a program of each format has stored, as its users see it.
+/// Opens the archived data directory of each on-disk format, and compares its files with the recorded
+/// listing.
 #[test]
 fn states_of_earlier_programs_open_whole() {
     let states = repository().join("tests/states");
@@ -265,7 +271,8 @@ fn metadata_of_another_format_is_refused_before_anything_is_deleted() {
         let mut state = tables.get(b"M").expect("read").expect("a state");
         state[0] = 99;
         tables.put(b"M", state).expect("write");
-        // A format that keeps its shards elsewhere.
+        // Simulate a format that stores its shard index differently, so that all shards would look
+        // unreferenced.
         let shards: Vec<_> = tables.prefix_iterator(b"s").map(|pair| pair.expect("pair").0).collect();
         shards.iter().filter(|key| key[0] == b's').for_each(|key| tables.delete(key).expect("delete"));
     }

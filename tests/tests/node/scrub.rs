@@ -1,4 +1,4 @@
-//! Scrub finds damage that no read finds, and it is repaired.
+//! Tests that scrub detects and repairs corruption that reads do not detect.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -13,8 +13,8 @@ fn open(path: &Path) -> File {
     OpenOptions::new().read(true).write(true).open(path).expect("segment")
 }
 
-/// Change a byte of every shard of a place and make all checksums right again, but for the hash.
-/// Answers how many shards that were.
+/// Corrupts one byte of every shard in a shard directory and recomputes the CRCs, so that only the payload
+/// hash reveals the change. Returns the number of shards changed.
 fn forge(daemon: &Daemon, number: usize) -> usize {
     let mut forged = 0;
     for path in daemon.segments_of(number) {
@@ -37,13 +37,13 @@ fn forge(daemon: &Daemon, number: usize) -> usize {
     forged
 }
 
-/// CRC32C of whole blocks.
+/// Returns the CRC-32C of a checksum table that is exactly one block long.
 fn crc(table: &[u8]) -> u32 {
     assert_eq!(table.len(), BLOCK);
     shard::crc_table(table)[0]
 }
 
-/// Ask for a pass and wait until it is over and what it found is repaired.
+/// Starts a scrub pass, and waits until the pass and the resulting repairs have finished.
 fn scrub(daemon: &Daemon) {
     let passes = daemon.metric("kos_scrub_passes_total");
     daemon.ctl("scrub");

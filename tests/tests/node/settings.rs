@@ -1,4 +1,5 @@
-//! Settings files behave as files, and a text with a bad line changes nothing.
+//! Tests that settings files support appends and partial writes, and that a write with an invalid line
+//! changes nothing.
 
 use std::fs;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Small files and small changes on a real mount: their bytes go with the metadata.
+//! Tests of small files and small writes, whose data is stored inline in the metadata.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -22,7 +22,7 @@ fn small_files_write_no_stripe_and_survive_a_kill() {
     for (path, data) in &files {
         fs::write(path, data).expect("write");
     }
-    // Of class disk, so that all of it survives.
+    // The files have class `disk`, so the sync makes all of them durable.
     sync(&daemon);
     assert_eq!(daemon.metric(STRIPES), 0);
     daemon.kill();
@@ -42,7 +42,7 @@ fn a_small_file_grows_and_shrinks() {
     let path = daemon.mem().join("file");
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path).expect("create");
     let mut expected = Vec::new();
-    // By appends past what a small file is, each on stable storage.
+    // Grow the file beyond the small-file limit with synced appends.
     for part in 0..60_u8 {
         let data = [part; 100];
         file.write_all_at(&data, expected.len() as u64).expect("write");
@@ -100,7 +100,8 @@ fn small_changes_of_a_large_file_go_into_stripes_later() {
     assert_eq!(daemon.metric(STRIPES), stripes, "one sync each, of the metadata");
     let blocks = file.metadata().expect("stat").blocks();
     assert_eq!(blocks, expected.len() as u64 / 512, "they count as the others");
-    // What a snapshot holds is not to stay there.
+    // Taking a snapshot moves the inline writes into a stripe, so that the snapshot does not hold them in the
+    // metadata.
     fs::create_dir(daemon.mount().join("snap/then")).expect("snapshot");
     assert_eq!(daemon.metric(STRIPES), stripes + 1);
     let then = expected.clone();
@@ -109,7 +110,7 @@ fn small_changes_of_a_large_file_go_into_stripes_later() {
     daemon.kill();
     daemon.spawn();
     assert!(fs::read(&path).expect("read") == expected, "after a kill");
-    // The next process finds them.
+    // The restarted daemon must find the remaining inline writes and move them into stripes.
     for _ in 0..2 {
         let passes = daemon.metric("kos_compact_passes_total");
         daemon.ctl("compact");
@@ -145,7 +146,7 @@ fn small_and_large_files_copy_into_each_other() {
     copy(&large, 499_000, &small, 1000, 3000);
     small_bytes.resize(4000, 0);
     small_bytes[1000..].copy_from_slice(&large_bytes[499_000..502_000]);
-    // Over a part of what was copied, then a part behind a hole.
+    // Overwrite part of the copied range. Then check a small file with data after a hole.
     small.write_all_at(&[7; 10], 2500).expect("write");
     small_bytes[2500..2510].fill(7);
     daemon.ctl("compact");

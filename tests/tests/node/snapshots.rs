@@ -13,7 +13,7 @@ fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> i32 {
     result.expect_err("refused").raw_os_error().expect("errno")
 }
 
-/// Everything below a directory: path, and contents of files.
+/// Returns the sorted relative paths of everything under `top`, with the contents of each file.
 fn tree(top: &Path) -> Vec<(String, Option<Vec<u8>>)> {
     let mut out = Vec::new();
     let mut dirs = vec![top.to_path_buf()];
@@ -51,7 +51,7 @@ fn a_snapshot_shows_the_tree_as_it_was() {
     assert_eq!(tree(&one), before);
     assert_eq!(errno(fs::create_dir(snap.join("one"))), libc::EEXIST);
 
-    // Every kind of change, and the snapshot stays.
+    // No kind of change to the live tree may affect the snapshot.
     let big = fs::OpenOptions::new().write(true).open(mem.join("dir/deep/big")).expect("open");
     big.write_all_at(&[9; 100_000], 5_000_000).expect("overwrite");
     big.set_len(6_000_000).expect("truncate");
@@ -62,7 +62,7 @@ fn a_snapshot_shows_the_tree_as_it_was() {
     fs::write(mem.join("new"), "after").expect("write");
     assert_eq!(tree(&one), before);
 
-    // Read-only, each in its own way.
+    // Every way of modifying the snapshot must fail with `EROFS`.
     let inside = one.join("dir/deep/big");
     assert_eq!(errno(fs::write(&inside, "x")), libc::EROFS);
     assert_eq!(errno(fs::File::create(one.join("x"))), libc::EROFS);
@@ -72,15 +72,15 @@ fn a_snapshot_shows_the_tree_as_it_was() {
     assert_eq!(errno(fs::create_dir(one.join("d"))), libc::EROFS);
     let file = fs::File::open(&inside).expect("opens");
     assert_eq!(errno(file.set_permissions(PermissionsExt::from_mode(0o600))), libc::EROFS);
-    // The same inode in two views has two numbers.
+    // A file has different inode numbers in the snapshot and in the live tree.
     let live = fs::metadata(mem.join("dir/deep/big")).expect("stat");
     assert_ne!(live.ino(), file.metadata().expect("stat").ino());
 
-    // Back from the past.
+    // Restore a file by copying it out of the snapshot.
     fs::copy(&inside, mem.join("restored")).expect("copies");
     assert_eq!(fs::read(mem.join("restored")).expect("reads"), vec![7; 9 << 20]);
 
-    // Also after a kill.
+    // The snapshot must survive a crash.
     drop((open, file, big));
     daemon.kill();
     daemon.spawn();
@@ -93,7 +93,7 @@ fn a_snapshot_shows_the_tree_as_it_was() {
     assert_eq!(errno(fs::remove_dir(snap.join("one"))), libc::ENOENT);
 }
 
-/// What only a snapshot held is freed after it is dropped, and not before.
+/// Data that only a snapshot references is freed when the snapshot is deleted, and not before.
 #[test]
 fn a_dropped_snapshot_gives_its_space_back() {
     let daemon = Daemon::start();
@@ -120,7 +120,7 @@ fn names(daemon: &Daemon) -> Vec<String> {
     all.map(|entry| entry.expect("entry").file_name().into_string().expect("a name")).collect()
 }
 
-/// Have one taken now.
+/// Enables hourly snapshots, waits for the first one, and returns its name.
 fn begin_hourly(daemon: &Daemon) -> String {
     fs::write(daemon.mount().join("sys/snapshots"), "hourly 3\n").expect("rules");
     wait_for("the first one", || !names(daemon).is_empty());
@@ -138,7 +138,7 @@ fn reads_as_user(path: &Path) -> bool {
 #[test]
 fn one_is_taken_by_itself_in_which_everybody_reads_what_he_could() {
     let mut daemon = Daemon::start();
-    // The test's own directories are closed to others.
+    // Let other users traverse the test's temporary directory.
     fs::set_permissions(daemon.state().parent().expect("root"), PermissionsExt::from_mode(0o755))
         .expect("chmod");
     let rules = daemon.mount().join("sys/snapshots");
@@ -154,7 +154,7 @@ fn one_is_taken_by_itself_in_which_everybody_reads_what_he_could() {
     let top = daemon.mount().join("snap").join(&name);
     assert_eq!(fs::read(top.join("open")).expect("reads"), b"not flushed");
     assert!(reads_as_user(&top.join("open")) && !reads_as_user(&top.join("closed")));
-    // Cut to nothing, it has no rules; what is there stays, also where a daemon begins again.
+    // Emptying the schedule disables automatic snapshots but keeps the existing ones, even after a restart.
     drop(fs::File::create(&rules).expect("cuts"));
     assert_eq!(fs::read(&rules).expect("rules"), b"");
     drop(file);
@@ -188,7 +188,7 @@ fn a_full_pool_gets_back_what_only_such_a_one_holds() {
     let events = fs::read_to_string(daemon.mount().join("sys/events")).expect("events");
     assert!(events.contains(&format!("{name} was deleted")), "{events}");
 
-    // What somebody has kept stays, whatever is full.
+    // A manual snapshot is never deleted to free space.
     fs::create_dir(daemon.mount().join("snap/own")).expect("takes a snapshot");
     fs::remove_file(mem.join("new")).expect("unlink");
     assert_eq!(errno(put("newer", 200, &mut rng)), libc::ENOSPC);

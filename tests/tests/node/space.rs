@@ -1,4 +1,5 @@
-//! What is full, and what has a quota: the right error from the right call, and nothing is lost.
+//! Tests of full pools and quotas: the right call must return `ENOSPC` or `EDQUOT`, and accepted data must
+//! not be lost.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -15,7 +16,7 @@ fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> i32 {
     result.expect_err("refused").raw_os_error().expect("errno")
 }
 
-/// Write MiBs until one is refused; how many were not, and the error of the other.
+/// Writes `block` repeatedly until a write fails. Returns the number of successful writes and the errno.
 fn fill(file: &mut File, max: usize, block: &[u8]) -> (usize, i32) {
     for done in 0..max {
         if let Err(e) = file.write_all(block) {
@@ -40,10 +41,10 @@ fn a_full_pool_refuses_the_write_and_keeps_what_it_took() {
     let (taken, error) = fill(&mut file, 1000, &block);
     assert_eq!(error, libc::ENOSPC);
     assert!(taken > 100, "refused after {taken} MiB of a disk of 500");
-    // What write(2) took finds its room.
+    // Space was reserved for every accepted write, so fsync must succeed.
     file.sync_all().expect("fsync");
     drop(file);
-    // Other changes are refused or not, and removing always works.
+    // Other large writes fail too, but deleting a file always works.
     let mut other = File::create(mem.join("other")).expect("create");
     assert_eq!(errno(other.write_all(&vec![1; 64 * MIB])), libc::ENOSPC);
     drop(other);
@@ -59,11 +60,11 @@ fn a_full_pool_refuses_the_write_and_keeps_what_it_took() {
         assert!(found == block, "MiB {at}");
     }
     drop(big);
-    // The room of what is removed is there for the next write.
+    // Deleting a file makes its space available to new writes.
     fs::remove_file(mem.join("big")).expect("unlink");
     let mut again = File::create(mem.join("again")).expect("create");
     for _ in 0..taken / 2 {
-        // The new processes of other tests have the file open until they are another program.
+        // Retry, because children forked by concurrent tests may hold the deleted file open until they exec.
         wait_for("room again", || again.write_all(&block).is_ok());
     }
     again.sync_all().expect("fsync");
@@ -79,14 +80,14 @@ fn a_quota_refuses_the_write_that_grows() {
     let mut file = File::create(dir.join("f")).expect("create");
     assert_eq!(fill(&mut file, 20, &block), (10, libc::EDQUOT));
     file.sync_all().expect("fsync");
-    // Over what is there: no growth.
+    // Overwriting existing data needs no additional quota.
     let newer = Rng::new(3).bytes(MIB);
     for at in 0..10 {
         file.write_all_at(&newer, (at * MIB) as u64).expect("overwrite");
     }
     file.sync_all().expect("fsync");
     assert_eq!(errno(file.write_all_at(b"x", 10 * MIB as u64)), libc::EDQUOT);
-    // Holes are nothing.
+    // Holes do not count against the quota.
     file.set_len(1 << 40).expect("extend");
     File::create(dir.join("g")).expect("create");
     File::create(dir.join("h")).expect("create");
@@ -96,9 +97,9 @@ fn a_quota_refuses_the_write_that_grows() {
     assert!(usage.lines().any(|found| found == line), "{line:?} is not in {usage}");
     fs::remove_file(dir.join("f")).expect("unlink");
     drop(file);
-    // The inode goes when the kernel forgets it.
+    // Retry, because the inode is freed only when the kernel forgets it.
     wait_for("room again", || fs::write(dir.join("i"), &block).is_ok());
-    // Elsewhere nothing is limited.
+    // The quota does not apply outside the directory.
     fs::write(daemon.mem().join("free"), vec![7; 20 * MIB]).expect("write");
 }
 
@@ -124,7 +125,7 @@ fn df_shows_what_is_there_and_what_a_quota_leaves() {
     let len = rustix::fs::getxattr(dir.join("file"), "user.kos.usage", &mut told).expect("usage");
     assert_eq!(str::from_utf8(&told[..len]), Ok("bytes=4194304/10485760 inodes=3/-"));
     assert!(rustix::fs::getxattr(&mem, "user.kos.usage", &mut told).is_err(), "no quota");
-    // What write(2) has just taken is not free any more, here and at another mount.
+    // Buffered writes immediately reduce the free space that both mounts report.
     let second = Second::mount(&daemon);
     let [mut here, mut there] =
         [dir.join("here"), second.mem().join("dir/there")].map(|path| File::create(path).expect("create"));
@@ -153,7 +154,7 @@ fn a_new_quota_counts_what_is_buffered() {
     quota(&dir, "trusted.kos.quota", "bytes=8M");
     let mut last = File::create(dir.join("last")).expect("create");
     assert_eq!(fill(&mut last, 20, &block), (2, libc::EDQUOT));
-    // Below what is there.
+    // Lower the quota below the current usage. Writes that were already accepted must still be flushed.
     here.write_all(&block).expect_err("full");
     quota(&dir, "trusted.kos.quota", "bytes=1M");
     for file in [here, there, last] {
@@ -192,13 +193,13 @@ fn fallocate_refuses_more_than_is_free_and_reserves_nothing() {
     allocate(50 * MIB).expect("it fits");
     let found = file.metadata().expect("stat");
     assert_eq!((found.len(), found.blocks()), (50 * MIB as u64, 0));
-    // Blocks of 4 KiB; the metadata's own log may have taken some.
+    // The unit is 4 KiB blocks. Allow for growth of the metadata log.
     assert!(before - free() < 1000, "{before} blocks free, then {}", free());
     drop(file);
     daemon.stop();
 }
 
-/// Store into a mapping, as a program that then ends and asks nobody.
+/// Fills a new file through a mapping without calling msync, so that the writer never sees an error.
 fn store(path: &Path, len: usize) {
     let file = File::options().read(true).write(true).create_new(true).open(path).expect("create");
     file.set_len(len as u64).expect("size");
@@ -209,7 +210,7 @@ fn store(path: &Path, len: usize) {
     map.fill(7);
 }
 
-/// What a file has past the page cache.
+/// Drops the file from the page cache, and returns true if every byte then reads as 7.
 fn is_all_sevens(path: &Path) -> bool {
     let file = File::open(path).expect("open");
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).expect("forget");

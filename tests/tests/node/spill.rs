@@ -1,4 +1,5 @@
-//! The memory tier keeps room: what was used least lately moves to disk, pinned files stay.
+//! Tests of spilling: when the memory tier fills, the least recently used data moves to disk and pinned files
+//! stay.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{Read as _, Write as _};
@@ -32,7 +33,7 @@ fn write(path: &Path, data: &[u8]) {
     file.sync_all().expect("fsync");
 }
 
-/// Read a file past the kernel's cache; answers its bytes, and how many bytes of shards came from disk.
+/// Reads a file with `O_DIRECT`. Returns its contents and the number of shard bytes that were read from disk.
 fn read(daemon: &Daemon, path: &Path) -> (Vec<u8>, u64) {
     let before = daemon.metric("kos_disk_bytes_read_total");
     let mut data = Vec::new();
@@ -47,7 +48,7 @@ fn used(daemon: &Daemon) -> u64 {
     line.expect("ram_bytes_used").parse().expect("a number")
 }
 
-/// Wait until there is room again.
+/// Waits until the memory tier is at most 90% full.
 fn settle(daemon: &Daemon) {
     wait_for("room in memory", || used(daemon) <= BUDGET / 10 * 9);
 }
@@ -61,7 +62,7 @@ fn the_least_recently_used_goes_to_disk_and_the_rest_stays() {
     let (hot, pin) = (rng.bytes(4 * MIB), rng.bytes(4 * MIB));
     write(&cold.join("hot"), &hot);
     write(&pinned.join("file"), &pin);
-    // Three times the budget with parity.
+    // Including parity, these files are three times the size of the memory tier.
     for (number, data) in all.iter().enumerate() {
         write(&cold.join(number.to_string()), data);
         settle(&daemon);
@@ -78,7 +79,7 @@ fn the_least_recently_used_goes_to_disk_and_the_rest_stays() {
     let (found, from_disk) = read(&daemon, &cold.join("0"));
     assert!(found == all[0], "cold");
     assert!(from_disk >= 8 * MIB as u64, "{from_disk} bytes from disk: it was not used for longest");
-    // Moved bytes are read back right, also by the next process.
+    // Spilled data must read back correctly after a crash.
     daemon.kill();
     daemon.spawn();
     for (number, data) in all.iter().enumerate() {
@@ -107,7 +108,7 @@ fn pinned_files_and_files_that_are_read_come_back_after_a_clean_end() {
     daemon.stop();
 }
 
-/// What a share has of memory, and may have.
+/// Returns the used and total bytes of a named share of the memory tier.
 fn share(daemon: &Daemon, name: &str) -> (u64, u64) {
     let node = fs::read_dir(daemon.mount().join("nodes")).expect("nodes").next().expect("a node");
     let memory = fs::read_to_string(node.expect("entry").path().join("memory")).expect("memory");
@@ -116,7 +117,7 @@ fn share(daemon: &Daemon, name: &str) -> (u64, u64) {
     (used.parse().expect("a number"), total.parse().expect("a number"))
 }
 
-/// Wait until it keeps to that.
+/// Waits until the named share of the memory tier is at most 90% full.
 fn settle_share(daemon: &Daemon, name: &str) {
     wait_for("room in the share", || {
         let (used, total) = share(daemon, name);
@@ -149,7 +150,7 @@ fn a_type_of_memory_pins_as_the_table_says() {
     assert!(found == weights && from_disk == 0, "{from_disk} bytes of the model from disk");
     let (found, from_disk) = read(&daemon, &data.join("first"));
     assert!(found == first && from_disk >= 8 * MIB as u64, "{from_disk} bytes: it was not used for longest");
-    // Another table, and the same directory is on disk.
+    // Redefining the type in `sched/quotas` changes the class of the existing directory.
     fs::write(daemon.mount().join("sched/quotas"), "[memory.AI_MODEL]\ndurability = 'disk'\n")
         .expect("written");
     let mut value = [0; 16];
@@ -158,7 +159,8 @@ fn a_type_of_memory_pins_as_the_table_says() {
     daemon.stop();
 }
 
-/// Put types of memory in force, all of one share: each a line of its keys.
+/// Defines memory types in `sched/quotas`, each given as (name, TOML keys). All use one share, `s`, of size
+/// `share`.
 fn types(daemon: &Daemon, share: &str, types: &[(&str, &str)]) {
     let types: String =
         types.iter().map(|(name, keys)| format!("{name} = {{ share = 's', {keys} }}\n")).collect();
@@ -173,7 +175,7 @@ fn a_type_above_its_share_goes_to_disk_while_memory_has_room() {
     types(&daemon, "25%", DATA);
     let (plain, data) = (dir(&daemon, "plain", "none"), typed(&daemon, "DATA"));
     let mut rng = Rng::new(5);
-    // A stripe each, of which the share has room for three.
+    // Each file is one stripe, and the share holds three of them.
     let all: Vec<_> = (0..8).map(|_| rng.bytes(3 * MIB)).collect();
     write(&plain.join("file"), &all[0]);
     let plain_stays = |daemon: &Daemon| {
@@ -194,7 +196,7 @@ fn a_type_above_its_share_goes_to_disk_while_memory_has_room() {
     let (found, from_disk) = read(&daemon, &data.join("5"));
     assert!(found == all[5] && from_disk == 0, "{from_disk} bytes from disk, and the share has room for it");
 
-    // The next process counts the same, and goes on with it.
+    // After a crash, the daemon must compute the same usage and keep enforcing the share.
     let before = share(&daemon, "s");
     assert!(before.0 >= 9 * MIB as u64 && before.1 == BUDGET / 4, "{before:?}");
     daemon.kill();
@@ -203,7 +205,8 @@ fn a_type_above_its_share_goes_to_disk_while_memory_has_room() {
     fill(&daemon, 6..8);
     plain_stays(&daemon);
 
-    // What is read comes back when the table gives it more, and leaves when that gives nothing.
+    // Data that is read returns to memory when the share grows, and all data spills when the share shrinks to
+    // zero.
     types(&daemon, "80%", DATA);
     wait_for("what was read", || read(&daemon, &data.join("0")).1 == 0);
     types(&daemon, "0%", DATA);
@@ -250,7 +253,8 @@ fn pinned_beyond_its_share_is_refused_by_the_write() {
     let pinned = dir(&daemon, "pinned", "ram").join("file");
     write(&pinned, &other);
 
-    // Also for the next process, be it that memory stayed or was given back.
+    // The limit must still apply after a crash, which preserves the tier, and after a clean stop, which
+    // empties it.
     let full = share(&daemon, "s");
     let refuses = |daemon: &Daemon| {
         let error = fs::write(model.join("more"), rng.clone().bytes(4 * MIB)).expect_err("the share is full");
@@ -268,7 +272,7 @@ fn pinned_beyond_its_share_is_refused_by_the_write() {
     types(&daemon, "48M", BOTH);
     write(&model.join("more"), &other);
 
-    // When the table takes that back, only what is not pinned leaves.
+    // When the share shrinks again, only unpinned data spills.
     write(&data.join("next"), &other[..3 * MIB]);
     assert_eq!(read(&daemon, &data.join("next")).1, 0, "the share has room for it");
     types(&daemon, "1M", BOTH);
@@ -302,7 +306,7 @@ fn pinned_beyond_the_budget_is_refused_by_the_write() {
     assert!(taken >= 30, "{taken} MiB: what is not pinned did not make room");
     file.sync_all().expect("what write took finds its room");
     drop(file);
-    // Others go on, and what is removed makes room.
+    // Unpinned writes still succeed, and deleting a pinned file frees its space.
     write(&plain.join("more"), &block);
     assert!(read(&daemon, &plain.join("file")).0 == other);
     let found = read(&daemon, &pinned.join("file"));
@@ -313,7 +317,7 @@ fn pinned_beyond_the_budget_is_refused_by_the_write() {
     daemon.stop();
 }
 
-/// Whether a user may do that to an attribute of a directory.
+/// Returns true if `user` is permitted to run setfattr with the arguments `how` on `dir`.
 fn may(user: u32, how: &str, dir: &Path) -> bool {
     let done =
         Command::new("sh").args(["-c", &format!("setfattr {how} \"$1\""), "sh"]).arg(dir).uid(user).output();
@@ -327,7 +331,7 @@ fn may(user: u32, how: &str, dir: &Path) -> bool {
 fn only_root_pins_and_a_quota_bounds_it() {
     const USER: u32 = 65534;
     let mut daemon = Daemon::with_ram(BUDGET);
-    // Other users come through the temporary directory.
+    // Let other users traverse the test's temporary directory.
     let root = daemon.mount().parent().expect("root").to_path_buf();
     fs::set_permissions(root, Permissions::from_mode(0o755)).expect("chmod");
     let pinned = dir(&daemon, "pinned", "ram");

@@ -1,4 +1,5 @@
-//! When files say that they were changed: backups, git and make decide by it what to read again.
+//! Tests that mtime and ctime do not change unexpectedly. Backup tools, git and make rely on them to detect
+//! changes.
 
 use std::fs::{self, File, FileTimes, OpenOptions};
 use std::io::Write;
@@ -11,10 +12,10 @@ use kos_tests::Daemon;
 use kos_tests::second::Second;
 use memmap2::MmapOptions;
 
-/// Longer than the kernel answers from its cache.
+/// Slightly longer than the kernel caches attributes.
 const CACHED: Duration = Duration::from_millis(1100);
 
-/// Its modification and change time.
+/// Returns a file's mtime and ctime, each as seconds and nanoseconds.
 fn times(path: &Path) -> [(i64, i64); 2] {
     let found = fs::metadata(path).expect("stat");
     [(found.mtime(), found.mtime_nsec()), (found.ctime(), found.ctime_nsec())]
@@ -47,7 +48,7 @@ fn a_flush_changes_no_time() {
     daemon.stop();
 }
 
-/// As unpackers and copiers do it that write through a mapping.
+/// Writes a file through a mapping and then sets its mtime, as some archive and copy tools do.
 fn store_and_set_time(path: &Path, to: SystemTime) {
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(path).expect("create");
     file.set_len(300_000).expect("extend");
@@ -56,7 +57,7 @@ fn store_and_set_time(path: &Path, to: SystemTime) {
     let mut map = unsafe { MmapOptions::new().map_mut(&file).expect("mmap") };
     map.fill(7);
     file.set_times(FileTimes::new().set_modified(to)).expect("utimensat");
-    // The kernel writes back what it has.
+    // Unmapping and closing make the kernel write back the dirty pages.
     drop((map, file));
 }
 

@@ -1,5 +1,5 @@
-//! What a stopped node's state holds, table by table and block by block: nothing dangles, nothing is
-//! counted wrongly, and the segments take exactly what the live shards need.
+//! An offline consistency check of a stopped node. It verifies that no reference dangles, all counters are
+//! correct, and the segments occupy exactly the space of the live shards.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,20 +13,20 @@ use kos_types::StripeId;
 
 use crate::invariants;
 
-/// The table of shards: where each is.
+/// Key prefix of the shard index, which records the location of each shard.
 const SHARDS: u8 = b's';
 
-/// What was found.
+/// The totals from a successful consistency check.
 #[derive(Debug)]
 pub(crate) struct Audit {
-    /// Records of each table.
+    /// Number of records in each metadata table, by key prefix.
     pub(crate) records: BTreeMap<char, usize>,
-    /// Bytes that live shards take, which is what the segments have allocated.
+    /// Total size of the live shards, which equals the space allocated to the segments.
     pub(crate) bytes: u64,
 }
 
 impl Audit {
-    /// Look at everything; what does not hold panics.
+    /// Checks the data directory `state`, and panics on any inconsistency.
     pub(crate) fn of(state: &Path) -> Self {
         let db = rocksdb::DB::open_for_read_only(&rocksdb::Options::default(), state.join("meta"), false)
             .expect("metadata");
@@ -35,7 +35,7 @@ impl Audit {
         for pair in db.iterator(rocksdb::IteratorMode::Start) {
             let (key, value) = pair.expect("metadata");
             if key[0].is_ascii_lowercase() && key[0] != SHARDS {
-                // Notes of the node to itself.
+                // Other lowercase prefixes hold the node's private bookkeeping, which is not checked.
                 continue;
             }
             *records.entry(char::from(key[0])).or_default() += 1;
@@ -65,7 +65,7 @@ impl Audit {
     }
 }
 
-/// Every stripe has all its shards, and every shard its stripe.
+/// Asserts that every stripe has all its shards, and that every shard belongs to a stripe.
 fn of_stripes(tables: &MemTables, shards: &BTreeMap<(StripeId, u8), (u8, Location)>) {
     let mut wanted = Vec::new();
     for (key, value) in tables.iter() {
@@ -81,7 +81,8 @@ fn of_stripes(tables: &MemTables, shards: &BTreeMap<(StripeId, u8), (u8, Locatio
     assert!(shards.keys().eq(&wanted), "shards {:?}, stripes want {wanted:?}", shards.keys());
 }
 
-/// Shards do not overlap, and the files have no block but theirs.
+/// Asserts that the shards in a shard directory do not overlap and account for all allocated space. Returns
+/// their total size.
 fn of_place(dir: &Path, shards: &BTreeMap<(u64, u64), u64>) -> u64 {
     let mut free = (0, 0);
     for (&(segment, offset), len) in shards {

@@ -1,5 +1,5 @@
-//! What a node does beside plain files while its power is cut: snapshots, jobs, compaction, scrub and collection. Each
-//! keeps note of what it was promised and looks for it after the cut.
+//! Tests of power cuts during snapshots, jobs, compaction, scrub and garbage collection. Each workload
+//! records which operations were acknowledged as durable, and verifies them after the cut.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -14,13 +14,13 @@ use kos_tests::{Rng, seed, wait_for};
 use crate::load::{Kind, Worker};
 use crate::{Machine, ON, cuts, walk, workers};
 
-/// Snapshots that are kept.
+/// Number of snapshots that the workload keeps before it deletes the oldest.
 const SNAPSHOTS: usize = 4;
-/// Jobs dropped between two cuts.
+/// Maximum number of jobs submitted between two power cuts.
 const JOBS: usize = 20;
 const PAUSE: Duration = Duration::from_millis(30);
 
-/// Everything that was answered before is on stable storage.
+/// Makes all completed metadata operations durable.
 fn sync(mount: &Path) -> io::Result<()> {
     File::open(mount.join("mem"))?.sync_all()
 }
@@ -35,15 +35,15 @@ fn names(dir: &Path) -> Result<BTreeSet<String>, String> {
 #[derive(Debug)]
 struct Taken {
     name: String,
-    /// What the file held.
+    /// The contents of the test file when the snapshot was taken.
     bytes: Vec<u8>,
-    /// It is promised to be there.
+    /// True once a sync has made the snapshot durable.
     acked: bool,
-    /// It is being dropped.
+    /// True once deletion of the snapshot has been requested.
     dropped: bool,
 }
 
-/// A program that takes and drops snapshots of one file.
+/// A workload that rewrites one file, and takes and deletes snapshots of it.
 pub(crate) struct Snapshots {
     mount: PathBuf,
     rng: Rng,
@@ -66,7 +66,7 @@ impl Snapshots {
             self.next += 1;
             let len = self.rng.below(150_000) as usize;
             let (name, bytes) = (format!("s{}", self.next), self.rng.bytes(len));
-            // Not flushed: a snapshot has what programs wrote.
+            // Deliberately do not flush, because a snapshot must include buffered writes.
             fs::write(self.file(), &bytes)?;
             let dir = self.mount.join("snap").join(&name);
             self.all.push(Taken { name, bytes, acked: false, dropped: false });
@@ -105,17 +105,18 @@ impl Snapshots {
     }
 }
 
-/// A program that drops jobs.
+/// A workload that submits jobs and verifies them after a crash.
 pub(crate) struct Jobs {
     mount: PathBuf,
     next: u64,
-    /// Numbers since the last cut, and whether each is promised to be there.
+    /// The jobs submitted since the last check: each job's number, and whether a sync has made it durable.
     dropped: Vec<(u64, bool)>,
     pub(crate) acks: u64,
     pub(crate) done: u64,
 }
 
-/// Whether that job must not be started again when the power took it.
+/// Returns true if the job with this number uses `--restart=no`, so that it must not run again after a power
+/// cut.
 const fn runs_once(number: u64) -> bool {
     number.is_multiple_of(3)
 }
@@ -132,7 +133,7 @@ impl Jobs {
             self.next += 1;
             let name = format!("job{}", self.next);
             let restart = if runs_once(self.next) { "no" } else { "yes" };
-            // The line says that it was begun, the result that it ended.
+            // The log line records that an attempt started, and the result file records that it finished.
             let script = format!(
                 "#!/bin/sh\n#KOS --restart={restart}\necho begun >> \"$KOS_MOUNT\"/mem/Jobs/{name}\necho {name} > \"$KOS_RESULT\"/out\n"
             );
@@ -153,7 +154,7 @@ impl Jobs {
         for (number, acked) in std::mem::take(&mut self.dropped) {
             let name = format!("job{number}");
             if !there.contains(&name) {
-                // Dropped in part, a refused file, or nothing.
+                // An unacknowledged submission may leave a partial file, a rejected file, or nothing.
                 if acked {
                     return Err(format!("{name} is lost"));
                 }
@@ -162,7 +163,7 @@ impl Jobs {
             let dir = self.mount.join("jobs/by-name").join(&name);
             let status =
                 |what: &str| fs::read_to_string(dir.join(what)).map_err(|e| format!("{name}/{what}: {e}"));
-            // What was not begun is begun now.
+            // Jobs that had not started before the cut run now.
             wait_for("the job's end", || {
                 status("status")
                     .is_ok_and(|text| !text.contains("\"ready\"") && !text.contains("\"running\""))
@@ -176,7 +177,8 @@ impl Jobs {
             } else if acked && !runs_once(number) || !text.contains("state = \"lost\"") {
                 return Err(format!("{name}: {text}"));
             }
-            // Each attempt is on record before it does anything.
+            // Each attempt is recorded durably before it starts, so the job cannot have started more often
+            // than its status says.
             let attempts = text.lines().find_map(|line| line.strip_prefix("attempt = "));
             let attempts = attempts.and_then(|number| number.parse().ok()).ok_or("no attempt")?;
             let begun = fs::read_to_string(self.mount.join("mem/Jobs").join(&name)).unwrap_or_default();
@@ -189,7 +191,7 @@ impl Jobs {
     }
 }
 
-/// Have the node do all it does in the background, again and again, until the power goes.
+/// Repeatedly triggers compaction, scrub and garbage collection until the power is cut.
 fn toil(ctl: &Path) {
     while fs::write(ctl, "compact\nscrub\ncollect\n").is_ok() {
         std::thread::sleep(PAUSE);
@@ -226,7 +228,7 @@ fn snapshots_jobs_and_attributes_survive_power_cuts_while_the_node_tidies_up() {
             for worker in &mut workers {
                 scope.spawn(|| worker.run(&ON));
             }
-            // Each ends with the error that the power's end is.
+            // Each workload ends when the power cut makes one of its calls fail.
             scope.spawn(|| snapshots.run());
             scope.spawn(|| jobs.run());
             scope.spawn(|| scatter(&mount.join("mem/scattered"), &mut scattered));

@@ -1,5 +1,5 @@
-//! Failpoints at every step of the commit path: an error there loses nothing and is told to whom it
-//! concerns, an abort there is a crash like any other.
+//! Tests with failpoints at every step of the commit path. An injected error must lose nothing and reach the
+//! affected caller. An injected abort must be recoverable like any other crash.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -17,16 +17,17 @@ use crate::load::{Kind, Worker};
 use crate::{DISK_BYTES, Machine, walk, workers};
 
 const KINDS: [Kind; 4] = [Kind::Overwrite, Kind::Append, Kind::Replace, Kind::Names];
-/// Longer than the kernel shows a name without asking.
+/// Longer than the kernel caches a directory entry.
 const NAMES_KEPT: Duration = Duration::from_millis(1500);
-/// Daemons that run side by side.
+/// Number of failpoints that are tested in parallel, each with its own daemon.
 const AT_ONCE: usize = 3;
-/// What is passed in the middle of a load, and how often it has been before at least.
+/// The failpoints that the workloads reach, each with the earliest hit at which the fault may fire.
 const UNDER_LOAD: [(&str, u64); 8] = [
     (fault::APPEND, 1),
     (fault::PLACE_SYNC, 1),
     (fault::SETTLED, 1),
-    // Making the programs' directories passes these.
+    // Skip the first hits of these three failpoints, which occur while the workloads' directories are
+    // created.
     (fault::TABLES_WRITE, 30),
     (fault::TABLES_WRITTEN, 30),
     (fault::LOG_SYNC, 30),
@@ -34,7 +35,7 @@ const UNDER_LOAD: [(&str, u64); 8] = [
     (fault::FREE, 1),
 ];
 
-/// A machine, not started, whose daemon will fail as `KOS_FAULTS` says.
+/// Returns an unstarted machine whose daemon will run with `KOS_FAULTS` set to `faults`.
 pub(crate) fn faulty(faults: &str, ram_bytes: u64) -> Machine {
     println!("KOS_FAULTS={faults}");
     let mut machine = Machine::unstarted(ram_bytes);
@@ -47,7 +48,7 @@ fn has_come(machine: &Machine) -> bool {
     machine.daemon.log().contains("fault: ")
 }
 
-/// Run the programs until the fault has come; answers what each was told.
+/// Runs the workloads until the fault has fired. Returns the error that each workload saw, if any.
 fn run(machine: &mut Machine, workers: &mut [Worker]) -> Vec<Option<io::Error>> {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -56,14 +57,14 @@ fn run(machine: &mut Machine, workers: &mut [Worker]) -> Vec<Option<io::Error>> 
         std::thread::sleep(Duration::from_millis(50));
         stop.store(true, Ordering::SeqCst);
         if machine.daemon.has_ended() {
-            // Whoever waits for an answer gets an error.
+            // Detach the dead mount, so that blocked calls return an error.
             machine.daemon.kill();
         }
         running.into_iter().map(|worker| worker.join().expect("no panic")).collect()
     })
 }
 
-/// Do it for every point, some at once.
+/// Calls `check` for every failpoint with a random hit number, running `AT_ONCE` checks in parallel.
 fn each_point(check: impl Fn(&'static str, u64, Rng) + Sync) {
     let mut rng = Rng::new(seed());
     let mut points = Vec::new();
@@ -110,14 +111,16 @@ fn an_error_at_any_point_is_told_and_loses_nothing() {
         assert!(told.iter().flatten().all(|e| e.raw_os_error() == Some(libc::EIO)), "{point}: {told:?}");
         let told = told.iter().flatten().count();
         if point == fault::TABLES_WRITTEN {
-            // The kernel believes the error and shows the name as it was, for as long as it may.
+            // The change was applied despite the error, but the kernel shows the old entry until its cache
+            // expires.
             std::thread::sleep(NAMES_KEPT);
         }
         match point {
-            // Another place takes the shard; dead stripes are nobody's.
+            // No caller sees these errors: a failed append uses another shard directory, and the other two
+            // affect only garbage.
             fault::APPEND | fault::COLLECTED | fault::FREE => assert_eq!(told, 0, "{point}"),
             fault::PLACE_SYNC | fault::SETTLED | fault::LOG_SYNC => assert!(told > 0, "{point}"),
-            // May be the collector's.
+            // The error may have hit the garbage collector instead of a workload.
             _ => assert!(told <= 1, "{point}"),
         }
         for worker in &mut workers {
@@ -190,7 +193,7 @@ fn memory_that_did_not_move_to_disk_is_still_there() {
     }
 }
 
-/// Damage the first place of a stopped node.
+/// Overwrites all segments in shard directory 0 of a stopped node.
 fn corrupt(machine: &Machine) {
     for entry in fs::read_dir(machine.daemon.state().join("shards/0")).expect("place") {
         let path = entry.expect("entry").path();
@@ -210,7 +213,7 @@ fn a_repair_whose_end_is_unknown_loses_no_shard() {
     machine.daemon.stop();
     corrupt(&machine);
     machine.daemon.program = faulty_daemon();
-    // All writes fail but those of the start, however many these are.
+    // Make every metadata write after startup report an error. Find the number of startup writes by trial.
     let starts = (1..30).any(|pass| {
         let faults = format!("{}=io@{pass}x1000000", fault::TABLES_WRITTEN);
         machine.daemon.env = vec![("KOS_FAULTS".into(), faults)];
@@ -235,7 +238,7 @@ fn a_repair_whose_end_is_unknown_loses_no_shard() {
 
 #[test]
 fn a_full_disk_is_told_and_tried_again() {
-    // A stripe tries each of the six places.
+    // A stripe write tries all six shard directories, so twelve failures make two fsyncs fail.
     let mut machine = faulty("append=nospace@1x12", 0);
     machine.daemon.spawn();
     let path = machine.daemon.mem().join("file");

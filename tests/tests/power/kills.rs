@@ -1,5 +1,5 @@
-//! The same programs while the daemon is killed: kill -9 loses less than a power cut, but the mount and the launcher of
-//! jobs live on for a moment.
+//! Runs the power-cut workloads while killing the daemon instead. SIGKILL loses less data than a power cut,
+//! but the mount and the job launcher briefly outlive the daemon.
 
 use std::thread;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::chores::{Jobs, Snapshots};
 use crate::load::{Kind, Worker};
 use crate::{ON, walk};
 
-/// Kills in one run; the soak asks for more.
+/// Returns the number of kills per run. The soak run raises it with `KOS_KILLS`.
 fn kills() -> u64 {
     std::env::var("KOS_KILLS").map_or(5, |n| n.parse().expect("KOS_KILLS: a number"))
 }
@@ -29,7 +29,7 @@ fn nothing_acked_is_lost_by_kills() {
             for worker in &mut workers {
                 scope.spawn(|| worker.run(&ON));
             }
-            // Each ends with the error that the daemon's end is.
+            // Each workload ends when the daemon's death makes one of its calls fail.
             scope.spawn(|| snapshots.run());
             scope.spawn(|| jobs.run());
             thread::sleep(Duration::from_millis(200 + rng.below(1000)));

@@ -1,5 +1,5 @@
-//! Nothing leaks: after load, kills, cuts and collection the state holds what the live files need,
-//! and when they are gone what an empty one needs.
+//! Tests for space leaks. After crashes, power cuts and garbage collection, the data directory must hold only
+//! the data of live files. After those are deleted, it must match an empty node.
 
 use std::fs::{self, File};
 use std::panic::catch_unwind;
@@ -61,7 +61,7 @@ fn nothing_leaks_over_kills_and_cuts() {
         remove_files(worker.dir());
     }
     machine.daemon.stop();
-    // A start reaps what was unlinked while the kernel still knew it.
+    // Restart, because startup frees the unlinked inodes that the kernel had not yet forgotten.
     machine.daemon.spawn();
     let after = machine.audit();
     assert_eq!((after.bytes, &after.records), (0, &empty.records));

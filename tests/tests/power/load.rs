@@ -1,4 +1,4 @@
-//! Programs that change files and ask for their safety in every way, each in its own directory.
+//! Workloads for the crash tests. Each modifies and syncs files in a different way, in its own directory.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -12,17 +12,17 @@ use rustix::fs::XattrFlags;
 
 use crate::track::{ATTRIBUTE_BYTES_MAX, Track};
 
-/// Files come back to nothing beyond this.
+/// Size beyond which the append workload truncates its file. Also bounds the offsets of overwrites.
 const LEN_MAX: usize = 1 << 20;
-/// Changes that nothing acks, one after the other; a write is two.
+/// Number of unsynced states after which a workload must sync. One write can add two states.
 const UNACKED_MAX: usize = 16;
 const PAGE_BYTES: usize = 4096;
-/// Several stripes: one fsync is one commit all the same.
+/// Size of the large file. It spans several stripes, which one fsync must still commit atomically.
 const LARGE: usize = 9 << 20;
-/// Less than a dirty byte waits for the flush in the background.
+/// A duration shorter than the delay before dirty data is flushed in the background.
 const SOON: Duration = Duration::from_secs(4);
 
-/// One way to change files.
+/// The access pattern of a workload.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
     Overwrite,
@@ -45,10 +45,10 @@ pub(crate) const KINDS: [Kind; 8] = [
     Kind::Large,
     Kind::Attributes,
 ];
-/// Extended attributes of one file.
+/// The extended attributes that the `Attributes` workload modifies.
 const ATTRIBUTES: [&str; 3] = ["user.a", "user.b", "user.c"];
 
-/// One program and what it was promised.
+/// A workload, together with the states that its files may legally have after a crash.
 #[derive(Debug)]
 pub(crate) struct Worker {
     kind: Kind,
@@ -61,7 +61,7 @@ fn open(path: &Path, flags: i32) -> io::Result<File> {
     File::options().read(true).write(true).create(true).custom_flags(flags).open(path)
 }
 
-/// One that is not there is an empty file first.
+/// Opens a tracked file. If the file must be created, records the empty file as a possible state.
 fn open_or_create(file: &mut Track, flags: i32) -> io::Result<File> {
     if file.now().is_none() {
         file.becomes(Some(Vec::new()));
@@ -69,8 +69,10 @@ fn open_or_create(file: &mut Track, flags: i32) -> io::Result<File> {
     open(&file.path, flags)
 }
 
-/// What a write(2) is about to make of a file. Linux asks for it in two where it begins within a page that is not cached: first
-/// to the end of that page (fs/fuse/file.c, fuse_fill_write_pages). A snapshot may have all flushed in between.
+/// Records the states that an upcoming write(2) can produce.
+///
+/// Linux splits a write that starts inside an uncached page, and first sends the part up to the page boundary
+/// (`fuse_fill_write_pages` in fs/fuse/file.c). A snapshot can force a flush between the two parts.
 fn write(file: &mut Track, at: usize, data: &[u8]) {
     let old = file.now().clone().unwrap_or_default();
     let first = (at.next_multiple_of(PAGE_BYTES) - at).min(data.len());
@@ -101,7 +103,7 @@ impl Worker {
         Ok(Self { kind, dir, rng: Rng::new(rng.next()), files })
     }
 
-    /// Change files until something fails, or until told to stop; answers what failed.
+    /// Modifies files until an operation fails or `stop` is set. Returns the error, if any.
     pub(crate) fn run(&mut self, stop: &AtomicBool) -> Option<io::Error> {
         while !stop.load(Ordering::SeqCst) {
             if let Err(e) = self.step() {
@@ -111,12 +113,12 @@ impl Worker {
         None
     }
 
-    /// Nothing but what it may hold is there now; what is acked stays as it is.
+    /// Checks that every file is in a legal state, without treating that state as durable.
     pub(crate) fn check_now(&self) -> Result<(), String> {
         self.files.iter().try_for_each(|file| file.clone().check())
     }
 
-    /// Ask for the safety of everything that is there.
+    /// Syncs all files and their directory, and records their current states as durable.
     pub(crate) fn settle(&mut self) -> io::Result<()> {
         for file in &mut self.files {
             file.see()?;
@@ -137,7 +139,8 @@ impl Worker {
         self.files.iter().map(|file| file.acks).sum()
     }
 
-    /// Everything promised is there, and nothing else.
+    /// Checks after a crash that every file is in its last durable state or a later one, and that no rename
+    /// is half applied.
     pub(crate) fn check(&mut self) -> Result<(), String> {
         self.files.iter_mut().try_for_each(Track::check)?;
         if let (Kind::Replace, [file, new]) = (self.kind, &*self.files)
@@ -167,7 +170,8 @@ impl Worker {
         self.rng.bytes(len)
     }
 
-    /// Write anywhere; with O_SYNC each write is a promise, else some are followed by fdatasync.
+    /// Writes at a random offset. With `O_SYNC` every write is durable; otherwise some writes are followed by
+    /// fdatasync.
     fn overwrite(&mut self, flags: i32) -> io::Result<()> {
         let data = self.bytes(100_000);
         let at = self.rng.below((LEN_MAX - data.len()) as u64 / 2);
@@ -222,7 +226,7 @@ impl Worker {
         Ok(())
     }
 
-    /// A new file over the old one, mostly with an fsync of it before.
+    /// Writes a new file, usually fsyncs it, and renames it over the old file.
     fn replace(&mut self) -> io::Result<()> {
         let data = self.bytes(60_000);
         let [file, new] = &mut *self.files else { panic!("two files") };
@@ -230,7 +234,8 @@ impl Worker {
         let mut handle = File::create(&new.path)?;
         new.becomes(Some(data.clone()));
         handle.write_all(&data)?;
-        // Without it the old file or the new one is promised, where there is an old one.
+        // When an existing file is replaced, a crash must leave the old or the new contents even without this
+        // fsync.
         if file.now().is_none() || self.rng.below(3) > 0 {
             handle.sync_all()?;
             new.acked();
@@ -244,7 +249,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Make and remove small files; the directory's fsync promises names, a file's its bytes too.
+    /// Creates or removes a small file. Syncing the directory makes only the names durable; syncing a file
+    /// also makes its data durable.
     fn names(&mut self) -> io::Result<()> {
         let data = self.bytes(9_000);
         let chosen = self.rng.below(self.files.len() as u64) as usize;
@@ -269,7 +275,7 @@ impl Worker {
         Ok(())
     }
 
-    /// A file of several stripes, by several writes and one fsync.
+    /// Rewrites a file of several stripes with several writes and one fsync.
     fn large(&mut self) -> io::Result<()> {
         let data = self.rng.bytes(LARGE);
         let file = &mut self.files[0];
@@ -279,7 +285,7 @@ impl Worker {
         let begun = Instant::now();
         for (at, part) in (0..).step_by(LARGE / 9).zip(data.chunks(LARGE / 9)) {
             if begun.elapsed() > SOON {
-                // So slow that the flush in the background may commit in between.
+                // The writes are slow enough that a background flush may commit a partly written file.
                 let mut mixed = data[..at].to_vec();
                 mixed.extend_from_slice(old.get(at..).unwrap_or_default());
                 file.becomes(Some(mixed));
@@ -292,7 +298,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Set and remove extended attributes of a file; its fsync promises them.
+    /// Sets or removes an extended attribute, and sometimes fsyncs the file to make its attributes durable.
     fn attributes(&mut self) -> io::Result<()> {
         let value = self.bytes(ATTRIBUTE_BYTES_MAX as u64);
         let chosen = self.rng.below(self.files.len() as u64) as usize;

@@ -1,6 +1,11 @@
-//! Power cuts under load: the state is on a filesystem that loses, tears and reorders what was not
-//! synced. Everything acked is there to the byte, every file is one of its versions, and the node
-//! comes up by itself. A disk or a build without fsync must fail the same test.
+//! Crash-consistency tests that cut a node's power under load.
+//!
+//! The data directory is on `PowerFs`, which loses, tears and reorders unsynced writes. After a cut, the node
+//! must start without help, all acknowledged data must be intact, and every file must match a state that it
+//! actually had. As a control, the same checks must fail if the disk or the daemon skips fsync.
+//!
+//! `load` and `chores` provide the workloads, `track` models the legal states of a file, and `audit` checks a
+//! stopped node for inconsistencies and leaks. `faults` adds failpoints, and `nodes` covers clusters.
 
 mod audit;
 mod chores;
@@ -30,19 +35,19 @@ use rustix::fs::XattrFlags;
 use rustix::mount::{UnmountFlags, unmount};
 
 const DISK_BYTES: u64 = 2 << 30;
-/// Further ones at most, until every program had an answer.
+/// Maximum number of extra power cuts, used until every workload has completed at least one sync.
 const MORE_CUTS: u64 = 30;
-/// Nobody says stop but the power.
+/// A stop flag that is never set, for workloads that run until the power is cut.
 static ON: AtomicBool = AtomicBool::new(false);
 
-/// Cuts in one run; the soak asks for more.
+/// Returns the number of power cuts per run. The soak run raises it with `KOS_CUTS`.
 fn cuts() -> u64 {
     std::env::var("KOS_CUTS").map_or(5, |n| n.parse().expect("KOS_CUTS: a number"))
 }
 
-/// A node whose disk can lose its power.
+/// A node on a simulated disk whose power can be cut.
 struct Machine {
-    // Ends before its disk does.
+    // Declared first, so that the daemon is dropped before its disk.
     daemon: Daemon,
     power: PowerFs,
 }
@@ -61,7 +66,7 @@ impl Machine {
         Self { daemon, power }
     }
 
-    /// Everything ends at once; answers the disk as it was then.
+    /// Cuts the power, kills the daemon and discards the memory tier. Returns the disk's state at the cut.
     fn power_off(&mut self) -> Disk {
         let off = self.power.cut_power();
         self.daemon.kill();
@@ -76,21 +81,21 @@ impl Machine {
         self.daemon.try_spawn()
     }
 
-    /// Free what is dead now.
+    /// Runs garbage collection now.
     fn collect(&self) {
         let nodes = fs::read_dir(self.daemon.mount().join("nodes")).expect("nodes");
         let node = nodes.map(|node| node.expect("node").path()).next().expect("this node");
         fs::write(node.join("ctl"), "collect").expect("collect");
     }
 
-    /// Free what is dead, end, and look at everything that is left.
+    /// Collects garbage, stops the node, and checks its data directory for consistency.
     fn audit(&mut self) -> Audit {
         self.collect();
         self.daemon.stop();
         Audit::of(&self.daemon.state())
     }
 
-    /// `kos status` ends with `health`: 0 is ok, 4 degraded.
+    /// Checks that `kos status` exits with the code `health`: 0 for healthy, 4 for degraded.
     fn is(&self, health: i32) -> Result<(), String> {
         let status =
             Command::new(binary("kos")).arg("status").arg("--state").arg(self.daemon.state()).output();
@@ -102,7 +107,7 @@ impl Machine {
     }
 }
 
-/// Every name below `dir` leads somewhere and every byte can be read.
+/// Checks that every entry under `dir` resolves and that every file can be read in full.
 fn walk(dir: &Path) -> Result<(), String> {
     let step = |e: std::io::Error| format!("{}: {e}", dir.display());
     for entry in fs::read_dir(dir).map_err(step)? {
@@ -121,7 +126,8 @@ fn walk(dir: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// One cut under load; an error tells what was lost.
+/// Runs the workloads, cuts the power, restarts the node and verifies the files. The error describes any
+/// loss.
 fn round(machine: &mut Machine, workers: &mut [Worker], cut: Cut, rng: &mut Rng) -> Result<(), String> {
     let before: u64 = workers.iter().map(Worker::acks).sum();
     let off = std::thread::scope(|scope| {
@@ -151,7 +157,8 @@ fn nothing_acked_is_lost_by_power_cuts() {
     let mut machine = Machine::start(0);
     let mut workers = workers(&machine, &KINDS, &mut rng);
     let answered = |workers: &[Worker]| workers.iter().all(|worker| worker.acks() > 0);
-    // On a busy machine the fsync of a large file may take longer than the power lasts.
+    // On a busy machine, the power may be cut before the large file's fsync ever completes, so allow extra
+    // rounds.
     for number in 0..cuts() + MORE_CUTS {
         if number >= cuts() && answered(&workers) {
             break;
@@ -165,7 +172,7 @@ fn nothing_acked_is_lost_by_power_cuts() {
     println!("{:?}", machine.audit());
 }
 
-/// Whole files of class memory, each of one byte repeated, until the power goes.
+/// Writes and syncs files in `dir` until the power is cut. Each file consists of one repeated nonzero byte.
 fn fill(dir: &Path) {
     for number in 1.. {
         let write = || {
@@ -176,7 +183,7 @@ fn fill(dir: &Path) {
         if write().is_err() {
             return;
         }
-        // So slowly that the collector keeps the tier from overflowing to disk.
+        // Throttle the writes, so that garbage collection keeps the memory tier from spilling to disk.
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -216,7 +223,7 @@ fn a_power_cut_takes_memory_and_shows_no_other_bytes() {
             }
         }
         if lost > before {
-            // As long as files name stripes that were in memory.
+            // The node is degraded while files reference stripes that were lost with the memory tier.
             machine.is(4).expect("degraded");
         }
     }

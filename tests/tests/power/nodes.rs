@@ -1,6 +1,8 @@
-//! Nodes that only store lose their power, at each step from a shard's arrival to its end: what fsync acked is there
-//! meanwhile and afterwards, and what is lacking is written anew. On three nodes each has two shards of a stripe of
-//! 4+2, so that one of the other two may be away: then every shard of the one that had the cut is needed.
+//! Tests of power cuts on storage nodes, at every step from receiving a shard to freeing it. Data
+//! acknowledged by fsync must be readable during and after the outage, and missing shards must be rebuilt.
+//!
+//! Each of the three nodes holds two shards of a 4+2 stripe. After a cut, the tests stop a different node, so
+//! that reads need every shard on the node that lost power.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
@@ -22,15 +24,15 @@ use tempfile::TempDir;
 use crate::load::{Kind, Worker};
 use crate::{DISK_BYTES, Machine, ON, cuts, walk, workers};
 
-/// Files that are acked before a cut; each is a stripe of its own.
+/// Number of files that are written and synced before a cut. Each file is a separate stripe.
 const FILES: u64 = 3;
 
-/// A node beside the first.
+/// A storage node other than the leader, on its own simulated disk.
 struct Store {
     id: u16,
     addr: SocketAddr,
     child: Option<Child>,
-    // Unmounted before its directory goes.
+    // Declared before `root`, so that the disk is unmounted before its directory is deleted.
     power: PowerFs,
     root: TempDir,
 }
@@ -38,7 +40,8 @@ struct Store {
 impl Store {
     fn new(id: u16) -> Self {
         let root = tempfile::Builder::new().prefix("kos-store").tempdir().expect("temporary directory");
-        // Connections come from 127.0.0.1: none takes the port while the node is away.
+        // Listen on 127.0.0.2. Outgoing connections use 127.0.0.1, so none can take the port while the node
+        // is down.
         let port = TcpListener::bind("127.0.0.2:0").expect("a port");
         let state = root.path().join("state");
         fs::create_dir(&state).expect("state directory");
@@ -54,7 +57,7 @@ impl Store {
         self.root.path().join("log.txt")
     }
 
-    /// Start it, to fail as `KOS_FAULTS` says.
+    /// Starts the node with `KOS_FAULTS` set to `faults`, and waits until it accepts connections.
     fn start(&mut self, faults: &str) {
         let log = File::options().create(true).append(true).open(self.log()).expect("log file");
         let mut command = Command::new(faulty_daemon());
@@ -68,17 +71,17 @@ impl Store {
         });
     }
 
-    /// The sum over its segments.
+    /// Returns the sum of `of` over the node's segment files.
     fn segments(&self, of: fn(&Metadata) -> u64) -> u64 {
         let places = fs::read_dir(self.state().join("shards")).expect("places");
         let files = places.flat_map(|place| fs::read_dir(place.expect("place").path()).expect("place"));
         let segments = files.map(|file| file.expect("file").path());
         let segments = segments.filter(|path| path.extension().is_some_and(|e| e == "kos"));
-        // One that is empty may go meanwhile.
+        // An empty segment may be deleted concurrently.
         segments.filter_map(|path| path.metadata().ok()).map(|file| of(&file)).sum()
     }
 
-    /// Bytes of shards that came, those freed since included.
+    /// Returns the bytes appended to the node's segments, including shards that were later freed.
     fn appended(&self) -> u64 {
         self.segments(Metadata::len)
     }
@@ -87,7 +90,7 @@ impl Store {
         self.child.as_mut().is_none_or(|child| child.try_wait().expect("child").is_some())
     }
 
-    /// kill -9, if it has not ended by itself.
+    /// Kills the node with SIGKILL if it is still running.
     fn end(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().and_then(|()| child.wait()).expect("kill");
@@ -115,16 +118,17 @@ impl Drop for Store {
     }
 }
 
-/// When the power of a node goes.
+/// The point at which a storage node's power is cut.
 #[derive(Debug, Clone, Copy)]
 enum Step {
-    /// After an fsync.
+    /// After an fsync has returned.
     Acked,
-    /// The same, and the node was killed and started between a shard's arrival and its sync.
+    /// After an fsync during which the node was killed and restarted, between receiving a shard and syncing
+    /// it.
     Restarted,
-    /// The same, and it had no power in between.
+    /// After an fsync during which the node lost power, between receiving a shard and syncing it.
     Between,
-    /// At a failpoint, in this pass or soon after it.
+    /// At the named failpoint, on the given hit or up to three hits later.
     At(&'static str, u64),
 }
 
@@ -133,30 +137,31 @@ const STEPS: [Step; 10] = [
     Step::Restarted,
     Step::Between,
     Step::At(fault::APPEND, 1),
-    // Appended, and not in the index.
+    // The shard is appended to a segment but not yet indexed.
     Step::At(fault::TABLES_WRITE, 1),
-    // In the index, and not synced.
+    // The shard is indexed but not yet synced.
     Step::At(fault::TABLES_WRITTEN, 1),
-    // A start may sync each of the six places.
+    // Skip six hits, because startup may sync each of the six shard directories.
     Step::At(fault::PLACE_SYNC, 7),
-    // The place is synced, the index is not.
+    // The shard directory is synced, but the shard index is not.
     Step::At(fault::LOG_SYNC, 1),
     Step::At(fault::KEPT, 1),
     Step::At(fault::FREE, 1),
 ];
 
-/// A first node, the one whose power goes, and another one.
+/// A three-node cluster: the leader, the storage node whose power is cut (node 2), and another storage node
+/// (node 3).
 struct Nodes {
     first: Machine,
     node: Store,
     other: Store,
-    /// Numbers of the files that fsync acked.
+    /// The numbers of the test files whose fsync has succeeded.
     acked: Vec<u64>,
     next: u64,
     rng: Rng,
 }
 
-/// What a file has.
+/// Returns the expected contents of the test file with the given number.
 fn data(number: u64) -> Vec<u8> {
     Rng::new(number).bytes(100_000 + number as usize % 7 * 10_000)
 }
@@ -178,7 +183,7 @@ impl Nodes {
         Cluster { members: members.collect(), ..Cluster::default() }.write(&state).expect("writes");
         let [node, other] = stores;
         let mut nodes = Self { first, node, other, acked: Vec::new(), next: 0, rng: Rng::new(rng.next()) };
-        // What is written so far is stable.
+        // Make the setup files durable by cycling the power without losing anything.
         for power in [&mut nodes.first.power, &mut nodes.node.power, &mut nodes.other.power] {
             let off = power.cut_power();
             power.restart(&off, Cut::Everything, &mut rng);
@@ -194,18 +199,19 @@ impl Nodes {
         fs::read_to_string(self.first.daemon.mount().join("sys/health")).expect("health")
     }
 
-    /// Nothing is lacking, and nobody is away.
+    /// Waits until all nodes are reachable and no shard is missing.
     fn is_whole(&self) {
         wait_for("all to be whole", || self.health() == "ok\n");
     }
 
-    /// The first node gets answers from all but these.
+    /// Waits until the leader reports exactly the listed nodes as unreachable.
     fn are_away(&self, nodes: &str) {
         let away = format!("no answer from node {nodes}: ");
         wait_for("the news", || self.health().contains(&away));
     }
 
-    /// The two others have the metadata as the first one does, which has just ended.
+    /// Asserts that both metadata replicas are identical to the metadata of the leader, which must have just
+    /// stopped.
     fn have_the_same_metadata(&self) {
         let open = |dir: PathBuf| DB::open_for_read_only(&Options::default(), dir, false).expect("tables");
         let first = open(self.first.daemon.state().join("meta"));
@@ -218,13 +224,13 @@ impl Nodes {
         }
     }
 
-    /// The other two keep nothing.
+    /// Waits until both storage nodes have freed all their shards.
     fn are_empty(&self) {
         let taken = || [&self.node, &self.other].map(|store| store.segments(|file| file.blocks()));
         wait_for("all to be freed", || taken() == [0, 0]);
     }
 
-    /// Start the node again, to fail as `KOS_FAULTS` says.
+    /// Kills node 2 and restarts it with `KOS_FAULTS` set to `faults`.
     fn restart(&mut self, faults: &str) {
         self.node.end();
         self.are_away("2");
@@ -235,7 +241,7 @@ impl Nodes {
         });
     }
 
-    /// The node is without power for a moment.
+    /// Cuts and restores the power of node 2, and waits until the cluster is healthy.
     fn blink(&mut self, cut: Cut) {
         let off = self.node.power_off();
         self.are_away("2");
@@ -247,7 +253,7 @@ impl Nodes {
         self.first.daemon.mem().join(number.to_string())
     }
 
-    /// Write a file and have it acked.
+    /// Writes and fsyncs the next test file, and records it as acknowledged.
     fn write(&mut self) -> io::Result<()> {
         let number = self.next;
         self.next += 1;
@@ -258,14 +264,14 @@ impl Nodes {
         Ok(())
     }
 
-    /// What is in a file, past the kernel's cache.
+    /// Reads a test file with `O_DIRECT`, bypassing the page cache.
     fn read(&self, number: u64) -> io::Result<Vec<u8>> {
         let mut found = Vec::new();
         let mut file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(self.path(number))?;
         file.read_to_end(&mut found).map(|_| found)
     }
 
-    /// These are there.
+    /// Checks that the given test files have their expected contents.
     fn check(&self, files: &[u64]) -> Result<(), String> {
         for &number in files {
             match self.read(number) {
@@ -277,7 +283,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Write a file while the other node's disk hangs, and `disturb` once the node has its shards.
+    /// Writes a file while node 3's stalled disk holds up the fsync, and calls `disturb` once node 2 has
+    /// received its shards.
     fn write_slowly(&mut self, disturb: impl FnOnce(&mut Self)) {
         let number = self.next;
         let (path, before) = (self.path(number), self.node.appended());
@@ -289,7 +296,7 @@ impl Nodes {
                 file.sync_all()
             });
             wait_for("shards", || self.node.appended() >= before + data(number).len() as u64 / 2);
-            // Until the node has answered, also on a busy machine.
+            // Give node 2 time to acknowledge the shards, even on a busy machine.
             thread::sleep(Duration::from_millis(400));
             disturb(self);
             drop(hang);
@@ -299,7 +306,7 @@ impl Nodes {
         self.acked.push(number);
     }
 
-    /// Come to a step.
+    /// Drives node 2 to the point that `step` describes.
     fn reach(&mut self, step: Step, cut: Cut) {
         match step {
             Step::Acked => (0..FILES).for_each(|_| self.write().expect("writes")),
@@ -309,7 +316,8 @@ impl Nodes {
                 let pass = first + self.rng.below(4);
                 self.restart(&format!("{point}=abort@{pass}"));
                 if point == fault::FREE {
-                    // Two shards of each are there.
+                    // Node 2 has two shards of each file, so deleting two files hits the failpoint four
+                    // times.
                     let some: Vec<u64> = self.acked.drain(..2).collect();
                     some.iter().for_each(|&number| fs::remove_file(self.path(number)).expect("unlink"));
                 }
@@ -323,7 +331,7 @@ impl Nodes {
         }
     }
 
-    /// The power of the node goes at a step, and comes back; an error tells what was lost.
+    /// Cuts and restores the power of node 2 at `step`, and verifies the files. The error describes any loss.
     fn round(&mut self, step: Step, cut: Cut) -> Result<(), String> {
         let mut sure = self.acked.clone();
         self.reach(step, cut);
@@ -335,7 +343,8 @@ impl Nodes {
         self.lose_power(cut, &sure)
     }
 
-    /// The same now; all is whole of the files that are `sure`.
+    /// Cuts and restores the power of node 2 now. The files in `sure` had all their shards, so they must then
+    /// be readable without node 3.
     fn lose_power(&mut self, cut: Cut, sure: &[u64]) -> Result<(), String> {
         let off = self.node.power_off();
         self.check(&self.acked).map_err(|e| format!("while it is away: {e}"))?;
@@ -396,7 +405,7 @@ fn nothing_acked_is_lost_when_all_nodes_lose_their_power() {
     let mut rng = Rng::new(nodes.rng.next());
     let mut workers = workers(&nodes.first, &[Kind::Overwrite, Kind::Append, Kind::Names], &mut rng);
     nodes.first.daemon.stop();
-    // The last one comes while they run.
+    // The last round has no failpoint, and cuts the power while all nodes are running.
     for point in [fault::SETTLED, fault::TABLES_WRITTEN, fault::LOG_SYNC, ""] {
         let faults =
             if point.is_empty() { String::new() } else { format!("{point}=abort@{}", 50 + rng.below(20)) };
@@ -466,7 +475,7 @@ fn what_a_node_kept_while_others_repaired_it_is_freed() {
         nodes.node.end();
         nodes.are_away("2");
     });
-    // What it has is written elsewhere, which goes on when it is back.
+    // Stall the repair of node 2's shard, so that the repair is still in progress when node 2 returns.
     let hang = nodes.first.power.hang_syncs("shards");
     wait_for("the repair", || nodes.health().contains("1 stripes lack shards"));
     thread::sleep(Duration::from_secs(1));

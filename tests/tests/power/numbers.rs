@@ -1,5 +1,5 @@
-//! What a power cut has taken was numbered, and programs on other machines may still have it: its numbers are not given out
-//! again.
+//! Tests that inode numbers and job IDs lost in a power cut are never reused, because programs on other
+//! machines may still refer to them.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -10,13 +10,13 @@ use kos_tests::{Rng, seed, wait_for};
 
 use crate::Machine;
 
-/// Make files that nobody syncs; answers their numbers.
+/// Creates 30 files without syncing them, and returns their inode numbers.
 fn make(mem: &Path, name: &str) -> Vec<u64> {
     let make = |number| File::create(mem.join(format!("{name}-{number}"))).and_then(|file| file.metadata());
     (0..30).map(|number| make(number).expect("a file").ino()).collect()
 }
 
-/// Drop a job that waits for the first one; answers its number.
+/// Submits a job that depends on the job named `first`, and returns its ID.
 fn drop_job(jobs: &Path, name: &str) -> u64 {
     fs::write(jobs.join(name), "#!/bin/sh\n#KOS --after=first\n").expect("drop");
     let job = fs::read_link(jobs.join("by-name").join(name)).expect("its link");
@@ -27,7 +27,7 @@ fn drop_job(jobs: &Path, name: &str) -> u64 {
 fn numbers_of_what_a_power_cut_has_taken_are_not_given_out_again() {
     let mut machine = Machine::start(0);
     let (mem, jobs) = (machine.daemon.mem(), machine.daemon.mount().join("jobs"));
-    // Its start is synced before it does anything; then it runs on.
+    // Starting a job forces a sync. Later jobs wait for this long-running one, so that they stay unsynced.
     fs::write(jobs.join("first"), "#!/bin/sh\necho > \"$KOS_MOUNT\"/mem/begun\nsleep 1000\n").expect("drop");
     wait_for("its start", || mem.join("begun").exists());
     let (before, job) = (make(&mem, "lost"), drop_job(&jobs, "lost"));

@@ -1,22 +1,23 @@
-//! What a file may hold after a cut: what was last acked, or anything it became since.
+//! Models the states that a file may legally have after a power cut: its last synced state, or any later one.
 
 use std::fs;
 use std::io;
 use std::path::PathBuf;
 
-/// A file's bytes or those of an attribute, or none when there is none.
+/// The contents of a file or extended attribute, or `None` if it does not exist.
 pub(crate) type State = Option<Vec<u8>>;
 
-/// Longer ones are not set.
+/// Maximum size of the extended attribute values that the workloads set.
 pub(crate) const ATTRIBUTE_BYTES_MAX: usize = 4096;
 
-/// One file or an attribute of one, seen by the one thread that changes it.
+/// The legal post-crash states of one file or extended attribute, maintained by the only thread that modifies
+/// it.
 #[derive(Debug, Clone)]
 pub(crate) struct Track {
     pub(crate) path: PathBuf,
-    /// The attribute.
+    /// The name of the tracked extended attribute, or `None` to track the file's contents.
     pub(crate) attribute: Option<&'static str>,
-    /// The acked state first, then each later one in order.
+    /// The last durable state, followed by every later state in order.
     states: Vec<State>,
     pub(crate) acks: u64,
 }
@@ -26,40 +27,40 @@ impl Track {
         Self { path, attribute: None, states: vec![None], acks: 0 }
     }
 
-    /// An extended attribute of the file.
+    /// Tracks the extended attribute `name` of the file at `path`.
     pub(crate) fn of_attribute(path: PathBuf, name: &'static str) -> Self {
         Self { attribute: Some(name), ..Self::new(path) }
     }
 
-    /// What programs see.
+    /// Returns the latest state, which programs currently see.
     pub(crate) fn now(&self) -> &State {
         self.states.last().expect("one at least")
     }
 
-    /// About to become this.
+    /// Records a new possible state. Call this before the operation that produces it.
     pub(crate) fn becomes(&mut self, state: State) {
         self.states.push(state);
     }
 
-    /// What it is now is promised.
+    /// Marks the latest state as durable, which makes all earlier states illegal.
     pub(crate) fn acked(&mut self) {
         self.states.drain(..self.states.len() - 1);
         self.acks += 1;
     }
 
-    /// That there is a file, or none, is promised; its bytes are not.
+    /// Marks the file's existence or absence as durable, but not its contents.
     pub(crate) fn name_acked(&mut self) {
         let born = self.states.iter().rposition(Option::is_none).map_or(0, |none| none + 1);
         self.states.drain(..born.min(self.states.len() - 1));
         self.acks += 1;
     }
 
-    /// Changes that nothing has acked.
+    /// Returns the number of states recorded since the last durable one.
     pub(crate) fn unacked(&self) -> usize {
         self.states.len() - 1
     }
 
-    /// Look at the file after a cut; what it is now is what it has to stay.
+    /// Checks after a crash that the file is in a legal state, and makes that state the new durable baseline.
     pub(crate) fn check(&mut self) -> Result<(), String> {
         self.see().map_err(|e| format!("{}: {e}", self.path.display()))?;
         let found = self.states.pop().expect("just seen");
@@ -77,7 +78,7 @@ impl Track {
         Err(format!("{}: is {}, may be {states:?}", self.path.display(), tell(&found)))
     }
 
-    /// Whatever it is now is its latest state.
+    /// Reads the actual state from the filesystem and records it as the latest state.
     pub(crate) fn see(&mut self) -> io::Result<()> {
         let read = match self.attribute {
             None => fs::read(&self.path),

@@ -1,4 +1,4 @@
-//! Files that are made without a name, through the daemon's ends.
+//! Tests of `O_TMPFILE` files across daemon crashes and power cuts.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -12,14 +12,14 @@ use crate::Machine;
 
 const BYTES: usize = 3 << 20;
 
-/// One with its bytes on stable storage.
+/// Creates an unnamed file in `dir`, writes `bytes` to it, and syncs it.
 fn synced(dir: &Path, bytes: &[u8]) -> File {
     let mut file = unnamed(dir).expect("O_TMPFILE");
     file.write_all(bytes).and_then(|()| file.sync_all()).expect("write");
     file
 }
 
-/// Named ones are there to the byte; of the others nothing is left, no record and no block.
+/// Linked files must survive intact. Files that were never linked must leave no record or disk block behind.
 #[test]
 fn what_was_named_survives_kills_and_cuts_and_what_was_not_leaves_nothing() {
     let mut rng = Rng::new(seed());
@@ -33,7 +33,7 @@ fn what_was_named_survives_kills_and_cuts_and_what_was_not_leaves_nothing() {
         let nameless = [synced(&mem, &bytes), synced(&mem, &bytes[1..])];
         let killed = synced(&mem, &bytes[2..]);
         link(&killed, &mem.join(format!("killed-{round}"))).expect("link");
-        // Its bytes are still buffered; there may be a file without them.
+        // This file's data is still buffered at the crash, so the file may be empty afterwards.
         let mut late = unnamed(&mem).expect("O_TMPFILE");
         late.write_all(&bytes).expect("write");
         link(&late, &mem.join(format!("late-{round}"))).expect("link");

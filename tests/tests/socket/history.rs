@@ -1,4 +1,5 @@
-//! Programs on several mounts write and read a few numbers: one order explains all answers, also over a killed daemon.
+//! Tests that concurrent reads and writes through several mounts are linearizable, even across daemon
+//! crashes.
 
 use std::fs::{self, File};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +15,7 @@ use crate::second::*;
 #[test]
 fn what_programs_on_several_mounts_see_has_one_order() {
     let mut daemon = Daemon::unstarted(0);
-    // By io_uring a mount ends with the daemon that is killed.
+    // Use the `dev` backend, because an io_uring mount does not survive a daemon crash.
     daemon.env.push((SESSION.into(), "dev".into()));
     daemon.be_supervised();
     daemon.spawn();

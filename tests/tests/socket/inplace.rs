@@ -1,4 +1,4 @@
-//! Sealed files that a mount of the socket reads in place.
+//! Tests of passthrough reads of sealed files on a mount that connects over the Unix socket.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -16,7 +16,8 @@ use crate::second::*;
 
 const MIB: usize = 1 << 20;
 
-/// A descriptor and a mapping that read all bytes, and whether the daemon was asked for none of them.
+/// Verifies a file through read, mmap and `O_DIRECT`. Returns the open file, its mapping, and whether all
+/// reads bypassed the daemon.
 fn read_all(daemon: &Daemon, path: &Path, data: &[u8]) -> (File, Mmap, bool) {
     let before = daemon.metric("kos_bytes_read_total");
     let file = File::open(path).expect("open");
@@ -30,7 +31,8 @@ fn read_all(daemon: &Daemon, path: &Path, data: &[u8]) -> (File, Mmap, bool) {
     (file, mapping, daemon.metric("kos_bytes_read_total") == before)
 }
 
-/// The same of a file that may just have been closed: a descriptor that goes decides for the next one.
+/// Repeats `read_all` until it uses passthrough. A recently closed descriptor that is not yet released can
+/// prevent passthrough for the next open.
 fn read_in_place(daemon: &Daemon, path: &Path, data: &[u8]) -> (File, Mmap) {
     let mut found = None;
     wait_for("a read in place", || {
@@ -46,7 +48,7 @@ fn both_mounts_read_a_sealed_file_in_place() {
     let Some(mut daemon) = in_place(|| Daemon::with_ram(256 << 20)) else { return };
     let second = Second::mount(&daemon);
     let data = Rng::new(1).bytes(9 * MIB + 12_345);
-    // Whichever of them sealed it.
+    // Passthrough must work on both mounts, regardless of which one sealed the file.
     let paths = [daemon.mem().join("here"), second.mem().join("there")];
     for path in paths.map(|path| sealed(&daemon, path, &data)) {
         let name = path.file_name().expect("a name");
@@ -97,11 +99,11 @@ fn a_killed_mount_gives_back_what_it_was_lent() {
     let (file, mapping) = read_in_place(&daemon, &second.mem().join("file"), &data);
     kill_process(process, Signal::KILL).expect("kill");
     wait_for_mounts(&daemon, 1);
-    // Programs go on reading what they had open in it.
+    // Programs can still read the files that they opened on the dead mount, so the seal must stay.
     assert_eq!(unseal(&here), Err(Errno::BUSY));
     assert!(mapping[..] == data);
     drop((file, mapping));
-    // The kernel keeps what a mount was lent as long as the dead mount is there.
+    // The kernel holds the passthrough backing file until the dead mount is unmounted.
     second.umount(true);
     wait_for("the release", || unseal(&here).is_ok());
     assert_eq!(daemon.metric("kos_copies_bytes"), 0);
@@ -147,8 +149,9 @@ fn what_a_mount_reads_in_place_outlives_the_daemon() {
     daemon.stop();
 }
 
-/// A process that has the file open, and reads it when it is told to. This one would not do: whatever it starts
-/// closes a copy of each of its descriptors, which asks the mount.
+/// Starts a process that opens `path` and reads it after receiving a line on stdin. The test cannot hold the
+/// file itself, because each child that it spawns would close an inherited descriptor and block on the paused
+/// mount.
 fn reader(path: &Path) -> Child {
     let script = "exec 9<\"$1\"; echo; read go; cat <&9";
     let mut reader = Command::new("sh")
@@ -162,8 +165,8 @@ fn reader(path: &Path) -> Child {
     reader
 }
 
-/// A mount that was away for so long that nobody waited for it does not know whether the file is still
-/// what it reads.
+/// A mount that reconnects after the daemon has stopped waiting for it may hold an outdated cache entry. New
+/// opens must not use that entry.
 #[test]
 fn what_was_changed_meanwhile_is_not_opened_in_place() {
     let Some(mut daemon) = in_place(|| Daemon::with_ram(256 << 20)) else { return };
@@ -183,7 +186,8 @@ fn what_was_changed_meanwhile_is_not_opened_in_place() {
     sealed(&daemon, here.clone(), &other);
     drop(stopped);
     wait_for_mounts(&daemon, 2);
-    // The kernel reads one copy for all of a file's descriptors, and this is not the file any more.
+    // The kernel uses one backing file for all opens of an inode. That file is now stale, so new opens must
+    // fail.
     wait_for("the refusal", || File::open(&there).is_err_and(|e| e.raw_os_error() == Some(libc::ESTALE)));
     assert!(OpenOptions::new().write(true).open(&there).is_err());
     writeln!(reader.stdin.as_ref().expect("stdin")).expect("write");

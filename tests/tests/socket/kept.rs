@@ -1,4 +1,5 @@
-//! What a mount answers from its memory: it does not ask the daemon, and it is never old.
+//! Tests of a mount's own caches. Cache hits must not contact the daemon, and must never return stale
+//! results.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::Write;
@@ -16,11 +17,11 @@ use rustix::process::Pid;
 
 use crate::second::*;
 
-/// Looks after which a mount mostly has all.
+/// Number of repeated accesses that is usually enough to warm a mount's cache.
 const WARM: usize = 6;
 const CONSISTENCY: &str = "user.kos.consistency";
 
-/// Two mounts, the second as from another machine or not.
+/// Starts a daemon and a second mount, which connects over TCP if `far` is true.
 fn mounted(far: bool) -> (Daemon, Second) {
     let mut daemon = Daemon::unstarted(256 << 20);
     if far {
@@ -32,7 +33,8 @@ fn mounted(far: bool) -> (Daemon, Second) {
     (daemon, second)
 }
 
-/// Do something again and again, until it is done while the daemon stands still.
+/// Repeats `act` until it completes while the daemon is paused, which proves that the mount served it from
+/// its cache.
 fn until_unasked(daemon: &Daemon, act: impl Fn() + Sync) {
     wait_for("an answer without the daemon", || {
         (0..WARM).for_each(|_| act());
@@ -41,9 +43,10 @@ fn until_unasked(daemon: &Daemon, act: impl Fn() + Sync) {
         wait_for("the daemon to stand", || state().contains("State:\tT"));
         let (tell, told) = mpsc::channel();
         thread::scope(|scope| {
-            // Twice: an open needs the close before it.
+            // Run it twice, so that the second open also covers the preceding close.
             scope.spawn(|| tell.send([act(), act()]));
-            // Less than a lease lives. A busy machine may miss it at times.
+            // Wait for less than a lease's lifetime. If a busy machine misses this timeout, the outer loop
+            // retries.
             let is_done = told.recv_timeout(Duration::from_secs(1)).is_ok();
             drop(stopped);
             is_done
@@ -60,7 +63,7 @@ fn get(path: &Path, name: &str) -> Option<String> {
     getxattr(path, name, &mut value).ok().map(|len| String::from_utf8_lossy(&value[..len]).into_owned())
 }
 
-/// All that programs see of a path and below it, a line for each name.
+/// Describes the attributes and contents of `path` and everything under it, one line per entry.
 fn look(root: &Path, path: &Path) -> Vec<String> {
     let whole = root.join(path);
     let about = fs::metadata(&whole).expect("stat");
@@ -82,10 +85,10 @@ fn append(path: PathBuf) {
     OpenOptions::new().append(true).open(path).and_then(|mut file| file.write_all(b"more")).expect("append");
 }
 
-/// What it is called, and what it does to a directory.
+/// A named operation that modifies a directory tree.
 type Change = (&'static str, fn(&Path));
 
-/// Changes of a directory with `a/sub/file`, `a/file` and `b`, one after the other.
+/// Changes to apply in order to a directory that initially contains `a/sub/file`, `a/file` and `b`.
 const CHANGES: [Change; 19] = [
     ("overwrite", |dir| fs::write(dir.join("a/file"), b"other").expect("write")),
     ("append", |dir| append(dir.join("a/file"))),
@@ -123,7 +126,7 @@ fn what_is_kept_needs_no_daemon_and_shows_each_change_at_once() {
         for (what, change) in CHANGES {
             until_unasked(&daemon, || drop(look(&second.mem(), name)));
             change(&dir);
-            // The daemon's own mount keeps none of it.
+            // The daemon's own mount has no such cache, so it serves as the reference.
             assert_eq!(look(&second.mem(), name), look(&daemon.mem(), name), "{what} by {}", name.display());
         }
     }
@@ -131,7 +134,8 @@ fn what_is_kept_needs_no_daemon_and_shows_each_change_at_once() {
     daemon.stop();
 }
 
-/// link(2) takes no lease on the file, so only the daemon's recall stands between it and an old answer.
+/// link(2) takes no lease on the file, so only the daemon's recall of read leases prevents a stale link
+/// count.
 #[test]
 fn who_looks_all_the_time_never_sees_less_than_was_done_or_seen() {
     const LINKS: u64 = 80;
@@ -142,7 +146,7 @@ fn who_looks_all_the_time_never_sees_less_than_was_done_or_seen() {
     thread::scope(|scope| {
         let watch = |dir: PathBuf| {
             let file = File::open(dir.join("file")).expect("open");
-            // It ends by itself where the changes fail.
+            // Bound the loop, so that it also ends if the main thread panics.
             for _ in (0..5_000_000).take_while(|_| !is_over.load(Ordering::SeqCst)) {
                 let least = known.load(Ordering::SeqCst);
                 let links = file.metadata().expect("stat").nlink();
@@ -234,7 +238,7 @@ fn bytes_are_found_that_the_daemon_has_moved_to_other_stripes() {
         }
         file.sync_all().expect("fsync");
     }
-    // By O_DIRECT it keeps where the bytes are, and not them.
+    // With `O_DIRECT`, the mount caches the file's extents but not its data.
     let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(second.mem().join("file"));
     let direct = direct.expect("open");
     let read = || {
@@ -270,7 +274,7 @@ fn bytes_that_are_read_again_come_from_memory_until_they_change() {
         assert_eq!(daemon.metric("kos_bytes_read_total"), before);
 
         let file = File::options().write(true).open(writer).expect("open");
-        // Within one piece that is kept, before and after a write that is still buffered.
+        // Read within one cached block, both before and after a buffered write to it.
         for byte in [None, Some(!data[5000])] {
             byte.into_iter().for_each(|byte| data[5000] = byte);
             byte.into_iter().for_each(|byte| file.write_all_at(&[byte], 5000).expect("write"));
@@ -299,7 +303,8 @@ fn writes_in_a_row_need_no_daemon_and_quotas_stay_exact() {
     (0..100).for_each(|_| file.write_all(&BLOCK).expect("write"));
     until_unasked(&daemon, || (&file).write_all(&BLOCK).expect("write"));
 
-    // What was set aside ahead is of no use under a quota that comes later, and nothing is from then on.
+    // Space that the mount reserved in advance must not bypass a new quota. Under a quota, nothing is
+    // reserved in advance.
     let written = fs::metadata(dirs[1].join("file")).expect("stat").len();
     let limit = written + 300 * BLOCK.len() as u64;
     set(&dirs[0], "trusted.kos.quota", &format!("bytes={limit}"));
@@ -335,7 +340,8 @@ fn names_that_nobody_has_asked_for_are_missing_without_the_daemon_until_somebody
     let long = fs::metadata(there.join("n".repeat(256))).map_err(|e| e.raw_os_error());
     assert_eq!(long.map(drop), Err(Some(libc::ENAMETOOLONG)));
 
-    // The mount removes this name itself, and the inode stays.
+    // Submitting a job by rename makes the mount remove the source name itself, while another link keeps the
+    // inode alive.
     fs::write(there.join("job"), "#!/bin/sh\ntrue\n").expect("write");
     fs::hard_link(there.join("job"), there.join("other")).expect("link");
     assert!(there.join("job").exists());
@@ -345,7 +351,8 @@ fn names_that_nobody_has_asked_for_are_missing_without_the_daemon_until_somebody
     daemon.stop();
 }
 
-/// The mount answers the kernel's own question after a create from memory; that must not be the program's.
+/// After a create, the mount answers the kernel's own attribute request from memory. A program's first fstat
+/// must not get that stale reply.
 #[test]
 fn the_first_look_at_a_new_file_shows_what_others_have_made_of_it() {
     let (mut daemon, second) = mounted(true);

@@ -1,4 +1,5 @@
-//! What the kernel answers by itself beside other mounts: it does not ask the mount's process, and it is never old.
+//! Tests of the kernel's dentry and attribute caches with several mounts. Cache hits must not reach the mount
+//! process, and must never be stale.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
@@ -15,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::second::*;
 
-/// A daemon, a second mount by this kind of session, and its process.
+/// Starts a daemon and a second mount with the given FUSE backend. Also returns the mount's PID.
 fn mounted(session: &str) -> (Daemon, Second, Pid) {
     let daemon = Daemon::with_ram(256 << 20);
     in_memory(&daemon);
@@ -24,7 +25,8 @@ fn mounted(session: &str) -> (Daemon, Second, Pid) {
     (daemon, second, process)
 }
 
-/// Look at paths again and again, until that is done while the mount's process stands still.
+/// Repeatedly stats `paths` until that succeeds while the mount process is paused, which proves that the
+/// kernel has cached them.
 fn until_unasked(process: Pid, paths: &[PathBuf]) {
     let look = || paths.iter().for_each(|path| _ = fs::metadata(path).expect("stat"));
     let is_stopped = |task: fs::DirEntry| {
@@ -45,7 +47,7 @@ fn until_unasked(process: Pid, paths: &[PathBuf]) {
     });
 }
 
-/// What stat says, or its error.
+/// Returns the stat fields that the tests compare, or the errno.
 fn shown(path: &Path) -> Result<[i64; 6], Option<i32>> {
     let it = fs::metadata(path).map_err(|e| e.raw_os_error())?;
     let [ino, links, len] = [it.ino(), it.nlink(), it.len()].map(u64::cast_signed);
@@ -56,7 +58,7 @@ fn rename(dir: &Path, from: &str, to: &str) {
     fs::rename(dir.join(from), dir.join(to)).expect("rename");
 }
 
-/// What it is called, and what it does to a directory with `a/sub/file`, `a/file`, `a/other` and `a/empty`.
+/// A named operation on a directory that contains `a/sub/file`, `a/file`, `a/other` and `a/empty`.
 type Change = (&'static str, fn(&Path));
 
 const CHANGES: [Change; 9] = [
@@ -75,7 +77,8 @@ const CHANGES: [Change; 9] = [
 ];
 const PATHS: [&str; 6] = ["a", "a/sub", "a/sub/file", "a/file", "a/other", "a/empty"];
 
-/// Make that directory by the daemon's mount, and have the second one's kernel know all of it.
+/// Creates the test tree through the daemon's mount, and loads it into the second mount's kernel cache.
+/// Returns its path on both mounts.
 fn known((daemon, second, process): &(Daemon, Second, Pid), name: &str) -> [PathBuf; 2] {
     let dirs = [daemon.mem(), second.mem()].map(|mem| mem.join(name));
     ["a/sub", "a/empty"].iter().for_each(|path| fs::create_dir_all(dirs[0].join(path)).expect("mkdir"));
@@ -122,7 +125,7 @@ fn the_kernel_shows_what_others_have_buffered_and_forgets_what_it_has_renamed() 
     }
     drop(file);
 
-    // The kernel takes a name's time along to the new one.
+    // On a rename, the kernel carries the dentry's cache timeout over to the new name.
     let dirs = known(&all, "renamed");
     rename(&dirs[1], "a/file", "a/new");
     rename(&dirs[0], "a/new", "a/other");
@@ -137,7 +140,8 @@ fn a_name_that_stays_keeps_what_is_mounted_on_it() {
     let point = dirs[1].join("a/empty");
     mount("none", &point, "tmpfs", MountFlags::empty(), None).expect("mount");
     fs::write(point.join("above"), b"").expect("write");
-    // Its keep ends, and nothing is known of its directory's names.
+    // End the second mount's read lease on the mount point, and invalidate what it has cached about the
+    // parent's entries.
     fs::write(dirs[0].join("a/empty/below"), b"").expect("write");
     fs::write(dirs[0].join("a/new"), b"").expect("write");
     let is_there = point.join("above").exists();
@@ -160,14 +164,15 @@ fn the_kernel_shows_nothing_old_after_the_daemon_or_the_mount_was_away() {
     rename(&dirs[0], "a/other", "a/file");
     thread::scope(|scope| {
         scope.spawn(|| assert_same(&dirs, "a stop"));
-        // What the kernel would answer by itself, it does meanwhile.
+        // Keep the mount paused long enough for any stale kernel cache hit to be observed.
         thread::sleep(Duration::from_millis(200));
         drop(stopped);
     });
     end(all);
 }
 
-/// Taking a name back waits for the directory's lock, and here its holder waits for a mount that stands still.
+/// Invalidating a dentry needs the kernel's directory lock, whose holder here waits for a paused mount. Other
+/// lookups must still proceed, and the mount must still exit when killed.
 #[test]
 fn a_walk_goes_on_beside_a_sweep_that_waits_and_a_killed_mount_ends() {
     let all = mounted("dev");
@@ -179,17 +184,18 @@ fn a_walk_goes_on_beside_a_sweep_that_waits_and_a_killed_mount_ends() {
     };
     let (other, mut tries) = (process_at(&all.0, third.dir()), 0);
     assert_ne!(other, all.2);
-    // On a busy machine the name may have lapsed before.
+    // Retry, because on a busy machine the dentry may expire before it needs invalidating.
     wait_for("a sweep that waits", || {
         tries += 1;
         let dirs = known(&all, &tries.to_string());
         let [dir, same] = [(); 2].map(|()| File::open(dirs[1].join("a")).expect("open"));
         fs::remove_file(third.mem().join(format!("{tries}/a/file"))).expect("unlink");
         let stopped = Stopped::new(other);
-        // It needs the lease on the names, and does not look at the directory's mode.
+        // This call holds the directory lock while it waits for the directory's lease. A `trusted.` attribute
+        // avoids an earlier permission check.
         let holder = thread::spawn(move || fsetxattr(dir, "trusted.note", b"", XattrFlags::empty()));
         thread::sleep(Duration::from_millis(100));
-        // Only to the gate: a name behind it needs that lease, too.
+        // Stat only the directory itself, because looking up an entry in it would wait for the same lease.
         same.metadata().expect("stat");
         let waits = sweeps();
         if waits {
@@ -207,8 +213,8 @@ fn a_walk_goes_on_beside_a_sweep_that_waits_and_a_killed_mount_ends() {
     end(all);
 }
 
-/// Names are replaced by longer and longer files, by both mounts at once, in directories that both kernels know. Those who change
-/// hold the lock that taking a name back needs.
+/// Two mounts concurrently replace cached entries with ever longer files, and no stat may see an older,
+/// shorter file. Each rename holds the directory lock that dentry invalidation also needs.
 #[test]
 fn who_looks_all_the_time_never_finds_a_name_that_was_replaced() {
     const DIRS: usize = 12;
@@ -224,7 +230,7 @@ fn who_looks_all_the_time_never_finds_a_name_that_was_replaced() {
         let (least, looks) = ([0, 0].map(AtomicU64::new), [0, 0].map(AtomicU64::new));
         let is_over = AtomicBool::new(false);
         let look = |side: usize| {
-            // It ends by itself where the changes fail.
+            // Bound the loop, so that it also ends if the renaming threads fail.
             for nth in (0..20_000_000).take_while(|_| !is_over.load(Ordering::SeqCst)) {
                 let before = least[nth % 2].load(Ordering::SeqCst);
                 let len = fs::metadata(dirs[side].join((nth % 2).to_string())).expect("stat").len();
@@ -235,7 +241,7 @@ fn who_looks_all_the_time_never_finds_a_name_that_was_replaced() {
         };
         let change = |side: usize| {
             wait_for("looks", || looks.iter().all(|looks| looks.load(Ordering::SeqCst) > 2000));
-            // In every other directory one kernel only looks.
+            // In every other directory, one of the two mounts only reads.
             for len in (1..=CHANGES).filter(|_| side == 0 || nth % 2 == 0) {
                 let new = format!("new {side}");
                 File::create(dirs[side].join(&new)).and_then(|file| file.set_len(len)).expect("create");

@@ -1,4 +1,4 @@
-//! A second mount from its beginning to its end, and through the daemon's.
+//! Tests of a second mount's lifecycle: mounting, unmounting, and surviving daemon restarts.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -15,7 +15,7 @@ use crate::second::*;
 fn a_second_mount_shows_the_same_tree() {
     let mut daemon = Daemon::start();
     let data = Rng::new(1).bytes(9 << 20);
-    // Still in the first mount's buffer.
+    // This data is still in the first mount's write buffer when the second mount starts.
     fs::write(daemon.mem().join("before"), &data).expect("write");
     let second = Second::mount(&daemon);
     assert!(fs::read(second.mem().join("before")).expect("read") == data);
@@ -42,7 +42,7 @@ fn nothing_is_left_of_a_mount_that_went() {
             rocksdb::DB::open_for_read_only(&rocksdb::Options::default(), daemon.state().join("meta"), false);
         let db = db.expect("metadata");
         let keys = db.iterator(rocksdb::IteratorMode::Start).map(|pair| pair.expect("metadata").0);
-        // Sessions and answers.
+        // Count the session records and cached replies.
         keys.filter(|key| b"CK".contains(&key[0])).count()
     };
     let second = Second::mount(&daemon);
@@ -51,7 +51,8 @@ fn nothing_is_left_of_a_mount_that_went() {
     assert!(records(&daemon) > 1, "its client may come back");
     daemon.spawn();
     fs::write(second.mem().join("more"), b"x").expect("write");
-    // The status is a second old at most, and must not be of the time before it came back.
+    // The status can be a second out of date. Wait until it shows the reconnected mount, so that the next
+    // wait does not pass early.
     wait_for_mounts(&daemon, 2);
     second.umount(false);
     wait_for_mounts(&daemon, 1);
@@ -89,7 +90,7 @@ fn a_subtree_is_a_mount_of_its_own() {
     assert_eq!(fs::read(inner.join("new")).expect("read"), b"new");
     let (code, said) = Second::place().run(&source(&daemon, ":/mem/none"), &as_member(&daemon, "rw"));
     assert_eq!((code, said.contains("/mem/none")), (Some(32), true), "{said}");
-    // A link of a user leads to the tree's own root, and not to the machine's.
+    // An absolute symlink in the subtree path resolves against the kosfs root, not the host's root.
     let linked = Second::mount_with(&daemon, ":/mem/out", "ro");
     assert!(linked.dir().join("sys/health").exists() && !linked.dir().join("proc").exists());
     let refused = fs::write(linked.mem().join("file"), b"x").expect_err("read-only");
@@ -100,7 +101,7 @@ fn a_subtree_is_a_mount_of_its_own() {
     daemon.stop();
 }
 
-/// With the helper where mount(8) looks for it, in a namespace of its own.
+/// Installs the helper as /sbin/mount.kosfs in a private mount namespace, so that mount(8) finds it.
 #[test]
 fn mount_and_fstab_find_the_helper() {
     let mut daemon = Daemon::start();
@@ -154,7 +155,7 @@ fn a_second_mount_outlives_a_killed_daemon() {
     open.sync_all().expect("fsync");
     daemon.kill();
     let path = second.mem().join("during");
-    // It waits for the daemon to be back.
+    // This write blocks until the daemon is back.
     let during = std::thread::spawn(move || fs::write(path, b"during"));
     std::thread::sleep(std::time::Duration::from_millis(300));
     assert!(!during.is_finished());
@@ -176,7 +177,7 @@ fn without_a_daemon_requests_end_and_the_mount_goes() {
     let mut daemon = Daemon::start();
     let second = Second::mount_with(&daemon, "", "timeout=1");
     fs::write(second.mem().join("file"), b"x").expect("write");
-    // In order, with the second mount in use: that waits for the next daemon.
+    // After a clean stop, the second mount stays mounted and waits for the next daemon.
     daemon.stop();
     assert!(is_mounted(second.dir()));
     let start = Instant::now();
@@ -223,7 +224,7 @@ fn what_is_under_way_when_the_daemon_is_killed_is_done_once() {
         let names = scope.spawn(|| {
             let mut count = 0_u32;
             while !ended.load(Ordering::Relaxed) {
-                // Done twice, the first would be EEXIST and the second ENOENT.
+                // If applied twice, the mkdir would fail with `EEXIST` and the rename with `ENOENT`.
                 let (from, to) = (other.join(format!("a{count}")), other.join(format!("b{count}")));
                 fs::create_dir(&from).unwrap_or_else(|e| panic!("mkdir {count}: {e}"));
                 fs::rename(from, to).unwrap_or_else(|e| panic!("rename {count}: {e}"));

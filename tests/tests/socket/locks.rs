@@ -17,7 +17,8 @@ use rustix::process::{Signal, kill_process};
 
 use crate::second::*;
 
-/// Of the open file, so that threads exclude each other as processes do.
+/// Issues an fcntl(2) lock command. Most tests use open file description (OFD) locks, so that threads exclude
+/// each other as processes do.
 #[expect(unsafe_code, reason = "fcntl")]
 fn ofd(
     file: &File,
@@ -25,7 +26,7 @@ fn ofd(
     kind: libc::c_int,
     (start, len): (i64, i64),
 ) -> io::Result<libc::flock> {
-    // SAFETY: zeros are a valid flock.
+    // SAFETY: all zeros is a valid value for `libc::flock`.
     let mut lock: libc::flock = unsafe { std::mem::zeroed() };
     lock.l_type = kind as i16;
     (lock.l_start, lock.l_len) = (start, len);
@@ -55,7 +56,7 @@ fn wait_until_locked(file: &File, span: (i64, i64)) -> io::Result<()> {
 fn two_mounts_exclude_each_other() {
     let mut daemon = Daemon::with_ram(0);
     let before = open(&daemon.mem(), "file");
-    // Taken before there is a second mount.
+    // Take this lock before the second mount exists.
     take(&before, libc::F_WRLCK, (0, 10)).expect("lock");
     let second = Second::mount(&daemon);
     let there = open(&second.mem(), "file");
@@ -68,14 +69,15 @@ fn two_mounts_exclude_each_other() {
     take(&before, libc::F_RDLCK, (0, 10)).expect("weaker");
     take(&there, libc::F_RDLCK, (0, 10)).expect("readers share");
     assert_eq!(take(&before, libc::F_WRLCK, (0, 10)), Err(libc::EAGAIN));
-    // The end of an open file is the end of its locks.
+    // Closing the open file description releases its locks.
     drop(there);
     wait_for("the locks' end", || is_free(&before, libc::F_WRLCK, (0, 0)));
     second.umount(true);
     daemon.stop();
 }
 
-/// Closing any descriptor of a file takes the locks of fcntl(2) that its process has there. One that comes after that goes with the next.
+/// Closing any descriptor of a file releases the process's POSIX locks on it. A lock that is granted after
+/// such a close must be released by the next close.
 #[test]
 fn a_lock_that_was_waited_for_over_a_close_goes_as_any_other() {
     let mut daemon = Daemon::with_ram(0);
@@ -97,7 +99,8 @@ fn a_lock_that_was_waited_for_over_a_close_goes_as_any_other() {
     daemon.stop();
 }
 
-/// Without leases a lock is what brings the other's bytes: taken, it reads what was written before it was given back.
+/// With `release` consistency there are no leases. Acquiring a lock must then reveal everything written
+/// before the previous holder released it.
 #[test]
 fn a_lock_brings_what_was_released_with_it() {
     const ROUNDS: u64 = 100;
@@ -136,7 +139,7 @@ fn one_that_waits_is_woken_and_killed_holders_hold_nothing() {
     for (holder, waiter) in [(&here, &there), (&there, &here)] {
         take(holder, libc::F_WRLCK, (0, 0)).expect("lock");
         thread::scope(|scope| {
-            // More than a mount has threads: none is held.
+            // Use more waiters than the mount has threads, to check that waiting occupies no thread.
             let waiting: Vec<_> =
                 (0..20).map(|nth| scope.spawn(move || wait_until_locked(waiter, (nth, 1)))).collect();
             thread::sleep(Duration::from_millis(300));
@@ -149,7 +152,7 @@ fn one_that_waits_is_woken_and_killed_holders_hold_nothing() {
         });
         take(waiter, libc::F_UNLCK, (0, 0)).expect("unlock");
     }
-    // The other mount's process dies with a lock.
+    // Killing a mount's process must release the locks held through that mount.
     take(&there, libc::F_WRLCK, (0, 0)).expect("lock");
     thread::scope(|scope| {
         let waiting = scope.spawn(|| wait_until_locked(&here, (0, 1)));
@@ -168,7 +171,7 @@ fn a_ring_over_two_mounts_is_a_deadlock() {
     let second = Second::mount(&daemon);
     let files = |dir: &Path| [open(dir, "a"), open(dir, "b")];
     let ([a_here, b_here], [a_there, b_there]) = (files(&daemon.mem()), files(&second.mem()));
-    // The owner is the open file, so one that waits for its own first lock is no ring; but this is.
+    // Each open file is a lock owner. Two owners that each wait for the other's lock form a deadlock.
     take(&a_here, libc::F_WRLCK, (0, 1)).expect("lock");
     take(&a_there, libc::F_WRLCK, (1, 1)).expect("lock");
     thread::scope(|scope| {
@@ -180,7 +183,7 @@ fn a_ring_over_two_mounts_is_a_deadlock() {
         take(&a_there, libc::F_UNLCK, (0, 0)).expect("unlock");
         waiting.join().expect("thread").expect("locked");
     });
-    // Another file's locks have nothing to do with it.
+    // Locks on another file are unaffected.
     take(&b_here, libc::F_WRLCK, (0, 1)).expect("lock");
     assert_eq!(take(&b_there, libc::F_WRLCK, (0, 1)), Err(libc::EAGAIN));
     drop([a_here, b_here, a_there, b_there]);
@@ -211,7 +214,7 @@ fn a_signal_ends_the_wait() {
         let thread = hears.recv().expect("said");
         thread::sleep(Duration::from_millis(300));
         assert!(!waiting.is_finished());
-        // SAFETY: the thread lives, and its handler does nothing.
+        // SAFETY: the target thread is still running, and the signal handler does nothing.
         let sent = unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), thread, libc::SIGUSR1) };
         assert_eq!(sent, 0, "tgkill");
         waiting.join().expect("thread")
@@ -231,7 +234,7 @@ fn locks_outlive_the_daemon() {
     take(&there, libc::F_WRLCK, (5, 5)).expect("lock");
     daemon.kill();
     daemon.spawn();
-    // The mount has told the new daemon of it before this is answered.
+    // The mount reclaims its lock from the new daemon before it answers this stat.
     assert!(there.metadata().is_ok());
     let here = open(&daemon.mem(), "file");
     assert!(!is_free(&here, libc::F_RDLCK, (7, 1)) && is_free(&here, libc::F_WRLCK, (0, 5)));
@@ -247,7 +250,7 @@ fn sqlite_from_both_mounts_keeps_its_integrity() {
     let mut daemon = Daemon::with_ram(256 << 20);
     in_memory(&daemon);
     let second = Second::mount(&daemon);
-    // In rollback-journal mode, as by default; whoever adds looks first.
+    // SQLite uses its default rollback journal. Each insert depends on reading the current maximum.
     let sql = |dir: &Path, statements: &str| {
         run(Command::new("sqlite3")
             .args(["-bail", "-cmd", ".timeout 100000"])
@@ -286,7 +289,7 @@ fn sqlite_from_both_mounts_keeps_its_integrity() {
     daemon.stop();
 }
 
-/// Two mounts that speak with the kernel so.
+/// Starts a daemon and a second mount that both use the given FUSE backend.
 fn mounts_by(session: &str) -> (Daemon, Second) {
     let mut daemon = Daemon::unstarted(0);
     daemon.env.push((SESSION.into(), session.into()));
@@ -305,13 +308,13 @@ fn flock_and_fcntl_locks_are_apart_and_of_both_mounts() {
         (FlockOperation::NonBlockingLockExclusive, FlockOperation::NonBlockingLockShared);
     flock(&first, exclusive).expect("flock");
     assert_eq!([&same, &other].map(|file| flock(file, shared)), [Err(libc::EWOULDBLOCK); 2]);
-    // Neither sees the other.
+    // flock locks and fcntl locks do not conflict with each other.
     take(&other, libc::F_WRLCK, (0, 0)).expect("fcntl");
     assert_eq!(take(&first, libc::F_RDLCK, (5, 1)), Err(libc::EAGAIN));
     flock(&first, shared).expect("weaker");
     flock(&other, shared).expect("readers share");
     assert_eq!(flock(&first, exclusive), Err(libc::EWOULDBLOCK));
-    // It is the open file's: another descriptor of it keeps the lock, and its last one ends it.
+    // A flock lock belongs to the open file description, so it lasts until the last duplicate is closed.
     flock(&other, FlockOperation::Unlock).expect("unlock");
     flock(&first, exclusive).expect("alone");
     let twin = first.try_clone().expect("dup");
@@ -319,7 +322,7 @@ fn flock_and_fcntl_locks_are_apart_and_of_both_mounts() {
     assert_eq!(flock(&other, shared), Err(libc::EWOULDBLOCK));
     drop(twin);
     wait_for("its end", || flock(&other, exclusive).is_ok());
-    // One that waits is woken by the other mount.
+    // An unlock on one mount wakes a waiter on the other.
     thread::scope(|scope| {
         let waits = scope.spawn(|| rustix::fs::flock(&same, FlockOperation::LockExclusive));
         thread::sleep(Duration::from_millis(300));
@@ -349,7 +352,7 @@ fn a_signal_ends_the_wait_for_a_flock() {
         });
         assert!(ended.is_some_and(|status| !status.success()));
     }
-    // They left nothing behind.
+    // The killed waiters must not have left a lock or pending request behind.
     drop(held);
     let next = open(&second.mem(), "file");
     wait_for("the lock", || rustix::fs::flock(&next, FlockOperation::NonBlockingLockExclusive).is_ok());

@@ -1,4 +1,4 @@
-//! A mount that is stopped, or killed, with changes that it has not written.
+//! Tests of a mount that is paused or killed while it has unflushed writes.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -22,7 +22,8 @@ fn a_mount_that_was_stopped_says_what_it_lost_and_goes_on() {
     let process = process(&daemon);
     let file = old_and_dirty(&daemon, &second);
     kill_process(process, Signal::STOP).expect("stop");
-    // Nobody waits for it for long; what it had is not there.
+    // The daemon soon fences the paused mount, so the read returns the data without that mount's buffered
+    // write.
     assert_eq!(fs::read(daemon.mem().join("file")).expect("read"), b"old");
     fs::write(daemon.mem().join("file"), b"newer").expect("write");
     kill_process(process, Signal::CONT).expect("continue");

@@ -1,4 +1,5 @@
-//! Shared mappings of one file through two mounts: what each stores, both see, and nothing is lost.
+//! Tests of shared mappings of one file on two mounts. Each mount must see the other's stores, and no store
+//! may be lost.
 #![expect(unsafe_code, reason = "mmap")]
 
 use std::fs::{self, File, OpenOptions};
@@ -17,11 +18,12 @@ use crate::second::*;
 
 const PAGE: usize = 4096;
 const PAGES: usize = 3;
-/// Words of a page that each of the two owns: every other one.
+/// Number of 64-bit words per page that each of the two processes writes. Their words alternate.
 const OWN: usize = PAGE / 8 / 2;
-/// Far more than it takes on a busy machine.
+/// Timeout for a test, far longer than a busy machine needs.
 const DEADLINE: Duration = Duration::from_secs(180);
-/// What a process of [`maps`] is told: the file, whose words, how often, and whether it waits for the other.
+/// Environment variables for the [`maps`] child process: the file, which words it owns, the number of rounds,
+/// and whether it waits for the other process after each round.
 const FILE: &str = "KOS_MAPS_FILE";
 const OWNER: &str = "KOS_MAPS_OWNER";
 const ROUNDS: &str = "KOS_MAPS_ROUNDS";
@@ -29,26 +31,28 @@ const TURNS: &str = "KOS_MAPS_TURNS";
 
 fn map(path: &Path) -> MmapMut {
     let file = OpenOptions::new().read(true).write(true).open(path).expect("open");
-    // SAFETY: another process changes it, and every word is read and written whole, by one of them.
+    // SAFETY: the file is modified concurrently, but only through whole-word volatile accesses, with one
+    // writer per word.
     unsafe { MmapOptions::new().map_mut(&file).expect("mmap") }
 }
 
 fn word(map: &MmapMut, nth: usize) -> u64 {
-    // SAFETY: words are aligned and inside of the mapping; the other process may change them at any time.
+    // SAFETY: the word is aligned and within the mapping. The read is volatile because the other process may
+    // change it.
     unsafe { std::ptr::read_volatile(map.as_ptr().cast::<u64>().add(nth)) }
 }
 
 fn set_word(map: &mut MmapMut, nth: usize, value: u64) {
-    // SAFETY: as above.
+    // SAFETY: the word is aligned and within the mapping.
     unsafe { std::ptr::write_volatile(map.as_mut_ptr().cast::<u64>().add(nth), value) }
 }
 
-/// The words of one of the two, in all pages.
+/// Returns the indices of all words that process `owner` (0 or 1) writes.
 fn own(owner: usize) -> impl Iterator<Item = usize> {
     (0..PAGES * OWN).map(move |nth| nth * 2 + owner)
 }
 
-/// No test of its own: one of the two processes.
+/// The entry point of the child processes that `both_store` starts. Not a test by itself.
 #[test]
 #[ignore = "no test: it is started by the others"]
 fn maps() {
@@ -62,7 +66,7 @@ fn maps() {
             assert_eq!(word(&map, nth), round - 1, "word {nth} of {owner}: a store was lost");
             set_word(&mut map, nth, round);
         }
-        // The last word says that the round is done.
+        // The other process has finished the round once it has written its last word.
         let other = own(1 - owner).last().expect("words");
         while turns && word(&map, other) < round {
             assert!(start.elapsed() < DEADLINE, "round {round}: the other's stores are not seen");
@@ -84,7 +88,8 @@ fn start(path: &Path, owner: usize, rounds: u64, turns: bool) -> Child {
         .expect("a process")
 }
 
-/// Two processes, each with a mapping of its own mount, store into their own words of the same pages.
+/// Runs two processes that map the file through different mounts and write alternating words of the same
+/// pages.
 fn both_store(rounds: u64, turns: bool) {
     let mut daemon = Daemon::with_ram(256 << 20);
     fs::write(daemon.mem().join("mapped"), vec![0; PAGES * PAGE]).expect("write");
@@ -144,7 +149,7 @@ fn mappings_from_before_and_after_the_second_mount_are_one() {
     }
     drop(other);
     second.umount(false);
-    // It may be alone again, and keeps what it has.
+    // The first mapping must stay valid after its mount becomes the only one again.
     assert_eq!((word(&first, 28), word(&first, 29)), (28, 29));
     set_word(&mut first, 1, 77);
     drop(first);
@@ -152,8 +157,8 @@ fn mappings_from_before_and_after_the_second_mount_are_one() {
     daemon.stop();
 }
 
-/// The kernel ignores the size that it is told where it throws out pages at that time: who was told of it and reads it
-/// through a mapping would be killed.
+/// The kernel ignores a new file size that arrives while it invalidates pages. A program that saw that size
+/// in stat could then get SIGBUS from its mapping, which the mount must prevent.
 #[test]
 fn a_mapping_has_what_the_size_says_while_another_mount_adds_to_the_file() {
     const ADDED: u64 = 300;
@@ -168,7 +173,7 @@ fn a_mapping_has_what_the_size_says_while_another_mount_adds_to_the_file() {
             scope.spawn(|| {
                 let file = OpenOptions::new().write(true).open(grows.join(name)).expect("open");
                 for round in 0..ADDED {
-                    // Within a page, and by several.
+                    // Grow the file both within a page and by several pages.
                     let end = grown.load(Ordering::SeqCst) + [100, 5000, 40_000][(round % 3) as usize];
                     file.write_all_at(b"x", end - 1).expect("write");
                     grown.store(end, Ordering::SeqCst);
@@ -191,7 +196,8 @@ fn a_mapping_has_what_the_size_says_while_another_mount_adds_to_the_file() {
                 }
                 seen = len;
                 let page = (len - 1) / PAGE as u64 * PAGE as u64;
-                // SAFETY: what is read is there, which is what this is about; another mount changes nothing of it.
+                // SAFETY: the mapped range is within the file's reported size, and the other mount only
+                // writes beyond it.
                 let last = unsafe { MmapOptions::new().offset(page).len((len - page) as usize).map(&file) };
                 assert_eq!(last.expect("mmap").last(), Some(&b'x'));
                 assert!(file.seek(SeekFrom::End(0)).expect("seek") >= len);

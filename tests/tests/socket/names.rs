@@ -1,4 +1,5 @@
-//! Names changed through two mounts by turns, against the same changes of a directory on another filesystem.
+//! Applies random namespace operations through two mounts, and compares the results with the same operations
+//! on tmpfs.
 
 use std::fs;
 use std::io;
@@ -16,13 +17,13 @@ use crate::second::*;
 
 const STEPS: usize = 700;
 
-/// One of a few paths, at most three deep.
+/// Returns a random path of up to three components, each `a`, `b` or `c`.
 fn path(rng: &mut Rng) -> PathBuf {
     let depth = 1 + rng.below(3);
     (0..depth).map(|_| ["a", "b", "c"][rng.below(3) as usize]).collect()
 }
 
-/// A change somewhere below a directory: what it answered.
+/// Performs operation number `what` under `root`, and returns its errno on failure.
 fn change(root: &Path, (what, from, to): (u64, &Path, &Path), mode: u32) -> Result<(), Option<i32>> {
     let (from, to) = (root.join(from), root.join(to));
     let done = match what {
@@ -38,10 +39,10 @@ fn change(root: &Path, (what, from, to): (u64, &Path, &Path), mode: u32) -> Resu
     done.map_err(|e: io::Error| e.raw_os_error())
 }
 
-/// What stat shows that is the same everywhere.
+/// Returns the mode and link count, which must be the same on every filesystem.
 fn shown(path: &Path) -> Result<(u32, u64), Option<i32>> {
     let found = fs::symlink_metadata(path).map_err(|e| e.raw_os_error())?;
-    // A symbolic link's mode is the filesystem's own.
+    // Ignore a symlink's permission bits, which depend on the filesystem.
     Ok((if found.is_symlink() { libc::S_IFLNK } else { found.mode() }, found.nlink()))
 }
 
@@ -78,7 +79,7 @@ fn names_of_two_mounts_equal_those_of_another_filesystem() {
                 }
             }
         }
-        // Times, too, of what both have.
+        // The two mounts must also agree on timestamps.
         let times =
             |side: &PathBuf| fs::metadata(side.join("a")).ok().map(|m| (m.mtime_nsec(), m.ctime_nsec()));
         assert_eq!(times(&sides[0]), times(&sides[1]), "{told}");
@@ -87,7 +88,7 @@ fn names_of_two_mounts_equal_those_of_another_filesystem() {
     daemon.stop();
 }
 
-/// A directory is a lock that one of both makes at a time.
+/// When two mounts race to create a directory, exactly one succeeds, so mkdir can serve as a lock.
 #[test]
 fn one_of_two_mounts_makes_a_directory() {
     const ROUNDS: usize = 100;
@@ -110,7 +111,7 @@ fn one_of_two_mounts_makes_a_directory() {
     daemon.stop();
 }
 
-/// While nobody changes it, a mount need not ask for a directory: it knows it although the daemon does not answer.
+/// A mount answers lookups in an unchanged directory from its cache, even while the daemon is paused.
 #[test]
 fn a_directory_is_known_without_the_daemon() {
     let mut daemon = Daemon::start();
@@ -118,7 +119,7 @@ fn a_directory_is_known_without_the_daemon() {
     let dir = second.mem().join("one/two");
     fs::create_dir_all(&dir).expect("mkdir");
     let pid = Pid::from_raw(daemon.pid().cast_signed()).expect("a pid");
-    // For less than a lease lives, which a busy machine may miss at times.
+    // Pause the daemon for less than a lease's lifetime. Retry, because a busy machine may miss that window.
     let known = (0..10).any(|_| {
         fs::metadata(&dir).expect("stat");
         assert_eq!(shown(&dir.join("none")), Err(Some(libc::ENOENT)));
@@ -127,7 +128,7 @@ fn a_directory_is_known_without_the_daemon() {
         let own = dir.clone();
         let asks = thread::spawn(move || {
             let found = fs::metadata(&own).is_ok() && fs::metadata(own.join("none")).is_err();
-            // Nobody waits any more.
+            // Ignore a send error, because the test may have stopped waiting.
             let _ = tell.send(found);
         });
         let found = told.recv_timeout(Duration::from_secs(1));
@@ -136,7 +137,7 @@ fn a_directory_is_known_without_the_daemon() {
         found == Ok(true)
     });
     assert!(known, "the daemon was asked each time");
-    // Changed at the other end, it is seen here.
+    // A change through the other mount must invalidate the cache.
     fs::remove_dir(daemon.mem().join("one/two")).expect("rmdir");
     assert_eq!(shown(&dir), Err(Some(libc::ENOENT)));
     second.umount(false);

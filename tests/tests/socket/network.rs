@@ -1,4 +1,4 @@
-//! Mounts of other machines, over a network that does what networks do.
+//! Tests of remote mounts over a network with broken connections, delays and partitions.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -42,7 +42,7 @@ fn broken_connections_lose_neither_locks_nor_bytes() {
         data.write_all_at(&turn.to_le_bytes(), turn * 8).expect("write");
         proxy.cut();
         assert!(!locks(&here), "turn {turn}");
-        // Each time some of what it has is new.
+        // Vary the delay, so that each cut hits a different stage of reconnecting.
         thread::sleep(Duration::from_millis(50 * (turn % 4)));
     }
     data.sync_all().expect("fsync");
@@ -66,7 +66,7 @@ fn a_first_node_that_is_away_for_long_costs_neither_locks_nor_bytes() {
     let (data, bytes) = (open(&second.mem(), "data"), vec![7; 3 << 20]);
     data.write_all_at(&bytes, 0).expect("write");
     daemon.kill();
-    // Longer than a session lives, and than programs are waited for at a start.
+    // Stay down for longer than both the session timeout and the daemon's startup grace period.
     thread::sleep(Duration::from_secs(6));
     thread::scope(|scope| {
         let written = scope.spawn(|| data.write_all_at(b"later", 0));
@@ -92,7 +92,7 @@ fn what_comes_late_is_not_done() {
     proxy.hold();
     thread::scope(|scope| {
         let taken = scope.spawn(|| flock(&there, FlockOperation::LockExclusive));
-        // It is on its way then. Were it not, this test would pass for nothing.
+        // Let the lock request reach the proxy. Otherwise the test would pass without testing anything.
         thread::sleep(Duration::from_millis(300));
         proxy.cut();
         taken.join().expect("a thread").expect("it is asked for again");
@@ -120,7 +120,7 @@ fn a_mount_that_is_cut_off_neither_keeps_its_locks_nor_shows_what_is_old() {
         wait_for("its end", || locks(&here));
         fs::write(daemon.mem().join("file"), b"newer").expect("write");
         let read = scope.spawn(|| fs::read(second.mem().join("file")));
-        // Longer than anything may be cached.
+        // Keep the partition until anything cached must have expired.
         thread::sleep(Duration::from_secs(1));
         proxy.set_down(false);
         proxy.cut();
@@ -129,11 +129,11 @@ fn a_mount_that_is_cut_off_neither_keeps_its_locks_nor_shows_what_is_old() {
         }
     });
     assert_eq!(file.sync_all().expect_err("it is lost").raw_os_error(), Some(libc::EIO));
-    // Who believes to have the lock still must not go on.
+    // A program that believes it still holds the lost lock must get errors.
     let is_refused = |done: std::io::Result<()>| done.is_err_and(|e| e.raw_os_error() == Some(libc::EIO));
     assert!(is_refused(there.write_all_at(b"x", 0)) && is_refused(there.read_exact_at(&mut [0], 0)));
     assert!(is_refused(there.sync_all()) && !locks(&there));
-    // The lock may protect any other file.
+    // Its I/O on other files fails too, because the lock may have protected any of them.
     assert!(
         is_refused(file.write_all_at(b"late", 0))
             && is_refused(fs::read(second.mem().join("file")).map(drop))

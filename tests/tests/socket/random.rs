@@ -1,4 +1,5 @@
-//! One file, changed and read in every way through two mounts by turns, against a byte array.
+//! Applies random reads and writes of all kinds to one file through two mounts, and compares it with an
+//! in-memory model.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -11,15 +12,15 @@ use rustix::fs::{FallocateFlags, copy_file_range, fallocate};
 
 use crate::second::*;
 
-/// Several stripes, each of which can be a lease of its own.
+/// Maximum size of the test file. It spans several stripes, each of which can be leased separately.
 const BYTES_MAX: usize = 10 << 20;
 const STRIPE: usize = 4 << 20;
 const PAGE: usize = 4096;
 
-/// A place and what is written there.
+/// A byte range, as (offset, length).
 type Range = (usize, usize);
 
-/// The file as one mount shows it: descriptors that stay open for a while.
+/// One mount's view of the test file, with descriptors and a mapping that stay open across steps.
 struct Side {
     path: PathBuf,
     plain: Option<File>,
@@ -67,22 +68,24 @@ impl Side {
         self.append.get_or_insert_with(|| new.expect("just opened")).write_all(data).expect("append");
     }
 
-    /// A mapping of so many bytes at least, all of which the file has.
+    /// Returns a mapping that covers at least `len` bytes. The file must be at least that long.
     fn map(&mut self, len: usize) -> &mut MmapMut {
         assert!(len <= BYTES_MAX);
-        // A mapping ends for the kernel where the file did when it last heard of that.
+        // Refresh the kernel's cached file size, which limits how much of a mapping is accessible.
         fs::metadata(&self.path).expect("stat");
         if self.map.is_none() {
             let file = self.open(0);
             #[expect(unsafe_code, reason = "mapping a file is unsafe in Rust; the test owns the file")]
-            // SAFETY: one thread uses file and mapping, and only bytes that the file has are touched.
+            // SAFETY: only one thread uses the file and the mapping, and it accesses only bytes within the
+            // file's size.
             let map = unsafe { MmapOptions::new().len(BYTES_MAX).map_mut(&file) };
             self.map = Some(map.expect("mmap"));
         }
         self.map.as_mut().expect("just mapped")
     }
 
-    /// The bytes there, by a way of reading.
+    /// Reads a range using the method `way`: 0 for mmap, 1 for `O_DIRECT`, 2 for a read-write descriptor,
+    /// otherwise a read-only one. `mapped` is the file size.
     fn read(&mut self, way: u64, (off, len): Range, mapped: usize) -> Vec<u8> {
         if way == 0 {
             let end = mapped.min(off + len);
@@ -104,14 +107,14 @@ impl Side {
         out
     }
 
-    /// Store through a mapping; msync hands it to everybody.
+    /// Writes through the mapping, then publishes the change with msync.
     fn store(&mut self, off: usize, data: &[u8]) {
         let map = self.map(off + data.len());
         map[off..off + data.len()].copy_from_slice(data);
         map.flush_range(off, data.len()).expect("msync");
     }
 
-    /// Close some of what is open.
+    /// Closes one of the descriptors or the mapping, chosen at random.
     fn close(&mut self, rng: &mut Rng) {
         match rng.below(6) {
             0 => self.plain = None,
@@ -129,7 +132,7 @@ fn put(bytes: &mut Vec<u8>, off: usize, data: &[u8]) {
     bytes[off..off + data.len()].copy_from_slice(data);
 }
 
-/// Mostly short, and often over the end of a stripe; whole pages when `align` is a page.
+/// Returns a random range aligned to `align`. Most ranges are short, and many cross a stripe boundary.
 fn range(rng: &mut Rng, align: usize) -> Range {
     let len = match rng.below(8) {
         0 => rng.below(1 << 20),
@@ -149,7 +152,7 @@ fn allocate(file: &File, flags: FallocateFlags, (off, len): Range) {
     fallocate(file, flags, off as u64, len as u64).expect("fallocate");
 }
 
-/// One change by one mount, and the same to the model.
+/// Applies one random change both through a mount and to the model `bytes`.
 fn change(side: &mut Side, rng: &mut Rng, align: usize, bytes: &mut Vec<u8>) {
     let (off, len) = range(rng, align);
     let size = bytes.len();
@@ -182,7 +185,7 @@ fn change(side: &mut Side, rng: &mut Rng, align: usize, bytes: &mut Vec<u8>) {
         8 if off + 2 * len <= BYTES_MAX && off + len <= size => {
             let file = side.plain();
             let (mut from, mut to) = (off as u64, (off + len) as u64);
-            // The kernel cuts it where the file ended when it last heard of that.
+            // Refresh the kernel's cached file size, to which it clamps the copy.
             file.metadata().expect("stat");
             let copied = copy_file_range(file, Some(&mut from), file, Some(&mut to), len).expect("copy");
             assert_eq!(copied, len);
@@ -200,7 +203,7 @@ fn change(side: &mut Side, rng: &mut Rng, align: usize, bytes: &mut Vec<u8>) {
             side.write_only().write_all_at(&data, off as u64).expect("write");
             put(bytes, off, &data);
         }
-        // What has no room or no bytes there.
+        // If the chosen operation does not fit the file's size, do an `O_DIRECT` write instead.
         _ => {
             let data = rng.bytes(len);
             side.direct().write_all_at(&data, off as u64).expect("direct write");
@@ -209,10 +212,11 @@ fn change(side: &mut Side, rng: &mut Rng, align: usize, bytes: &mut Vec<u8>) {
     }
 }
 
-/// The same bytes and size through both, whoever changed them.
+/// Checks a random range, and sometimes the file size, against the model on every mount.
 fn compare(sides: &mut [Side], rng: &mut Rng, align: usize, bytes: &[u8], step: &str) {
     for (nth, side) in sides.iter_mut().enumerate() {
-        // That takes all of the file; most of the time only a part of it is wanted.
+        // Stat only occasionally, because it needs a lease on the whole file and the test should mostly use
+        // range leases.
         if rng.below(4) == 0 {
             let size = fs::metadata(&side.path).expect("stat").len();
             assert_eq!(size, bytes.len() as u64, "{step}: size at {nth}");
@@ -237,7 +241,7 @@ fn alternate(align: usize, steps: usize) {
     let seed = seed();
     let mut rng = Rng::new(seed);
     let mut bytes = Vec::new();
-    // What is open then was opened by a mount that was alone.
+    // Start with a single mount, so that some descriptors are opened before the second mount exists.
     for step in 0..rng.below(50) {
         change(&mut sides[0], &mut rng, align, &mut bytes);
         compare(&mut sides[..1], &mut rng, align, &bytes, &format!("KOS_SEED={seed} step {step} alone"));
@@ -259,7 +263,7 @@ fn alternate(align: usize, steps: usize) {
     daemon.stop();
 }
 
-/// Steps of one run; the soak asks for more.
+/// Returns the number of steps per run. The soak run raises it with `KOS_STEPS`.
 fn steps() -> usize {
     std::env::var("KOS_STEPS").map_or(500, |n| n.parse().expect("KOS_STEPS: a number"))
 }

@@ -1,4 +1,4 @@
-//! Two mounts in one file: parts of it are leases of their own.
+//! Tests of range leases, which let two mounts use different parts of one file.
 #![expect(unsafe_code, reason = "mmap")]
 
 use std::fs::{self, File, OpenOptions};
@@ -13,7 +13,7 @@ use rustix::process::{Signal, kill_process};
 
 use crate::second::*;
 
-/// What a lease can be about at least.
+/// The stripe size, which is the smallest range that a lease can cover.
 const STRIPE: u64 = 4 << 20;
 const PAGE: u64 = 4096;
 
@@ -41,13 +41,14 @@ fn who_uses_another_part_is_not_waited_for() {
     let mut model = Rng::new(5).bytes(3 * STRIPE as usize);
     fs::write(dirs[0].join("file"), &model).expect("write");
     let [first, other] = dirs.clone().map(|dir| open(&dir.join("file")));
-    // Each its own part, the first one the end of the file too. The second one has changed its own and not committed that.
+    // The first mount leases stripe 0 and the end of the file. The second leases stripe 1 and has an
+    // unflushed write there.
     write(&first, 10, b"one");
     write(&first, 3 * STRIPE, b"long");
     write(&other, STRIPE + 10, b"two");
     write(&first, 20, b"three");
     kill_process(process, Signal::STOP).expect("stop");
-    // To ask it for anything would end its session.
+    // The following calls must not recall a lease from the paused mount, which would end its session.
     write(&first, 30, b"four");
     assert_eq!(read(&first, 10, 3), b"one");
     write(&first, 3 * STRIPE, b"longer");
@@ -78,7 +79,7 @@ fn what_one_makes_longer_the_other_sees_also_in_the_hole_before() {
     let [first, other] = [path, second.mem().join("file")].map(|path| open(&path));
     assert_eq!(read(&other, 0, 5), b"short");
     write(&first, 5 * STRIPE, b"far");
-    // Not the stripe that was written, and not the one that the file had.
+    // Read the new hole in a stripe that neither the write nor the original file covered.
     assert_eq!(read(&other, 2 * STRIPE, 3), [0; 3]);
     assert_eq!(read(&other, 5, 3), [0; 3]);
     other.set_len(STRIPE).expect("truncate");
@@ -86,7 +87,7 @@ fn what_one_makes_longer_the_other_sees_also_in_the_hole_before() {
     let mut found = [0; 8];
     assert_eq!(first.read_at(&mut found, 5 * STRIPE).expect("read"), 0, "cut away");
     assert_eq!(first.read_at(&mut found, 2 * STRIPE).expect("read"), 4);
-    // What it knew of the size is of before.
+    // This write must not restore the size that the first mount saw before the truncation.
     write(&first, STRIPE + 1, b"x");
     assert_eq!(first.metadata().expect("stat").len(), 2 * STRIPE + 4);
     drop((first, other));
@@ -113,7 +114,7 @@ fn the_last_write_is_the_files_time_whoever_commits_it_first() {
         write(late, STRIPE, b"late");
         let before = before.duration_since(std::time::UNIX_EPOCH).expect("after 1970");
         let before = (before.as_secs().cast_signed(), i64::from(before.subsec_nanos()));
-        // Either may be the first to commit.
+        // The mtime must be that of the later write, whichever mount commits first.
         assert!(time(early) >= before && time(late) >= before);
         assert_eq!(time(early), time(late));
     }
@@ -123,26 +124,26 @@ fn the_last_write_is_the_files_time_whoever_commits_it_first() {
 }
 
 fn map(path: &Path) -> MmapMut {
-    // SAFETY: words are stored and loaded whole, by volatile accesses, and the file is never cut.
+    // SAFETY: words are accessed only with whole volatile loads and stores, and the file never shrinks.
     unsafe { MmapOptions::new().map_mut(&open(path)).expect("mmap") }
 }
 
 fn view(path: &Path) -> Mmap {
-    // SAFETY: as above.
+    // SAFETY: words are read only with whole volatile loads, and the file never shrinks.
     unsafe { MmapOptions::new().map(&File::open(path).expect("open")).expect("mmap") }
 }
 
 fn load(map: *const u8, off: u64) -> u64 {
-    // SAFETY: the words asked for are aligned and inside of the mapping.
+    // SAFETY: callers pass offsets that are 8-byte aligned and within the mapping.
     unsafe { std::ptr::read_volatile(map.add(off as usize).cast()) }
 }
 
-/// Words around the end of a stripe, by everybody in every way: nobody waits for a page and a lease in another order for
-/// ever, no store is lost, and no word goes back.
+/// Both mounts access pages around a stripe boundary through mmap, write and read. Page locks and leases must
+/// not deadlock, no store may be lost, and no value may go backwards.
 #[test]
 fn pages_of_two_stripes_are_wanted_by_both_and_nobody_waits_for_ever() {
     const ROUNDS: u64 = 150;
-    /// Pages on either side of the end.
+    /// Number of pages used on each side of the stripe boundary.
     const AROUND: u64 = 40;
     let mut daemon = Daemon::with_ram(256 << 20);
     in_memory(&daemon);
@@ -155,20 +156,20 @@ fn pages_of_two_stripes_are_wanted_by_both_and_nobody_waits_for_ever() {
         let mut writers = Vec::new();
         for (nth, path) in paths.iter().enumerate() {
             let own = 8 * nth as u64;
-            // By a mapping, which reads pages ahead over the end.
+            // Write through a mapping, whose readahead crosses the stripe boundary.
             writers.push(scope.spawn(move || {
                 let mut map = map(path);
                 for round in 1..=ROUNDS {
                     for off in pages() {
                         assert_eq!(load(map.as_ptr(), off + own), round - 1, "{off}: a store was lost");
-                        // SAFETY: as in `load`.
+                        // SAFETY: the offset is 8-byte aligned and within the mapping.
                         unsafe {
                             map.as_mut_ptr().add((off + own) as usize).cast::<u64>().write_volatile(round);
                         }
                     }
                 }
             }));
-            // By writes over the end; each has words of its own there.
+            // Also use write(2) on both sides of the boundary. Each writer has its own words.
             writers.push(scope.spawn(move || {
                 let file = OpenOptions::new().write(true).open(path).expect("open");
                 for round in 1..=ROUNDS {
@@ -193,7 +194,7 @@ fn pages_of_two_stripes_are_wanted_by_both_and_nobody_waits_for_ever() {
                 }
             });
         }
-        // All are waited for before one panics, or the readers would never end.
+        // Set the stop flag before propagating a writer's panic, or the readers would run forever.
         let wrote: Vec<_> = writers.into_iter().map(thread::ScopedJoinHandle::join).collect();
         ended.store(true, Ordering::SeqCst);
         wrote.into_iter().for_each(|wrote| wrote.expect("no panic"));
@@ -210,7 +211,8 @@ fn pages_of_two_stripes_are_wanted_by_both_and_nobody_waits_for_ever() {
     daemon.stop();
 }
 
-/// While the kernel waits for a new size it writes no page back, and a recall waits for pages that are written back.
+/// Checks for a deadlock: the kernel suspends writeback during a truncate, while a lease recall waits for
+/// writeback.
 #[test]
 fn sizes_are_set_beside_changed_pages_of_both() {
     const ROUNDS: u64 = 60;
@@ -230,7 +232,7 @@ fn sizes_are_set_beside_changed_pages_of_both() {
                 while !ended.load(Ordering::SeqCst) {
                     round += 1;
                     for off in (own..own + 16 * PAGE).step_by(PAGE as usize) {
-                        // SAFETY: as in `load`.
+                        // SAFETY: the offset is 8-byte aligned and within the mapping.
                         unsafe { map.as_mut_ptr().add(off as usize).cast::<u64>().write_volatile(round) }
                     }
                     assert_eq!(load(map.as_ptr(), own), round, "a store was lost");

@@ -1,4 +1,4 @@
-//! What a mount has buffered when everybody is asked for it: before a snapshot, at `sync`, at the daemon's end.
+//! Tests that the buffered writes of all mounts are flushed for a snapshot, a `sync` and a clean shutdown.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Read;
@@ -20,7 +20,7 @@ fn a_snapshot_has_what_every_mount_has_buffered() {
     let (dirs, tops) = ([daemon.mem(), second.mem()], [daemon.mount(), second.dir().to_path_buf()]);
     for (round, taker) in [0, 1, 1, 0].into_iter().enumerate() {
         let name = format!("s{round}");
-        // Of several stripes, and small enough to be inline.
+        // Use one size that spans several stripes and one that is stored inline.
         let written = [9_000_000, 700].map(|len| rng.bytes(len));
         let file_of = |nth: usize| dirs[nth % 2].join(format!("file{nth}"));
         for nth in 0..4 {
@@ -51,7 +51,8 @@ fn a_snapshot_right_after_a_start_has_what_was_buffered_before() {
     let second = Second::mount(&daemon);
     let process = process(&daemon);
     fs::write(daemon.mem().join("file"), b"old").expect("write");
-    // Another process has it open: one that is started here would inherit it, and wait at its exec for the mount that is stopped.
+    // Open the file in another process. Otherwise the daemon spawned below would inherit the descriptor, and
+    // block on the paused mount when exec closes it.
     let script = "exec 3<>\"$1\"; printf new >&3; echo written; read -r end; sync \"$1\"";
     let mut writer = Command::new("sh")
         .args(["-c", script, "sh"])
@@ -62,7 +63,7 @@ fn a_snapshot_right_after_a_start_has_what_was_buffered_before() {
         .expect("sh");
     let mut said = [0; 8];
     writer.stdout.as_mut().expect("piped").read_exact(&mut said).expect("it says so");
-    // It says what it holds a little after the new daemon's start.
+    // Pause the mount, so that it reclaims its leases only some time after the new daemon starts.
     kill_process(process, Signal::STOP).expect("stop");
     daemon.kill();
     daemon.spawn();
@@ -77,7 +78,7 @@ fn a_snapshot_right_after_a_start_has_what_was_buffered_before() {
     let found = fs::read(snapshot.join("file")).expect("read");
     drop(writer.stdin.take());
     let kept = writer.wait().expect("sh").success();
-    // Unless the machine is so busy that the session ended.
+    // The snapshot must have the new data, unless the machine was so busy that the mount's session expired.
     assert_eq!(found, if kept { b"new" } else { b"old" });
     second.umount(false);
     daemon.stop();
@@ -94,7 +95,7 @@ fn an_orderly_end_commits_what_every_mount_has_buffered() {
     let open = OpenOptions::new().write(true).create_new(true).open(second.mem().join("open")).expect("open");
     open.write_all_at(&data, 5).expect("write");
     daemon.stop();
-    // It has no chance to write it later.
+    // Kill the mount, so that it cannot flush the data after the restart.
     kill_process(process, Signal::KILL).expect("kill");
     drop(open);
     daemon.spawn();
@@ -107,7 +108,7 @@ fn an_orderly_end_commits_what_every_mount_has_buffered() {
 
 #[test]
 fn what_another_mount_has_buffered_is_stable_after_a_sync() {
-    // As ctl does it, and as `kos sync` does.
+    // Sync both through the `ctl` file and by fsync on the root, as `kos sync` does.
     let by_ctl = |daemon: &Daemon| daemon.ctl("sync");
     let by_root =
         |daemon: &Daemon| File::open(daemon.mount()).and_then(|root| root.sync_all()).expect("fsync");
@@ -116,7 +117,7 @@ fn what_another_mount_has_buffered_is_stable_after_a_sync() {
         let second = Second::mount(&daemon);
         let process = process(&daemon);
         let data = Rng::new(3).bytes(5_000_000);
-        // Open still: a close would begin to flush it.
+        // Keep the file open, because closing it would flush it.
         let file = File::create(second.mem().join("file")).expect("create");
         file.write_all_at(&data, 0).expect("write");
         sync(&daemon);

@@ -1,4 +1,4 @@
-//! What the helper and the socket refuse, and that refusing hurts nobody else.
+//! Tests that `mount.kosfs` and the daemon's socket reject invalid input without affecting other clients.
 
 use std::fs::{self, Permissions};
 use std::io::{IoSlice, Read, Write};
@@ -16,9 +16,9 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg}
 
 use crate::second::*;
 
-/// A protocol's name, and a format's number.
+/// Length of the greeting, which consists of the protocol name and a message format number.
 const GREETING_BYTES: usize = 25;
-/// Of a process that may have so many files open.
+/// The open-file limit given to the daemon, from which its connection limit is derived.
 const FILES: usize = 1064;
 const CONNECTIONS_MAX: usize = 64 + (FILES - 1024) / 2;
 const NOBODY: u32 = 65534;
@@ -43,7 +43,7 @@ fn the_helper_refuses_by_name() {
     let helper = || Command::new(binary("mount-kosfs"));
     let (code, said) = run(helper().arg(&good).arg("/no/such/directory"));
     assert_eq!((code, said.contains("/no/such/directory")), (Some(32), true), "{said}");
-    // Where nobody may start it.
+    // Copy the helper to a directory from which the user `nobody` can run it.
     let open = tempfile::tempdir().expect("temporary directory");
     fs::set_permissions(open.path(), Permissions::from_mode(0o755)).expect("chmod");
     let copy = open.path().join("mount.kosfs");
@@ -64,7 +64,7 @@ fn the_socket_is_for_root() {
     let meta = fs::metadata(&socket).expect("socket");
     assert!(meta.file_type().is_socket());
     assert_eq!(meta.permissions().mode() & 0o777, 0o600);
-    // Also where the file's mode would let them in.
+    // Other users must be refused even if the socket's permissions allow them to connect.
     fs::set_permissions(&socket, Permissions::from_mode(0o666)).expect("chmod");
     for dir in socket.ancestors().skip(1).take(2) {
         fs::set_permissions(dir, Permissions::from_mode(0o755)).expect("chmod");
@@ -78,15 +78,16 @@ fn the_socket_is_for_root() {
     daemon.stop();
 }
 
-/// This thread alone.
+/// Switches only the calling thread to the user `nobody`.
 #[expect(unsafe_code, reason = "glibc changes the user of all threads, the system call that of one")]
 fn become_nobody() {
-    // SAFETY: it takes numbers and touches no memory.
+    // SAFETY: setresuid takes only integer arguments and accesses no memory.
     let done = unsafe { libc::syscall(libc::SYS_setresuid, NOBODY, NOBODY, NOBODY) };
     assert_eq!(done, 0, "setresuid");
 }
 
-/// Greet as a client does; all that is said until the other end closes or waits.
+/// Sends the start of a client greeting, and returns everything received until the server closes or the read
+/// times out.
 fn say_hello(mut stream: &UnixStream) -> String {
     stream.set_read_timeout(Some(Duration::from_secs(5))).expect("timeout");
     // A server that refuses may have closed already.
@@ -99,7 +100,7 @@ fn say_hello(mut stream: &UnixStream) -> String {
     String::from_utf8_lossy(&said[..have]).into_owned()
 }
 
-/// What the daemon says to those who speak otherwise.
+/// Returns the daemon's greeting, which it sends in reply to a client that uses another protocol.
 fn greeting_of(daemon: &Daemon) -> [u8; GREETING_BYTES] {
     let mut other = UnixStream::connect(daemon.state().join("kos.sock")).expect("connect");
     other.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("write");
@@ -113,7 +114,7 @@ fn greeting_of(daemon: &Daemon) -> [u8; GREETING_BYTES] {
 fn another_build_is_refused_by_both_ends() {
     let mut daemon = Daemon::start();
     let own = greeting_of(&daemon);
-    // Each process is named once: this must be the first that the daemon hears of ours.
+    // The daemon logs a mismatch only once per client process, so this must be the test's first connection.
     wait_for("the daemon's line", || daemon.log().contains("uses protocol \"GET / HT\""));
     let mut other = own;
     other[GREETING_BYTES - 2] ^= 1;
@@ -130,7 +131,7 @@ fn another_build_is_refused_by_both_ends() {
         daemon.log()
     );
 
-    // A daemon of another build.
+    // Now simulate a daemon of another build, which the helper must refuse.
     let place = Second::place();
     let elsewhere = tempfile::tempdir().expect("temporary directory");
     let socket = elsewhere.path().join("kos.sock");
@@ -141,14 +142,15 @@ fn another_build_is_refused_by_both_ends() {
             scope.spawn(|| {
                 while !ended.load(Ordering::SeqCst) {
                     let (mut stream, _) = listener.accept().expect("accept");
-                    // Until the helper has heard it; one that only looks who listens is gone already.
+                    // Keep the connection until the helper closes it. Ignore errors, because a probe
+                    // connection closes immediately.
                     let _gone = stream.write_all(greeting);
                     let _closed = stream.read_to_end(&mut Vec::new());
                 }
             });
             let (code, said) = place.run(&socket.display().to_string(), "rw");
             ended.store(true, Ordering::SeqCst);
-            // Wakes it.
+            // Connect once to wake the thread that is blocked in `accept`.
             drop(UnixStream::connect(&socket).expect("connect"));
             assert_eq!((code, said.contains(word)), (Some(32), true), "{said}");
         });
@@ -173,11 +175,11 @@ fn garbage_hurts_nobody_else() {
         let len = rng.below(64) as usize;
         let mut frame = rng.bytes(len);
         if rng.below(2) == 0 {
-            // A frame whose lengths are right.
+            // Prefix the garbage with a valid frame header.
             let header = [(len as u32).to_le_bytes(), 0_u32.to_le_bytes()].concat();
             frame.splice(0..0, header);
         }
-        // It may have been closed at the first wrong byte.
+        // The daemon may close the connection at the first invalid byte.
         let _refused = stream.write_all(&frame);
         drop(stream);
         if round % 50 == 0 {
@@ -189,14 +191,16 @@ fn garbage_hurts_nobody_else() {
     daemon.stop();
 }
 
-/// Open files of the daemon but for its connections, which end a little later than they are closed.
+/// Counts the daemon's descriptors for the test's file. Other descriptors are ignored, because connections
+/// close with a delay.
 fn open_files(daemon: &Daemon) -> usize {
     let entries = fs::read_dir(format!("/proc/{}/fd", daemon.pid())).expect("descriptors");
     let targets = entries.filter_map(|entry| fs::read_link(entry.expect("a descriptor").path()).ok());
     targets.filter(|target| target.to_string_lossy().contains("kosfs-garbage")).count()
 }
 
-/// What nobody asked for is not taken: neither with garbage nor with what a client says.
+/// The daemon must not keep unsolicited file descriptors, whether they accompany garbage or valid protocol
+/// data.
 #[test]
 fn open_files_that_are_sent_stay_nowhere() {
     let mut daemon = Daemon::start();
@@ -207,7 +211,7 @@ fn open_files_that_are_sent_stay_nowhere() {
     let mut streams = Vec::new();
     for round in 0..40_usize {
         let stream = UnixStream::connect(daemon.state().join("kos.sock")).expect("connect");
-        // With the greeting, in a frame that goes on, and with bytes that are none.
+        // Attach descriptors to the greeting, to the header of an incomplete frame, and to random bytes.
         let frame = [1000_u32.to_le_bytes(), 0_u32.to_le_bytes()].concat();
         for bytes in [&greeting[..], &frame, &rng.bytes(64)].into_iter().take(1 + round % 3) {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(50))];
@@ -218,7 +222,7 @@ fn open_files_that_are_sent_stay_nowhere() {
         streams.push(stream);
         assert_eq!(open_files(&daemon), 0, "round {round}");
     }
-    // Each has been read by now.
+    // A reply on every connection shows that the daemon has read from all of them.
     wait_for("the greeting", || streams.iter().all(|mut stream| stream.read(&mut [0]).is_ok()));
     assert_eq!(open_files(&daemon), 0);
     drop(streams);

@@ -1,4 +1,5 @@
-//! `user.kos.consistency` of release and eventual: what two mounts see of each other without leases.
+//! Tests of the `release` and `eventual` values of `user.kos.consistency`, under which mounts share files
+//! without leases.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -10,7 +11,7 @@ use crate::second::*;
 
 const LEN: usize = 100_000;
 
-/// A daemon, whose regions are in memory and shared so, and a second mount.
+/// Starts a daemon whose files have class `memory` and the given consistency, and adds a second mount.
 fn two(consistency: &str) -> (Daemon, Second) {
     let daemon = Daemon::with_ram(256 << 20);
     in_memory(&daemon);
@@ -39,14 +40,15 @@ fn who_opens_after_a_close_or_fsync_sees_what_was_written_before() {
     let mut unseen = 0;
     for step in 0..100 {
         let (by, other) = (&paths[step % 2], &paths[1 - step % 2]);
-        // Its pages are those of before.
+        // This mount still has stale pages from the previous step, which the open must discard.
         let file = open(by);
         assert!(read(&file) == model, "step {step}");
         let (off, data) = (rng.below(90_000) as usize, rng.bytes(10_000));
         file.write_all_at(&data, off as u64).expect("write");
         let before = model.clone();
         model[off..off + data.len()].copy_from_slice(&data);
-        // Nobody is asked for what he has not released; a flush may have come between.
+        // Unreleased writes are not recalled, so the other mount may see old data, or new data if a flush has
+        // happened.
         let found = read(&open(other));
         assert!(found == before || found == model, "step {step}: neither old nor new");
         unseen += usize::from(found == before);
@@ -60,7 +62,7 @@ fn who_opens_after_a_close_or_fsync_sees_what_was_written_before() {
     }
     assert!(unseen > 0, "each write was seen at once: leases are at work");
     second.umount(false);
-    // What was cached beside others is not kept for ever.
+    // Pages cached while there were two mounts must not stay stale once only one remains.
     assert!(fs::read(&paths[0]).expect("read") == model);
     daemon.stop();
 }
@@ -77,10 +79,10 @@ fn an_eventual_file_is_the_same_everywhere_after_a_while() {
     for step in 0..4 {
         assert!(files.iter().all(|file| read(file) == model), "step {step}");
         let (off, data) = (rng.below(90_000) as usize, rng.bytes(10_000));
-        // Not even fsync: the buffer is flushed when it is old.
+        // Do not fsync. The background flush must publish the write.
         files[step % 2].write_all_at(&data, off as u64).expect("write");
         model[off..off + data.len()].copy_from_slice(&data);
-        // Through descriptors that stay open and have pages.
+        // The change must reach even descriptors that stay open and have cached pages.
         for file in &files {
             wait_for("the bytes", || read(file) == model);
         }
@@ -90,7 +92,7 @@ fn an_eventual_file_is_the_same_everywhere_after_a_while() {
     daemon.stop();
 }
 
-/// Both write their own half at once, in pieces of any size: no byte of either is lost.
+/// Two mounts concurrently write random ranges in their own halves of a file. Neither may lose data.
 #[test]
 fn writers_of_different_bytes_lose_nothing() {
     let (mut daemon, second) = two("release");

@@ -1,4 +1,4 @@
-//! Seals and two mounts.
+//! Tests of sealed files that are accessed through two mounts.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::Write;
@@ -58,7 +58,8 @@ fn the_last_close_of_both_mounts_seals() {
     a.write_all(b"a").expect("write");
     b.write_all(b"b").expect("write");
     drop(a);
-    // Its release has come when this one's has.
+    // Write another file through the same mount, so that the FUSE release of `a` has arrived before
+    // continuing.
     fs::write(daemon.mem().join("after"), b"x").expect("write");
     b.write_all(b"c").expect("the other may go on");
     assert!(!is_sealed());
@@ -69,7 +70,8 @@ fn the_last_close_of_both_mounts_seals() {
     daemon.stop();
 }
 
-/// Two mounts, the second as from another machine or not, without copies that could be read in place.
+/// Starts a daemon and a second mount, which connects over TCP if `far` is true. There is no memory tier, and
+/// so no passthrough.
 fn mounted(far: bool) -> (Daemon, Second) {
     let mut daemon = Daemon::unstarted(0);
     if far {
@@ -80,12 +82,12 @@ fn mounted(far: bool) -> (Daemon, Second) {
     (daemon, second)
 }
 
-/// Seal a file whose last close may be on its way.
+/// Seals a recently closed file, retrying until its FUSE release has arrived.
 fn seal_closed(path: &Path) {
     wait_for("the seal", || setxattr(path, SEAL, b"1", XattrFlags::empty()).is_ok());
 }
 
-/// The seal of a file, as the first node tells mounts.
+/// Asks the leader over RPC for a file's seal, as a mount does.
 fn seal_of(daemon: &Daemon, path: &Path) -> Seal {
     let options = Options {
         server: Address::Socket(daemon.state().join("kos.sock")),
@@ -102,7 +104,7 @@ fn seal_of(daemon: &Daemon, path: &Path) -> Seal {
     seal
 }
 
-/// What an open finds in the page cache.
+/// Opens a file and returns how many of its bytes are then in the page cache.
 fn kept(path: &Path) -> usize {
     bytes_cached(&map(&File::open(path).expect("open")))
 }
@@ -128,7 +130,7 @@ fn pages_stay_in_each_mount_as_long_as_the_seal() {
             });
             fs::set_permissions(writer, Permissions::from_mode(0o640)).expect("chmod");
             if seed == 1 {
-                // As other tests do at any time, and a kernel that is short of memory.
+                // Try to evict the pinned pages, as concurrent tests or memory pressure can do at any time.
                 caches::forget_unused();
                 fadvise(File::open(&there).expect("open"), 0, None, Advice::DontNeed).expect("fadvise");
             }
@@ -158,7 +160,7 @@ fn what_grew_elsewhere_before_its_seal_is_read_whole() {
             file.write_all(&data[5000..]).expect("append");
             drop(file);
             seal_closed(writer);
-            // By its descriptor nobody looks for the name, and asks for the size.
+            // Reopen through /proc, which skips the lookup that would refresh the file size.
             let again = File::open(format!("/proc/self/fd/{}", old.as_raw_fd())).expect("open");
             for (how, file) in [("anew", &again), ("as it was", &old)] {
                 let mut found = vec![0; data.len()];
@@ -174,7 +176,8 @@ fn what_grew_elsewhere_before_its_seal_is_read_whole() {
     }
 }
 
-/// The machine's node is told to have copies, and fills them while programs read.
+/// A mount reads from its node's cache entry while that entry is still being filled. The test fills the entry
+/// in place of the node.
 #[test]
 fn what_the_page_cache_lacks_comes_from_a_copy_that_grows() {
     const HALF: usize = 2 << 20;
@@ -182,7 +185,7 @@ fn what_the_page_cache_lacks_comes_from_a_copy_that_grows() {
     let there = second.mem().join("file");
     fs::write(&there, Rng::new(5).bytes(2 * HALF)).expect("write");
     seal_closed(&there);
-    // Other bytes, by which it shows where they are from.
+    // Give the cache entry different contents from the file, to reveal where reads are served from.
     let copied = Rng::new(6).bytes(2 * HALF);
     let (dir, seal) = (near::dir(&daemon.state()), seal_of(&daemon, &there));
     fs::create_dir_all(&dir).expect("folder");

@@ -1,4 +1,4 @@
-//! Mounts with shifted users: how containers in user namespaces see a volume.
+//! Tests of ID-mapped mounts, through which containers in user namespaces access a volume.
 
 use std::ffi::CStr;
 use std::fs::{self, File};
@@ -14,10 +14,10 @@ use kos_tests::{Daemon, wait_for};
 use rustix::fs::CWD;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
-/// Who the container's root is outside.
+/// The host user ID to which the container's root is mapped.
 const SHIFT: u32 = 100_000;
 
-/// Those of a user namespace, which its last descriptor keeps.
+/// Creates a user namespace that maps ID 0 to `SHIFT`, and returns a descriptor that keeps it alive.
 fn users() -> File {
     let mut member = Command::new("unshare").args(["--user", "sleep", "60"]).spawn().expect("unshare");
     let place = format!("/proc/{}", member.id());
@@ -31,7 +31,7 @@ fn users() -> File {
     users
 }
 
-/// Show a directory elsewhere, with its users shifted.
+/// Creates an ID-mapped bind mount of `from` at `at`.
 fn attach(from: &Path, at: &Path) -> io::Result<()> {
     let tree = open_tree(CWD, from, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
     shift(tree.as_fd(), &users())?;
@@ -47,7 +47,7 @@ fn shift(tree: BorrowedFd<'_>, users: &File) -> io::Result<()> {
         userns_fd: users.as_raw_fd() as u64,
     };
     let (path, size): (&CStr, _) = (c"", size_of_val(&attributes));
-    // SAFETY: the kernel reads the text and the attributes, which live until it has.
+    // SAFETY: the kernel only reads `path` and `attributes`, both of which outlive the call.
     let set = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -61,7 +61,7 @@ fn shift(tree: BorrowedFd<'_>, users: &File) -> io::Result<()> {
     if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Whether a command succeeds for somebody.
+/// Returns true if a shell command succeeds when run as `uid`.
 fn may(uid: u32, command: &str) -> bool {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).uid(uid).gid(uid).output().expect("sh").status.success()
@@ -85,7 +85,7 @@ fn containers_have_their_own_users_in_a_volume() {
     fs::write(mem.join("of-root"), "text").expect("write");
     assert_eq!(fs::metadata(shown.mem().join("of-root")).expect("its owner").uid(), SHIFT);
 
-    // The container's root has a volume of its own, and is not the machine's.
+    // The container's root owns files in the volume, but must not gain the privileges of the host's root.
     assert!(may(SHIFT, &format!("echo x >{volume}/of-container")));
     assert_eq!(fs::metadata(mem.join("of-container")).expect("its owner").uid(), 0);
     let pin = |dir: &str| format!("setfattr -n user.kos.pin -v ram {dir}/of-container");
@@ -96,7 +96,8 @@ fn containers_have_their_own_users_in_a_volume() {
     assert!(!may(SHIFT, &job(&shown, "theirs")), "it would run as the machine's root");
     assert!(may(0, &job(&second, "ours")));
 
-    // Who changes a file decides whether it keeps its setuid, also where the kernel does not say who that is.
+    // Only a change by root preserves the setuid bit. This must hold even though the kernel omits the
+    // caller's ID on this kind of mount.
     let file = mem.join("setuid");
     fs::write(&file, "text").and_then(|()| chown(&file, Some(1000), Some(1000))).expect("a file");
     for (uid, kept) in [(0, 0o4000), (1000, 0)] {

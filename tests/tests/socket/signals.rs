@@ -1,4 +1,4 @@
-//! Signals for programs that wait for a mount.
+//! Tests of signals sent to programs that are blocked in a filesystem call.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -12,12 +12,12 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::second::*;
 
-/// A program that was killed is gone long before.
+/// A generous limit for a killed program to exit.
 const SOON: Duration = Duration::from_secs(30);
-/// Time to begin to wait.
+/// Time allowed for a reader to start and block in its read.
 const BEGIN: Duration = Duration::from_millis(500);
 
-/// A request waits so long for a daemon that is away.
+/// Returns mount options under which requests wait two minutes for an unresponsive daemon.
 fn away() -> String {
     format!("session={},timeout=120", own_session())
 }
@@ -27,7 +27,7 @@ fn stop(daemon: &Daemon) -> Stopped {
 }
 
 fn reader(file: &File) -> Child {
-    // It tells how far it is at each USR1.
+    // Use dd, because it handles SIGUSR1 by printing its progress instead of exiting.
     Command::new("dd")
         .arg("bs=1M")
         .stdin(file.try_clone().expect("clone"))
@@ -57,7 +57,8 @@ fn a_killed_reader_does_not_wait_for_the_daemon() {
     fs::write(daemon.mem().join("file"), Rng::new(1).bytes(1 << 20)).expect("write");
     let second = Second::mount_with(&daemon, "", &away());
     let file = File::open(second.mem().join("file")).expect("open");
-    // The kernel tells of the first signal only.
+    // The kernel sends a FUSE interrupt only for the first signal, so also test a kill that follows a handled
+    // signal.
     for before in [None, Some(Signal::USR1)] {
         let stopped = stop(&daemon);
         let reader = reader(&file);
@@ -75,7 +76,8 @@ fn a_killed_reader_does_not_wait_for_the_daemon() {
     daemon.stop();
 }
 
-/// More wait than a session has threads to begin with, and the kernel's word of the signal comes behind them.
+/// More readers block than the mount initially has threads, so the FUSE interrupts are queued behind their
+/// requests.
 #[test]
 fn of_many_readers_each_is_killed_at_once() {
     let mut daemon = Daemon::start();
@@ -83,7 +85,7 @@ fn of_many_readers_each_is_killed_at_once() {
     let second = Second::mount_with(&daemon, "", &away());
     let file = second.mem().join("file");
     let files: Vec<_> = (0..30).map(|_| File::open(&file).expect("open")).collect();
-    // The lease is here: what is left to wait for is the daemon's answer.
+    // Acquire the lease first, so that the readers wait only for the daemon's reply.
     fs::read(&file).expect("read");
     let stopped = stop(&daemon);
     let readers: Vec<_> = files.iter().map(reader).collect();
@@ -94,7 +96,7 @@ fn of_many_readers_each_is_killed_at_once() {
     daemon.stop();
 }
 
-/// As on a local filesystem, where nothing that reads or looks ends with EINTR.
+/// As on a local filesystem, a handled signal must not make a read fail with `EINTR`.
 #[test]
 fn a_signal_that_does_not_kill_ends_nothing() {
     let mut daemon = Daemon::start();

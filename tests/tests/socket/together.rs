@@ -1,4 +1,4 @@
-//! Two mounts at once: what one does the other sees.
+//! Basic coherence tests: each of two mounts immediately sees the other's changes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -16,7 +16,7 @@ fn changes_of_each_are_seen_by_both_at_once() {
     let mut daemon = Daemon::with_ram(256 << 20);
     in_memory(&daemon);
     let path = |dir: PathBuf| dir.join("file");
-    // Open and read before there is a second mount: its pages are in the kernel's memory.
+    // Open and read the file before the second mount exists, so that it is in the page cache.
     let open =
         |dir: PathBuf| OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path(dir));
     let first = open(daemon.mem()).expect("open");
@@ -141,7 +141,8 @@ fn a_file_lives_while_either_has_it_open() {
         file.write_all_at(b"still here", 0).expect("write");
         fs::metadata(remover.join("gone")).expect("known there too");
         fs::remove_file(remover.join("gone")).expect("remove");
-        // Whoever removed it forgets it; both have nothing left of it but the open file.
+        // Make the kernel forget the inode on the mount that removed it, so that only the open file keeps it
+        // alive.
         caches::forget_unused();
         assert!(!user.join("gone").exists());
         let mut found = [0; 10];
@@ -165,7 +166,7 @@ fn a_mapping_here_shows_what_is_written_there() {
     let path = daemon.mem().join("mapped");
     fs::write(&path, vec![1; 8192]).expect("write");
     let file = File::open(&path).expect("open");
-    // SAFETY: the file is changed through another mount, and each byte is looked at once.
+    // SAFETY: another mount modifies the file between reads, but never truncates it.
     let map = unsafe { MmapOptions::new().map(&file).expect("mmap") };
     assert_eq!((map[0], map[8191]), (1, 1));
     let second = Second::mount(&daemon);
@@ -178,8 +179,8 @@ fn a_mapping_here_shows_what_is_written_there() {
     daemon.stop();
 }
 
-/// Both read and write through descriptors that do only one of it: pages that are read are under a shared lease
-/// when a write, whose pages the kernel holds, waits for the exclusive one.
+/// Checks for a self-deadlock with separate read-only and write-only descriptors. A write holds page locks
+/// while it waits to upgrade the shared lease under which those pages were read.
 #[test]
 fn writers_beside_readers_wait_for_nothing_of_their_own() {
     const LEN: usize = 64 << 10;
@@ -192,7 +193,7 @@ fn writers_beside_readers_wait_for_nothing_of_their_own() {
         reader.read_exact_at(&mut vec![0; 2 * LEN], 0).expect("read");
         (reader, OpenOptions::new().write(true).open(path).expect("open"))
     };
-    // Through the page cache: there is no other mount yet, and the reader was first.
+    // These descriptors use the page cache, because there is no other mount yet and the reader opens first.
     let here = open(&path);
     let second = Second::mount(&daemon);
     let there = open(&second.mem().join("file"));
@@ -219,7 +220,8 @@ fn writers_beside_readers_wait_for_nothing_of_their_own() {
     daemon.stop();
 }
 
-/// The kernel puts an append where the file ended as far as it knows, when it was opened through the page cache.
+/// With the page cache, the kernel caches an append at the file size that it last saw, which may be stale.
+/// The data must not remain visible at that offset.
 #[test]
 fn an_append_stays_in_no_wrong_place() {
     const PART: usize = 8192;
@@ -239,7 +241,8 @@ fn an_append_stays_in_no_wrong_place() {
             file.write_all(&part).expect("append");
             model.extend(part);
         }
-        // Where the kernel thought the end was, and no further: it does not ask for the size again.
+        // Read only the range where the kernel placed the append, because reading further would refresh the
+        // file size.
         let off = model.len() - 2 * PART;
         let mut found = vec![0; PART];
         wait_for("the bytes in their place", || {

@@ -1,4 +1,4 @@
-//! Files that are made without a name, through a second mount.
+//! Tests of `O_TMPFILE` files and open but unlinked files with two mounts.
 
 use std::fs;
 use std::io::Write;
@@ -31,14 +31,15 @@ fn what_is_named_in_one_mount_is_seen_by_the_other_with_its_bytes() {
         [(daemon.mem(), second.mem()), (second.mem(), daemon.mem())].into_iter().enumerate()
     {
         let name = nth.to_string();
-        // Both look whether it is there, and keep that it is not.
+        // Make both mounts cache that the name does not exist.
         assert!(!other.join(&name).exists() && !maker.join(&name).exists());
         let mut file = unnamed(&maker).expect("O_TMPFILE");
         file.write_all(&bytes).expect("write");
         assert_eq!(fs::read_dir(&other).expect("list").count(), nth);
         link(&file, &maker.join(&name)).expect("link");
         assert!(fs::read(other.join(&name)).expect("read") == bytes);
-        // It is open in one, and removed by the other.
+        // Let the other mount change the directory, then check that it still sees writes through the original
+        // descriptor.
         fs::write(other.join("more"), b"x")
             .and_then(|()| fs::remove_file(other.join("more")))
             .expect("names");
@@ -58,7 +59,7 @@ fn what_is_named_in_one_mount_is_seen_by_the_other_with_its_bytes() {
     daemon.stop();
 }
 
-/// Also what was unlinked while only that mount had it open.
+/// A killed mount's unnamed files are freed, including unlinked files that only this mount had open.
 #[test]
 fn what_a_killed_mount_had_without_a_name_is_gone_soon() {
     let (mut daemon, second) = mounts();
@@ -73,7 +74,7 @@ fn what_a_killed_mount_had_without_a_name_is_gone_soon() {
     link(&named, &second.mem().join("named")).expect("link");
     let unlinked = fs::File::create(second.mem().join("unlinked")).expect("create");
     fs::remove_file(second.mem().join("unlinked")).expect("unlink");
-    // This one goes on in the other mount.
+    // This unlinked file must survive, because the other mount also has it open.
     fs::write(second.mem().join("shared"), b"shared").expect("write");
     let [here, there] =
         [daemon.mem(), second.mem()].map(|dir| fs::File::open(dir.join("shared")).expect("open"));
@@ -91,7 +92,7 @@ fn what_a_killed_mount_had_without_a_name_is_gone_soon() {
     daemon.stop();
 }
 
-/// What another mount has open is there for the next daemon, with a name or without.
+/// Files that a second mount has open, linked or not, must survive a daemon restart.
 #[test]
 fn a_daemon_that_is_killed_leaves_what_is_open() {
     let (mut daemon, second) = mounts();
@@ -108,7 +109,7 @@ fn a_daemon_that_is_killed_leaves_what_is_open() {
     assert_eq!(fs::read(daemon.mem().join("late")).expect("read"), b"bytes");
     named.write_all_at(b"later", 0).expect("write");
     assert_eq!(fs::read(daemon.mem().join("named")).expect("read"), b"later");
-    // The mount makes others as ever.
+    // Creating unnamed files still works after the restart.
     let again = unnamed(&second.mem()).expect("O_TMPFILE");
     link(&again, &second.mem().join("again")).expect("link");
     drop((nameless, named, again));
@@ -117,11 +118,12 @@ fn a_daemon_that_is_killed_leaves_what_is_open() {
     daemon.stop();
 }
 
-/// The next daemon takes over the mount of the one before it, which knows nothing of what others have open.
+/// After a hot restart, the inherited mount state does not include files open on other mounts. Such files
+/// must survive even if they are unlinked.
 #[test]
 fn what_others_have_open_without_a_name_outlives_a_crash() {
     let mut daemon = Daemon::unstarted(0);
-    // By io_uring a mount ends with the daemon that is killed.
+    // Use the `dev` backend, because an io_uring mount does not survive a daemon crash.
     daemon.env.push((SESSION.into(), "dev".into()));
     daemon.be_supervised();
     daemon.spawn();
@@ -136,7 +138,7 @@ fn what_others_have_open_without_a_name_outlives_a_crash() {
     fs::remove_file(daemon.mem().join(names[1])).expect("unlink");
     open.iter().for_each(|file| file.sync_all().expect("fsync"));
     daemon.crash();
-    // Also what loses its name soon after.
+    // A file that is unlinked just after the restart must survive too.
     fs::write(daemon.mem().join("late"), "late").expect("write");
     let late = fs::File::open(second.mem().join("late")).expect("open");
     fs::remove_file(daemon.mem().join("late")).expect("unlink");

@@ -1,4 +1,5 @@
-//! A mount whose process is stopped for longer than its session lives: its watchdog throws out what the kernel keeps.
+//! Tests of the watchdog, which invalidates the kernel's caches when a mount process is paused for longer
+//! than its session lasts.
 #![expect(unsafe_code, reason = "mmap")]
 
 use std::fs::{self, File, OpenOptions};
@@ -20,20 +21,21 @@ const FILES: usize = 12;
 
 fn map(path: &Path) -> Mmap {
     let file = File::open(path).expect("open");
-    // SAFETY: others change it, and it is read as bytes, one at a time.
+    // SAFETY: other processes modify the file, but the mapping is read only with single-byte volatile loads.
     unsafe { Mmap::map(&file).expect("mmap") }
 }
 
-/// What a process of [`reads`] maps.
+/// The environment variable that names the file for the [`reads`] child process.
 const PATH: &str = "KOS_WATCHDOG_PATH";
 
-/// No test of its own: it reads a page of a mapping, and again when it is told to.
+/// The entry point of a `Reader` child process, not a test by itself. Prints the first byte of a mapping at
+/// startup and after each line on stdin.
 #[test]
 #[ignore = "no test: it is started by another"]
 fn reads() {
     let Some(path) = std::env::var_os(PATH) else { return };
     let map = map(Path::new(&path));
-    // SAFETY: inside of the mapping.
+    // SAFETY: the pointer is the start of a live, non-empty mapping.
     let say = || eprintln!("byte {}", unsafe { std::ptr::read_volatile(map.as_ptr()) });
     say();
     for line in std::io::stdin().lines() {
@@ -64,7 +66,7 @@ impl Reader {
         self.process.stdin.as_mut().expect("its input").write_all(b"again\n").expect("a word");
     }
 
-    /// Nothing, when it ended.
+    /// Returns the reader's next line of output, or an empty string if it has exited.
     fn says(&mut self) -> String {
         let mut line = String::new();
         self.said.read_line(&mut line).expect("a line");
@@ -74,7 +76,7 @@ impl Reader {
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        // It has ended where it read what could not be had.
+        // The reader may already have died of SIGBUS.
         let _ended = self.process.kill();
         self.process.wait().expect("its end");
     }
@@ -92,29 +94,29 @@ fn mappings_of_a_stopped_mount_show_nothing_old() {
     }
     let mut readers: Vec<_> =
         names[..FILES].iter().map(|name| Reader::start(&second.mem().join(name))).collect();
-    // The kernel cannot let go of what is changed before the process runs again.
+    // Also dirty a page, which the kernel cannot invalidate until the mount process resumes.
     let changed = OpenOptions::new().read(true).write(true).open(second.mem().join("changed")).expect("open");
-    // SAFETY: nobody else stores into it.
+    // SAFETY: no other process modifies this file.
     let mut stored = unsafe { MmapMut::map_mut(&changed) }.expect("mmap");
     stored[0] = 7;
 
     let stopped = Stopped::new(process);
     for name in &names[..FILES] {
         let file = OpenOptions::new().write(true).open(daemon.mem().join(name)).expect("open");
-        // Waits until the other one has no lease any more.
+        // This write blocks until the paused mount's lease has expired.
         file.write_all_at(&[2; PAGE], 0).expect("write");
     }
     readers.iter_mut().for_each(Reader::read);
-    // What is old would be seen at once; what is not here waits for the process.
+    // A stale page would be read immediately, whereas an invalidated page blocks until the mount resumes.
     thread::sleep(Duration::from_millis(500));
     drop(stopped);
     for (reader, name) in readers.iter_mut().zip(&names) {
         let said = reader.says();
-        // What is asked for while the session is lost may fail, which is SIGBUS for a mapping.
+        // A page fault may fail while the session is lost, which kills the reader with SIGBUS.
         assert!(said == "byte 2\n" || said.is_empty(), "{name}: {said}");
     }
     drop((readers, stored, changed));
-    // And it goes on.
+    // The mount must work normally afterwards.
     Reader::start(&{
         fs::write(daemon.mem().join("after"), [1; PAGE]).expect("write");
         second.mem().join("after")
@@ -123,7 +125,7 @@ fn mappings_of_a_stopped_mount_show_nothing_old() {
     daemon.stop();
 }
 
-/// The process that watches goes with the mount, also when it is killed.
+/// The watchdog process exits with its mount, even if the mount is killed.
 #[test]
 fn the_watchdog_goes_with_its_mount() {
     let mut daemon = Daemon::with_ram(0);

@@ -1,4 +1,5 @@
-//! More programs: sizes, attributes, files without a name, positions in directories.
+//! More self-checking workloads for the restart tests, covering file sizes, attributes, `O_TMPFILE` and
+//! directory offsets.
 
 use std::collections::BTreeSet;
 use std::ffi::CString;
@@ -32,7 +33,7 @@ pub(crate) const ALL: [(&str, Program); 8] = [
 
 const FILE_BYTES: usize = 1 << 20;
 
-/// Makes files shorter and longer, punches holes, and copies ranges between and inside of them.
+/// Writes, resizes, punches holes in and copies ranges between two files, and compares them with a model.
 fn sizes(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     let files = [open(&dir.join("a")), open(&dir.join("b"))];
     let mut models = [vec![0_u8; 0], vec![0_u8; 0]];
@@ -90,7 +91,7 @@ fn sizes(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     })
 }
 
-/// Attributes that are made once, replaced and removed once.
+/// Creates, replaces and removes an extended attribute, checking that each call takes effect exactly once.
 fn attributes(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     let path = dir.join("file");
     let file = open(&path);
@@ -109,7 +110,7 @@ fn attributes(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     })
 }
 
-/// Files that have no name until they are whole.
+/// Writes `O_TMPFILE` files, and links most of them into the directory afterwards.
 fn unnamed(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     rounds(run, |round| {
         let mut options = File::options();
@@ -135,7 +136,7 @@ fn unnamed(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     })
 }
 
-/// Appends past the page cache.
+/// Appends with `O_DIRECT`, and checks that no block is lost or duplicated.
 fn direct(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     #[repr(align(4096))]
     struct Aligned([u8; 16384]);
@@ -159,7 +160,7 @@ fn direct(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     })
 }
 
-/// Lists a directory piece by piece, and waits in between.
+/// Lists a directory in small batches with pauses, and checks that each entry appears exactly once.
 fn positions(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     let wanted: BTreeSet<_> =
         (0..600).map(|nth| format!("a-name-of-some-length-{nth}").into_bytes()).collect();
@@ -184,7 +185,7 @@ fn positions(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     })
 }
 
-/// Sets times behind writes, which keep them.
+/// Sets the mtime after a buffered write, and checks that it does not change afterwards.
 fn times(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     let path = dir.join("file");
     let file = open(&path);
@@ -209,7 +210,7 @@ fn times(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     })
 }
 
-/// Replaces a file by a new one, which is never seen empty or in part.
+/// Replaces a file by renaming a new file over it, and checks that the contents are complete.
 fn replaced(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     let (path, new) = (dir.join("file"), dir.join("new"));
     rounds(run, |round| {
@@ -222,7 +223,7 @@ fn replaced(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     })
 }
 
-/// Opens with O_TRUNC what has bytes, and writes less.
+/// Rewrites a file with `O_TRUNC`, and checks that none of the old contents remain.
 fn truncated(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     let path = dir.join("file");
     rounds(run, |round| {

@@ -1,4 +1,5 @@
-//! The end of a daemon and its supervisor: by a kill of one, by starts that fail, and by an unmount from outside.
+//! Tests of how a daemon and its supervisor exit: after a kill, after repeated startup failures, and after an
+//! external unmount.
 
 use std::fs::{self, File, Permissions};
 use std::io::Write as _;
@@ -16,12 +17,13 @@ fn kill(pid: u32, signal: Signal) {
 }
 
 fn lives(pid: u32) -> bool {
-    // Of a process that nobody has waited for only the name is left.
+    // A zombie process has an empty command line.
     let cmdline = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     !cmdline.is_empty()
 }
 
-/// A program that is the daemon until a file of this name is there.
+/// Writes a `fabricd` wrapper script that fails to start while a marker file exists. Returns the paths of the
+/// script and the marker.
 fn wrapper(dir: &Path) -> (PathBuf, PathBuf) {
     let (program, refuses) = (dir.join("fabricd"), dir.join("refuses"));
     let text = format!(
@@ -96,7 +98,7 @@ fn an_unmount_from_outside_ends_both_cleanly() {
         fs::write(daemon.mem().join("file"), b"text").expect("write");
         (0..crashes).for_each(|_| daemon.crash());
         assert_eq!(fs::read(daemon.mem().join("file")).expect("read"), b"text");
-        // Other tests' new processes have our open files until they are another program.
+        // Retry, because children forked by concurrent tests hold this process's open files until they exec.
         wait_for("umount", || umount(&daemon.mount()));
         let status = daemon.wait();
         assert!(status.success(), "{status}: {}", daemon.log());
@@ -107,7 +109,7 @@ fn an_unmount_from_outside_ends_both_cleanly() {
     }
 }
 
-/// The daemon is killed when the mount has just been, or is just being, taken away.
+/// Kills the daemon during or just after an unmount.
 #[test]
 fn a_crash_around_an_unmount_ends_both() {
     for delay in [0, 1, 3, 10, 30, 100] {
@@ -130,7 +132,7 @@ fn a_crash_around_an_unmount_ends_both() {
     }
 }
 
-/// It is not started for ever when it can do nothing any more.
+/// The supervisor must not restart a failing daemon forever once the mount is gone.
 #[test]
 fn a_daemon_that_fails_when_its_mount_has_gone_is_given_up() {
     let place = tempfile::tempdir().expect("temporary directory");

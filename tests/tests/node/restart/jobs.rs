@@ -1,4 +1,4 @@
-//! Files that are being dropped as jobs, and control files that are open.
+//! Tests of daemon restarts while job files are being submitted or control files are open.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, Write as _};
@@ -8,7 +8,7 @@ use std::thread;
 use kos_tests::{Daemon, JOBS_TREE, wait_for};
 use kos_types::limits;
 
-/// Directories of jobs, in order.
+/// Returns the sorted entries of the `jobs` directory, except its permanent subdirectories.
 fn listed(jobs: &Path) -> Vec<String> {
     let names = fs::read_dir(jobs).expect("list").map(|entry| entry.expect("entry").file_name());
     let mut names: Vec<_> = names.map(|name| name.into_string().expect("text")).collect();
@@ -25,7 +25,7 @@ fn output(jobs: &Path, name: &str) -> String {
     fs::read_to_string(jobs.join("by-name").join(name).join("stdout")).expect("stdout")
 }
 
-/// A log in the daemon's own tree that jobs add lines to.
+/// Returns the path of a log file on the mount to which test jobs append.
 fn log(daemon: &Daemon) -> PathBuf {
     daemon.mem().join("log")
 }
@@ -40,7 +40,8 @@ fn a_file_half_written_at_the_crash_is_submitted_once_by_its_close() {
     half.write_all(format!("echo ran >> {}\n", log(&daemon).display()).as_bytes()).expect("write");
     daemon.upgrade();
     half.write_all(b"echo done\n").expect("write");
-    // The new processes of other tests close copies of it, and then it is a job so far; but it does not begin.
+    // A concurrent test's child may close an inherited descriptor, which creates the job early. The job still
+    // must not start.
     assert!(jobs.join("half").exists());
     drop(half);
     wait_for("its begin", || !jobs.join("half").exists());
@@ -52,7 +53,7 @@ fn a_file_half_written_at_the_crash_is_submitted_once_by_its_close() {
     daemon.stop();
 }
 
-/// An empty file waits for its bytes, whoever serves.
+/// An empty job file stays unsubmitted until it is written, even across a daemon restart.
 #[test]
 fn a_file_without_bytes_waits_for_them_across_a_crash() {
     let mut daemon = Daemon::supervised(0);
@@ -60,7 +61,7 @@ fn a_file_without_bytes_waits_for_them_across_a_crash() {
     for (name, is_open) in [("open", true), ("closed", false)] {
         let empty = File::create(jobs.join(name)).expect("create");
         let empty = is_open.then_some(empty);
-        // The release of what was closed.
+        // Give the FUSE release of the closed file time to arrive.
         wait_for("the stat", || jobs.join(name).exists());
         daemon.crash();
         assert!(jobs.join(name).exists(), "{name}: an empty file is no job yet");
@@ -74,7 +75,8 @@ fn a_file_without_bytes_waits_for_them_across_a_crash() {
     daemon.stop();
 }
 
-/// A descriptor was closed, and another one is open: it is a job as far as it was written, and not two.
+/// Closing one of two descriptors creates the job. After a crash, the final close must update that job
+/// instead of creating another.
 #[test]
 fn what_was_accepted_before_the_crash_is_that_job_after_it() {
     let mut daemon = Daemon::supervised(0);
@@ -95,7 +97,8 @@ fn what_was_accepted_before_the_crash_is_that_job_after_it() {
     daemon.stop();
 }
 
-/// Whenever the daemon is killed: a job whose close succeeded runs, and runs once.
+/// Every successfully closed job file must become exactly one job and run, no matter when the daemon is
+/// killed.
 #[test]
 fn jobs_that_are_dropped_all_the_time_run_once_each() {
     const JOBS: usize = 40;
@@ -119,7 +122,8 @@ fn jobs_that_are_dropped_all_the_time_run_once_each() {
             }
             thread::sleep(std::time::Duration::from_millis(60));
             daemon.crash();
-            // On a busy machine none may get far in between, and one that is lost too often is given up.
+            // Periodically let the jobs finish. On a busy machine, repeated crashes could otherwise exhaust a
+            // job's attempts.
             if crash % (limits::JOB_ATTEMPTS_MAX - 1) == 0 {
                 let names = fs::read_dir(jobs.join("by-name")).expect("by-name");
                 let names = names.map(|entry| entry.expect("entry").file_name());
@@ -142,7 +146,7 @@ fn jobs_that_are_dropped_all_the_time_run_once_each() {
 #[expect(unsafe_code, reason = "std's close says nothing")]
 fn close(file: File) -> i32 {
     use std::os::fd::IntoRawFd as _;
-    // SAFETY: the descriptor is ours alone.
+    // SAFETY: `into_raw_fd` gives up ownership of the descriptor, so nothing else closes it.
     unsafe { libc::close(file.into_raw_fd()) }
 }
 

@@ -1,4 +1,9 @@
-//! Hot restarts: the daemon is killed, or hands over to a new one, and programs that use the mount see a delay and no error.
+//! Tests of hot restarts. When a supervised daemon crashes or is upgraded, programs that use the mount must
+//! see only a delay, never an error.
+//!
+//! This file runs the self-checking workloads of `programs` and `changes` while restarting the daemon
+//! repeatedly. The other modules each cover one aspect: shutdown, job submission, space reservations,
+//! passthrough, a second mount, and blocked calls.
 
 mod changes;
 mod ends;
@@ -20,11 +25,12 @@ use kos_tests::{Daemon, Rng, seed, wait_for};
 use programs::{Program, Run};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Restarts of each kind in one run.
+/// Number of times that each test disturbs the daemon.
 const TIMES: u64 = 20;
 const RAM_BYTES: u64 = 256 << 20;
 
-/// Run all programs, and `disturb` the daemon so many times meanwhile.
+/// Runs the given workloads concurrently while calling `disturb` `TIMES` times. Asserts that every workload
+/// makes progress without errors.
 fn programs_go_on(daemon: &Daemon, all: &[(&str, Program)], disturb: impl Fn(u64)) {
     let seed = seed();
     let run = Run::default();
@@ -90,11 +96,11 @@ fn further_programs_see_no_error_while_the_daemon_is_replaced() {
 }
 
 fn kill(pid: u32) {
-    // It may be gone by itself.
+    // The process may already have exited.
     let _ = kill_process(Pid::from_raw(pid.cast_signed()).expect("a process"), Signal::KILL);
 }
 
-/// Kill the daemon, and so long after that the one that is just taking over.
+/// Kills the daemon, waits for `pause`, and kills its replacement while that is taking over.
 fn crash_twice(daemon: &Daemon, pause: Duration) {
     let first = daemon.serving_pid().expect("a daemon");
     kill(first);
@@ -126,7 +132,7 @@ fn further_programs_see_no_error_while_daemons_are_killed_that_are_taking_over()
     daemon.stop();
 }
 
-/// What was open, locked, mapped, written and not flushed, unlinked and not closed: all of it is there.
+/// Open descriptors, unflushed writes and open but unlinked files must all survive a daemon crash.
 #[test]
 fn what_programs_have_is_theirs_after_a_kill() {
     let mut daemon = Daemon::supervised(RAM_BYTES);

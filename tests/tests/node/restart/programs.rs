@@ -1,4 +1,5 @@
-//! Programs that use a mount in a loop, and check all that they see. Each panics at the first error.
+//! Self-checking workloads for the restart tests. Each uses the mount in a loop and panics at the first
+//! error.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
@@ -11,13 +12,14 @@ use kos_tests::Rng;
 use memmap2::MmapMut;
 use rustix::fs::{FlockOperation, RenameFlags, flock, renameat_with};
 
-/// What runs in a directory of its own until it is told to stop, and answers how often it went round.
+/// A workload that runs in its own directory until stopped, and returns the number of rounds that it
+/// completed.
 pub(crate) type Program = fn(&Path, Rng, &Run) -> u64;
 
-/// What the test and its programs tell each other.
+/// Progress and stop signals shared between a test and its workloads.
 #[derive(Default)]
 pub(crate) struct Run {
-    /// Programs that have gone round once.
+    /// Number of workloads that have completed their first round.
     pub(crate) begun: AtomicUsize,
     pub(crate) is_over: AtomicBool,
 }
@@ -49,7 +51,7 @@ pub(crate) fn open(path: &Path) -> File {
     File::options().read(true).write(true).create(true).truncate(false).open(path).expect("open")
 }
 
-/// Writes anywhere in a file and reads it back; now and then all of it, and it is made shorter and longer.
+/// Writes and reads back random ranges. Periodically resizes the file and compares all of it with a model.
 fn overwrites(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     let file = open(&dir.join("file"));
     let mut model = vec![0_u8; FILE_BYTES];
@@ -83,7 +85,7 @@ fn overwrites(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     })
 }
 
-/// Appends lines, each of which is there once.
+/// Appends lines, and checks that none is lost or duplicated.
 fn appends(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     let path = dir.join("log");
     let mut file = File::options().append(true).create(true).open(&path).expect("open");
@@ -128,7 +130,7 @@ fn maps(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     })
 }
 
-/// Makes, links, moves and removes names, each of which works once.
+/// Creates, links, renames and removes entries, using operations that would fail if applied twice.
 fn names(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     let at = |name: &str| dir.join(name);
     let none = rustix::fs::CWD;
@@ -162,16 +164,16 @@ fn names(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
 
 #[expect(unsafe_code, reason = "fcntl")]
 fn lock_range(file: &File, kind: i32, (start, len): (i64, i64)) -> Result<(), i32> {
-    // SAFETY: zeros are a valid flock.
+    // SAFETY: all zeros is a valid value for `libc::flock`.
     let mut lock: libc::flock = unsafe { std::mem::zeroed() };
     (lock.l_type, lock.l_whence) = (kind as i16, libc::SEEK_SET as i16);
     (lock.l_start, lock.l_len) = (start, len);
-    // SAFETY: the structure lives during the call.
+    // SAFETY: the descriptor is open, and `lock` outlives the call.
     let done = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw mut lock) };
     if done == 0 { Ok(()) } else { Err(std::io::Error::last_os_error().raw_os_error().unwrap_or(0)) }
 }
 
-/// Holds locks that another descriptor never gets, and changes some.
+/// Holds, takes and releases locks, and checks that a second descriptor never acquires a conflicting lock.
 fn locks(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     let path = dir.join("locked");
     let (holder, other) = (open(&path), open(&path));
@@ -191,7 +193,7 @@ fn locks(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     })
 }
 
-/// Writes new files from begin to end, past the page cache, and reads them.
+/// Writes whole files sequentially and reads them back, with `O_DIRECT` in every other round.
 fn streams(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     rounds(run, |round| {
         let path = dir.join(format!("stream{}", round % 3));
@@ -210,7 +212,7 @@ fn streams(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     })
 }
 
-/// Uses a file without a name all the time.
+/// Keeps writing and reading an unlinked file and an `O_TMPFILE` file.
 fn unlinked(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     let path = dir.join("gone");
     let mut file = open(&path);
@@ -240,7 +242,7 @@ fn unlinked(dir: &Path, mut rng: Rng, run: &Run) -> u64 {
     })
 }
 
-/// Lists directories, and looks at all that is in them.
+/// Lists a directory, stats every entry, and reads a control file.
 fn lists(dir: &Path, _rng: Rng, run: &Run) -> u64 {
     for name in 0..200 {
         fs::write(dir.join(format!("{name}")), name.to_string()).expect("write");

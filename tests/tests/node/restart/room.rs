@@ -1,4 +1,5 @@
-//! Room and quotas: what was set aside for bytes that are not flushed is theirs after a crash, and free after it when they are gone.
+//! Tests of space and quota reservations across crashes. Unflushed data must keep its reservation, and
+//! deleted data must release it.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -29,7 +30,8 @@ fn quotas_are_exact_across_crashes() {
         setxattr(&dir, "trusted.kos.quota", b"bytes=10M inodes=9", XattrFlags::empty()).expect("quota");
         for round in 0..5 {
             let file = File::create(dir.join("file")).expect("create");
-            // The new processes of other tests have what was removed open until they are another program.
+            // Retry, because children forked by concurrent tests may hold the deleted file open until they
+            // exec.
             wait_for("the room", || file.write_all_at(&[0; 8 * MIB], 0).is_ok());
             file.set_len(0).expect("set_len");
             for part in 0..8 {
@@ -39,7 +41,7 @@ fn quotas_are_exact_across_crashes() {
                     daemon.crash();
                 }
             }
-            // What is over it is refused, also right after a crash with bytes that are not flushed.
+            // The quota must count unflushed data, even immediately after a crash.
             daemon.crash();
             let refused = file.write_all_at(&rng.bytes(3 * MIB), 8 * MIB as u64).expect_err("over the quota");
             assert_eq!(refused.kind(), ErrorKind::QuotaExceeded, "{class} {round}");
@@ -50,7 +52,7 @@ fn quotas_are_exact_across_crashes() {
             fs::remove_file(dir.join("file")).expect("remove");
         }
         let (file, all) = (File::create(dir.join("all")).expect("create"), rng.bytes(10_000_000));
-        // Nothing is set aside for what is gone.
+        // The whole quota must become available, because deleted files keep no reservation.
         wait_for("the room", || file.write_all_at(&all, 0).is_ok());
         file.sync_all().expect("fsync");
     }
@@ -90,7 +92,7 @@ fn what_is_unlinked_and_closed_while_the_daemon_dies_is_freed() {
     daemon.stop();
 }
 
-/// MiB of the pool.
+/// Returns the pool's free space in MiB.
 fn free(daemon: &Daemon) -> u64 {
     let space = rustix::fs::statvfs(daemon.mem()).expect("statfs");
     space.f_bfree * space.f_frsize / MIB as u64
@@ -123,7 +125,8 @@ fn a_full_disk_is_as_full_after_a_crash() {
         };
         assert_eq!(refused.kind(), ErrorKind::StorageFull, "round {round}");
         daemon.crash();
-        // The last room may be the metadata's, which grows at each start; nothing is lost by that, and whoever makes room can go on.
+        // The metadata grows at each start and may have used the last free space. The flush then fails
+        // without losing data, and succeeds once space is freed.
         let mut removed = false;
         wait_for("the flush of what was taken", || match file.sync_all() {
             Err(e) if e.kind() == ErrorKind::StorageFull => {

@@ -1,4 +1,4 @@
-//! Sealed files that the kernel reads in place.
+//! Tests of passthrough reads of sealed files across daemon restarts.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -10,7 +10,7 @@ use rustix::io::Errno;
 
 const MIB: usize = 1 << 20;
 
-/// Whether what is read of it now comes from its copy.
+/// Returns true if a new open of `path` is served by passthrough, without the daemon reading any data.
 fn is_read_in_place(daemon: &Daemon, path: &Path) -> bool {
     let before = daemon.metric("kos_bytes_read_total");
     let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path).expect("open");
@@ -41,7 +41,7 @@ fn what_is_read_in_place_is_read_on_and_stays_sealed() {
         assert!(read == data && map(&again)[..] == data, "round {round}: opened again");
     }
     drop(file);
-    // The mapping holds it: the kernel has not released the file yet.
+    // The mapping keeps the file open, so the kernel has not released it yet.
     assert_eq!(unseal(&path), Err(Errno::BUSY), "mapped");
     daemon.crash();
     assert!(mapping[..] == data);
@@ -61,7 +61,7 @@ fn what_is_read_in_place_is_read_on_and_stays_sealed() {
     daemon.stop();
 }
 
-/// Opened and closed in any order across crashes, no read ever answers EIO or other bytes.
+/// Opens and closes a sealed file in random order across crashes. No read may fail or return wrong data.
 #[test]
 fn opens_in_any_order_across_crashes_read_the_file() {
     let Some(mut daemon) = in_place(|| Daemon::supervised(256 << 20)) else { return };
@@ -90,7 +90,8 @@ fn opens_in_any_order_across_crashes_read_the_file() {
         }
     }
     drop(held);
-    // What the kernel was told of when the daemon was killed is known to the next one.
+    // Unsealing succeeds only if each new daemon has correctly taken over the passthrough opens from before
+    // its start.
     wait_for("the release", || unseal(&path).is_ok());
     daemon.stop();
 }

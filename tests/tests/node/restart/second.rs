@@ -1,4 +1,4 @@
-//! A mount through the socket beside the one that goes on.
+//! Tests that the daemon's own mount and a second mount over the socket stay coherent across daemon restarts.
 
 use std::fs::{self, File};
 use std::io;
@@ -61,7 +61,8 @@ fn both_see_each_others_writes_before_and_after_crashes() {
     daemon.stop();
 }
 
-/// What the kernel has cached of the embedded mount may be changed by the other one from the moment it is connected again.
+/// The second mount can change files as soon as it reconnects. The daemon's own mount must not then serve
+/// stale pages or names from the kernel's cache.
 #[test]
 fn no_page_or_name_is_old_after_a_crash() {
     const ROUNDS: u64 = 12;
@@ -72,10 +73,11 @@ fn no_page_or_name_is_old_after_a_crash() {
     let second = Second::mount(&daemon);
     let (here, there) = (open(&path), open(&second.mem().join("file")));
     #[expect(unsafe_code, reason = "a mapping")]
-    // SAFETY: it is only read, and others change it as a mapping may be changed.
+    // SAFETY: the mapping is only read. The other mount changes the file's contents between reads, but never
+    // its size.
     let map = unsafe { MmapMut::map_mut(&here) }.expect("map");
     for round in 1..=ROUNDS {
-        // All of it is in the kernel's cache, and so is its name.
+        // Load the file's pages and the directory entry into the kernel's cache.
         assert_eq!(read_at(&here, 0, 1 << 20)[4096], map[4096]);
         assert!(daemon.mem().join(format!("name-{}", round - 1)).exists());
         if round % 3 == 0 {
@@ -98,7 +100,7 @@ fn no_page_or_name_is_old_after_a_crash() {
     daemon.stop();
 }
 
-/// What one mount has written is there for the other from the moment it is connected again, flushed or not.
+/// After a crash, each mount must immediately see the other's writes, even if they were not flushed.
 #[test]
 fn what_was_not_flushed_is_seen_by_the_other_after_the_crash() {
     let mut daemon = Daemon::supervised(RAM_BYTES);
@@ -117,7 +119,7 @@ fn what_was_not_flushed_is_seen_by_the_other_after_the_crash() {
     daemon.stop();
 }
 
-/// Both add to a counter under a lock, each by its own mount.
+/// Threads on both mounts increment a shared counter under flock while the daemon crashes.
 #[test]
 fn locks_of_both_exclude_each_other_across_crashes() {
     const ROUNDS: u64 = 300;
@@ -166,7 +168,7 @@ fn lock(file: &File, how: FlockOperation) -> io::Result<()> {
 
 #[expect(unsafe_code, reason = "fcntl")]
 fn try_range(file: &File, (start, len): (i64, i64)) -> Result<(), i32> {
-    // SAFETY: zeros are a valid flock.
+    // SAFETY: all zeros is a valid value for `libc::flock`.
     let mut lock: libc::flock = unsafe { std::mem::zeroed() };
     lock.l_type = libc::F_WRLCK as i16;
     (lock.l_start, lock.l_len) = (start, len);

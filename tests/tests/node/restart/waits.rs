@@ -1,4 +1,4 @@
-//! What waits when the daemon is killed goes on waiting, and ends as it would have ended.
+//! Tests that calls which are blocked when the daemon crashes stay blocked, and later complete normally.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -13,7 +13,7 @@ use kos_tests::{Daemon, wait_for};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Whoever does not wait has ended by then.
+/// Long enough for a call that does not block to have returned.
 const MOMENT: Duration = Duration::from_millis(300);
 
 fn open(path: &Path) -> File {
@@ -22,7 +22,7 @@ fn open(path: &Path) -> File {
 
 #[expect(unsafe_code, reason = "fcntl")]
 fn range_lock(file: &File, command: libc::c_int, kind: libc::c_int) -> io::Result<()> {
-    // SAFETY: zeros are a valid flock, and mean the whole file.
+    // SAFETY: all zeros is a valid `libc::flock`. Its range covers the whole file.
     let mut lock: libc::flock = unsafe { std::mem::zeroed() };
     lock.l_type = kind as i16;
     // SAFETY: the descriptor is open, and the lock lives as long as the call.
@@ -30,7 +30,7 @@ fn range_lock(file: &File, command: libc::c_int, kind: libc::c_int) -> io::Resul
     if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// A program of its own that takes a lock, says so, and has it until it is killed.
+/// Starts a process that locks `path` until it is killed. Returns once the process holds the lock.
 fn holder(path: &Path, how: &str) -> Child {
     let script = "import fcntl, sys, time\n\
         f = open(sys.argv[1], 'r+')\n\
@@ -146,7 +146,7 @@ fn a_signal_ends_a_wait_that_began_before_the_crash() {
             daemon.crash();
             thread::sleep(MOMENT);
             assert!(!waiting.is_finished(), "{name}");
-            // SAFETY: the thread lives, and its handler does nothing.
+            // SAFETY: the target thread is still running, and the signal handler does nothing.
             let sent = unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), thread, libc::SIGUSR1) };
             assert_eq!(sent, 0, "tgkill");
             waiting.join().expect("thread")
@@ -159,7 +159,8 @@ fn a_signal_ends_a_wait_that_began_before_the_crash() {
     daemon.stop();
 }
 
-/// A job ends with its node; whoever waits for it is told so.
+/// A read of a job's `wait` file stays blocked across a daemon crash, and returns the exit status when the
+/// job finishes.
 #[test]
 fn who_waits_for_a_job_is_answered_after_the_crash() {
     let mut daemon = Daemon::supervised(0);
@@ -179,7 +180,7 @@ fn who_waits_for_a_job_is_answered_after_the_crash() {
         thread::sleep(MOMENT);
         assert!(!waiting.is_finished());
         daemon.crash();
-        // It goes on meanwhile.
+        // The job has survived the crash. Let it finish.
         fs::write(begun.join("work/go"), "").expect("write");
         assert_eq!(waiting.join().expect("thread"), "7\n");
     });

@@ -1,4 +1,4 @@
-//! Copies of sealed files, which the kernel reads in place.
+//! Tests of the sealed cache, whose entries the kernel reads through FUSE passthrough.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -20,17 +20,17 @@ fn copies(daemon: &Daemon) -> u64 {
     daemon.metric("kos_copies_bytes")
 }
 
-/// What is read without asking the daemon is what the kernel reads in place.
+/// Returns the bytes that the daemon has read. A read that leaves this counter unchanged bypassed the daemon.
 fn stripes_read(daemon: &Daemon) -> u64 {
     daemon.metric("kos_bytes_read_total")
 }
 
-/// A descriptor that the kernel reads a copy through. While an earlier one is being released others are as that
-/// one was, and only the second open after that is worth a copy.
+/// Opens a file repeatedly until the descriptor uses passthrough. Retries are needed because new opens share
+/// the mode of an open that is not yet released, and because a file is cached only at its second open.
 fn open_in_place(daemon: &Daemon, path: &Path) -> File {
     let mut opened = None;
     wait_for("an open in place", || {
-        // Through the page cache, O_DIRECT asks the daemon.
+        // Without passthrough, an `O_DIRECT` read always reaches the daemon.
         let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path).expect("open");
         let before = stripes_read(daemon);
         file.read_exact_at(&mut [0; 4096], 0).expect("read");
@@ -77,7 +77,7 @@ fn what_is_read_in_place_is_not_unsealed() {
     assert_eq!((unseal(&path), set(&path, SEAL, "0")), (Err(Errno::BUSY), Err(Errno::BUSY)));
     let mapping = map(&one);
     drop((one, two));
-    // Each try waits for releases that are under way.
+    // Each attempt waits for pending FUSE releases, so only the mapping can still block it.
     for _ in 0..3 {
         assert_eq!(unseal(&path), Err(Errno::BUSY), "a mapping lives on");
     }
@@ -95,8 +95,8 @@ fn what_is_read_in_place_is_not_unsealed() {
     daemon.stop();
 }
 
-/// While a file is open through the page cache, or mapped, all opens are: the kernel answers a mixture
-/// with EIO.
+/// While a file is open or mapped through the page cache, new opens must not use passthrough. The kernel
+/// fails a mix of the two modes with `EIO`.
 #[test]
 fn modes_are_not_mixed() {
     let Some(mut daemon) = in_place(|| Daemon::with_ram(256 << 20)) else { return };
@@ -119,7 +119,7 @@ fn modes_are_not_mixed() {
     drop(reader);
     opens("a mapping is cached");
     assert!(mapping[..] == data);
-    // Not read in place, so that it can be unsealed and sealed again.
+    // No open uses passthrough, so the file can be unsealed and sealed again.
     unseal(&path).expect("unseal");
     seal(&path);
     wait_for("the copy", || copies(&daemon) > 0);
@@ -133,7 +133,7 @@ fn modes_are_not_mixed() {
         drop(file);
         in_place
     });
-    // Any order of opens, mappings and closes that one process can make.
+    // Open, map and close the file in random order.
     let mut rng = Rng::new(kos_tests::seed());
     let mut held: Vec<(Option<File>, Option<Mmap>)> = Vec::new();
     for step in 0..300 {
@@ -146,7 +146,7 @@ fn modes_are_not_mixed() {
         }
         if step % 50 == 49 {
             held.clear();
-            // Either succeeds or not, by what has been released so far.
+            // Unsealing may fail, depending on which releases have arrived so far.
             let _ = unseal(&path);
             seal(&path);
         }
@@ -205,7 +205,7 @@ fn what_is_open_in_place_outlives_the_daemon() {
     reads("after the next start");
     assert_eq!(copies(&daemon), 0, "what an earlier process left is not trusted");
     assert!(fs::read(&path).expect("read") == data);
-    // A copy of the new daemon.
+    // Also open a cache entry that the new daemon has built.
     let second = open_in_place(&daemon, &path);
     let also = map(&second);
     daemon.stop();
@@ -218,7 +218,7 @@ fn what_is_open_in_place_outlives_the_daemon() {
     daemon.stop();
 }
 
-/// Flip a bit in each 64 KiB of every segment of a place.
+/// Flips one bit per 64 KiB in every segment of a shard directory.
 fn corrupt(daemon: &Daemon, place: usize) {
     for path in daemon.segments_of(place) {
         let file = OpenOptions::new().read(true).write(true).open(&path).expect("segment");
@@ -302,13 +302,13 @@ fn copies_have_half_of_the_budget_and_make_way_for_what_is_written() {
         seal(name);
     }
     wait_for("copies", || copies(&daemon) >= 30 << 20);
-    // A file that is sealed pushes no other out; one that is read again and again does.
+    // Sealing a file does not evict other cache entries, but reading it repeatedly does.
     drop(open_in_place(&daemon, &names[5]));
     assert!(copies(&daemon) <= BUDGET / 2, "{}", copies(&daemon));
     for (name, data) in names.iter().zip(&all) {
         assert!(fs::read(name).expect("read") == *data);
     }
-    // What is read in place stays, and the rest goes.
+    // New writes evict cache entries, except an entry that is open for passthrough.
     let held = File::open(&names[5]).expect("open");
     let dir = memory_dir(&daemon, "none");
     write(&dir.join("file"), &rng.bytes(28 * MIB));
@@ -318,7 +318,7 @@ fn copies_have_half_of_the_budget_and_make_way_for_what_is_written() {
     (&held).read_to_end(&mut found).expect("read");
     assert!(found == all[5]);
     drop(held);
-    // What is pinned has a right to all of it.
+    // Pinned data may use the whole memory tier, at the expense of the cache.
     write(&memory_dir(&daemon, "ram").join("file"), &rng.bytes(34 * MIB));
     assert!(used(&daemon) <= BUDGET);
     for (name, data) in names.iter().zip(&all) {
@@ -342,7 +342,8 @@ fn a_removed_file_takes_its_copy_along() {
     daemon.stop();
 }
 
-/// Seals that come and go while others read: every open sees one whole content.
+/// Unseals, rewrites and reseals a file while other threads read it. A passthrough reader must always see one
+/// complete version.
 #[test]
 fn readers_see_whole_contents_while_seals_come_and_go() {
     let mut daemon = Daemon::with_ram(256 << 20);
@@ -357,10 +358,11 @@ fn readers_see_whole_contents_while_seals_come_and_go() {
             let (path, stop) = (&path, &stop);
             scope.spawn(move || {
                 while !stop.load(std::sync::atomic::Ordering::Relaxed) {
-                    // Nobody has it open at times, else the seal stays. Taking that off is tried for a tenth of a second below.
+                    // Sleep so that the file is sometimes closed, or it could never be unsealed. The unseal
+                    // attempt below keeps it open for up to 100 ms.
                     std::thread::sleep(Duration::from_millis(rng.below(200)));
                     let file = File::open(path).expect("open");
-                    // Sealed or not, it is opened and read without an error.
+                    // Reading must succeed whether or not the file is sealed.
                     let mut found = Vec::new();
                     (&file).read_to_end(&mut found).expect("read");
                     if get(path, SEAL) == "1" && unseal(path) == Err(Errno::BUSY) {
@@ -372,13 +374,13 @@ fn readers_see_whole_contents_while_seals_come_and_go() {
         }
         let mut rounds = 0;
         let start = std::time::Instant::now();
-        // On a busy machine few, and one at least.
+        // A busy machine may complete only a few rounds, so allow extra time for the first.
         while rounds < 30 && start.elapsed().as_secs() < if rounds == 0 { 60 } else { 20 } {
             let _ = unseal(&path);
             if fs::write(&path, content(rounds)).is_ok() {
                 rounds += 1;
             }
-            // Somebody may be writing it, or have sealed it.
+            // Ignore errors: the file may still be open for writing, or already sealed.
             let _ = set(&path, SEAL, "1");
         }
         stop.store(true, std::sync::atomic::Ordering::Relaxed);

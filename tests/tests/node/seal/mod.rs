@@ -1,4 +1,7 @@
-//! Sealed files: what may still be done with them, and what is refused; how they are read.
+//! Tests of sealed files, whose contents and size are immutable.
+//!
+//! `rules` checks which operations a seal forbids and allows. `copies` checks the sealed cache and
+//! passthrough reads; its passthrough tests are skipped before Linux 6.9.
 
 mod copies;
 mod rules;

@@ -1,4 +1,4 @@
-//! What a seal holds against, and what it leaves.
+//! Tests of which operations a seal forbids and which it allows.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::Write;
@@ -41,7 +41,7 @@ fn a_sealed_file_is_not_changed_and_an_unsealed_one_is() {
             assert_eq!(errno(open.open(&file)), libc::EPERM, "{when}: {open:?}");
         }
         let path = file.as_os_str().to_str().expect("text");
-        // By name, without an open for writing.
+        // Truncate by path, which needs no writable descriptor.
         let out = Command::new("perl").args(["-e", "truncate($ARGV[0], 5) or exit $!+0", path]).status();
         assert_eq!(out.expect("perl").code(), Some(libc::EPERM), "{when}: truncate(2)");
         assert!(fs::read(&file).expect("read") == data, "{when}");
@@ -110,7 +110,7 @@ fn nobody_seals_what_is_open_for_writing() {
     assert_eq!(set(&file, SEAL, "1"), Err(Errno::BUSY));
     let reader = File::open(&file).expect("open");
     writer.write_all(b" and second").expect("write");
-    // SAFETY: nobody makes the file shorter.
+    // SAFETY: the file is not truncated while it is mapped.
     #[expect(unsafe_code, reason = "a mapping")]
     let mapping = unsafe { memmap2::MmapOptions::new().map(&writer) }.expect("map");
     drop(writer);
@@ -119,7 +119,7 @@ fn nobody_seals_what_is_open_for_writing() {
     set(&file, SEAL, "1").expect("all are closed");
     assert_eq!(fs::read(&file).expect("read"), b"first and second", "what was in a buffer, too");
     drop(reader);
-    // One writer closes while another one seals: either it is refused, or all bytes are there.
+    // Race a seal against a writer. The seal must either be refused or include all the written data.
     for round in 0..50_u8 {
         let file = daemon.mem().join(round.to_string());
         let mut writer = File::create(&file).expect("create");
@@ -160,22 +160,23 @@ fn a_directory_seals_its_files_at_their_close() {
         drop(writer);
         assert_eq!(get(&file, SEAL), "0", "one writes still");
         drop(second);
-        // Without a pause: what close(2) has done, every later call sees.
+        // Reopen immediately: the seal must be visible as soon as close(2) has returned.
         let again = OpenOptions::new().append(true).open(&file);
         assert_eq!(errno(again), libc::EPERM, "round {round}");
         assert!(fs::read(&file).expect("read") == data);
         fs::remove_file(&file).expect("unlink");
     }
-    // As shells do it, with descriptors that are copied and closed.
+    // Shells duplicate and close descriptors during a redirection, which must not seal the file early.
     let script = "(echo a; echo b) > sh && ! (echo c >> sh) 2>err && grep -q 'not permitted' err";
     let sh = Command::new("bash").args(["-c", script]).current_dir(&dir).status().expect("bash");
     assert!(sh.success());
     assert_eq!(fs::read(dir.join("sh")).expect("read"), b"a\nb\n");
-    // What only makes the name seals nothing.
+    // Creating a file without writing to it does not seal it.
     File::create(dir.join("empty")).expect("create");
     fs::write(dir.join("empty"), b"filled").expect("write");
     assert_eq!(get(&dir.join("empty"), SEAL), "1");
-    // A file's own word comes first; with it taken away the directory's counts again.
+    // A file's own attribute overrides the directory's policy, which applies again once the attribute is
+    // removed.
     set(&dir.join("empty"), SEAL, "0").expect("unseal");
     fs::write(dir.join("empty"), b"once").expect("write");
     fs::write(dir.join("empty"), b"twice").expect("write");
@@ -247,7 +248,7 @@ fn the_command_seals_files_and_trees() {
     daemon.stop();
 }
 
-/// Copiers take over the attributes that are listed.
+/// Copy tools copy every listed extended attribute, so the seal attribute must not be listed.
 #[test]
 fn a_copy_is_not_sealed() {
     let mut daemon = Daemon::start();
