@@ -422,9 +422,9 @@ mod tests {
         let mut clock = Clock::new(0);
         let mut look = |tenths: u64, leads| clock.look(tenths * 100_000, leads) / 100_000;
         assert_eq!(look(9, true), 9);
-        assert_eq!(look(49, true), 19, "another machine has heard it already");
+        assert_eq!(look(49, true), 19, "a pause counts as at most one second");
         assert_eq!(look(50, true), 20);
-        assert_eq!(look(55, false), 20, "another one may lead");
+        assert_eq!(look(55, false), 20, "the clock stops while leadership is uncertain");
         assert_eq!(look(60, true), 25);
     }
 }

@@ -127,7 +127,7 @@ impl Mount {
             let held = held.expect("granted in time");
             assert_eq!(held.admitted().is_some(), own.stuck.load(Ordering::SeqCst));
             let result = work(&own);
-            done.send(held.end().then_some(result)).expect("somebody waits");
+            done.send(held.end().then_some(result)).expect("the caller is waiting");
         };
         self.client().when(&[Want::attr(ino, mode)], Holds::Pages(Span::ALL), PATIENCE, Box::new(run));
         result.recv_timeout(2 * PATIENCE).expect("it ends")
@@ -362,7 +362,7 @@ fn what_is_let_in_during_a_recall_is_seen_by_who_recalled() {
         let start = Instant::now();
         let recall = || *mounts[0].recall.lock().expect("recall");
         while mounts[0].client().admit(&Vec::from_iter(recall()), INO, Span::ALL) == 0 {
-            assert!(start.elapsed() < PATIENCE, "there is one to let in");
+            assert!(start.elapsed() < PATIENCE, "no request was admitted");
             thread::sleep(Duration::from_millis(1));
         }
         assert_eq!(late.join().expect("no panic"), Some(2));
@@ -378,11 +378,11 @@ fn a_recall_of_all_commits_what_each_has_buffered() {
     for (mount, ino) in mounts.iter().zip([1, 2, 3].map(Ino)) {
         assert_eq!(mount.under(ino, Mode::Exclusive, move |mount| mount.add(ino)), Some(1));
     }
-    mounts[0].server.recall_all(false, PATIENCE).expect("they answer");
+    mounts[0].server.recall_all(false, PATIENCE).expect("the mounts respond");
     assert_eq!(fabric.values.lock().expect("values").values().sum::<u64>(), 3);
     // The mounts can still acquire leases after the recall.
     assert_eq!(mounts[0].under(Ino(1), Mode::Exclusive, |mount| mount.add(Ino(1))), Some(2));
-    mounts[1].server.recall_all(true, PATIENCE).expect("they answer");
+    mounts[1].server.recall_all(true, PATIENCE).expect("the mounts respond");
     assert_eq!(fabric.values.lock().expect("values").values().sum::<u64>(), 4);
 }
 
@@ -403,7 +403,7 @@ fn a_recall_of_all_waits_for_sessions_that_have_not_come_back() {
     thread::scope(|scope| {
         let all = scope.spawn(|| server.recall_all(false, PATIENCE));
         thread::sleep(Duration::from_millis(50));
-        assert!(!all.is_finished(), "it may have something");
+        assert!(!all.is_finished(), "the session may have buffered writes");
         say(ToLeader::Hello { sent: 0, held: vec![Want::attr(Ino(1), Mode::Exclusive)] });
         let recall = heard.iter().find_map(|message| match message {
             ToClient::Recall { id, .. } => Some(id),
@@ -429,7 +429,7 @@ fn a_leader_that_was_replaced_waits_for_nobody() {
     thread::scope(|scope| {
         let all = scope.spawn(|| server.recall_all(false, PATIENCE));
         server.give_up();
-        let refused = all.join().expect("no panic").expect_err("nobody has answered");
+        let refused = all.join().expect("no panic").expect_err("no session has responded");
         assert!(refused.to_string().contains("another machine leads"), "{refused}");
     });
 }
@@ -448,7 +448,7 @@ fn a_leader_that_is_cut_off_fences_nobody() {
     fabric.is_unsure.store(false, Ordering::SeqCst);
     let until = Instant::now() + PATIENCE;
     while fabric.fences.load(Ordering::SeqCst) == 0 {
-        assert!(Instant::now() < until, "it has been silent for long");
+        assert!(Instant::now() < until, "the expired session was not fenced");
         thread::sleep(Duration::from_millis(10));
     }
     drop(server);

@@ -213,13 +213,13 @@ mod tests {
         }
         let read = |state: &Path| std::fs::read(state.join(DIR).join(ROOT)).expect("a certificate");
         assert_eq!(read(&first), read(&second));
-        assert!(!second.join(DIR).join(ROOT_KEY).exists(), "only the first can sign");
+        assert!(!second.join(DIR).join(ROOT_KEY).exists(), "only node 1 has the CA key");
         let before = Identity::of(&second).expect("an identity");
         Authority::of(&first).and_then(|authority| authority.renew(&first)).expect("another key");
         let own = Identity::of(&first).expect("an identity");
         assert_eq!(own.node(), Some(NodeId::FIRST));
         assert_ne!(own.root_fingerprint(), before.root_fingerprint());
         let next = || Authority::next_node(&first, &[]).expect("a number");
-        assert_eq!([next(), next()], [NodeId(2), NodeId(3)], "also where the one before never came");
+        assert_eq!([next(), next()], [NodeId(2), NodeId(3)], "IDs advance even if no node joins");
     }
 }

@@ -373,7 +373,7 @@ mod tests {
         let added = (1..40).take_while(|disk| disks.add(Path::new(&format!("/{disk}")))).count();
         assert_eq!(added, PLACES_MAX - ALONE);
         disks.leave(Path::new("/3"));
-        assert!(disks.add(Path::new("/3")), "it has its place still");
+        assert!(disks.add(Path::new("/3")), "a draining disk keeps its shard directory");
         for disk in 1..=added {
             disks.leave(Path::new(&format!("/{disk}")));
             disks.forget(Path::new(&format!("/{disk}")));
@@ -415,7 +415,7 @@ mod tests {
         assert_eq!(Disks::read(&all[0]).expect("reads"), Some(disks.clone()));
         assert_eq!(Disks::told(&all[1]).expect("reads"), Some((all[0].clone(), Some(disks.clone()))));
         assert_eq!(Disks::of(&all[..1]).expect("reads"), disks);
-        whole_file::write(&all[1], FIRST, "/first").expect("as an earlier program");
+        whole_file::write(&all[1], FIRST, "/first").expect("writes the older format");
         assert_eq!(Disks::told(&all[1]).expect("reads"), Some(("/first".into(), None)));
         assert_eq!(Disks::read(&all[1]).expect("reads"), None);
     }

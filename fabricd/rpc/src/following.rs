@@ -142,7 +142,7 @@ mod tests {
         mknodat(CWD, &hangs, FileType::Fifo, Mode::RWXU, 0).expect("a pipe");
         let (notes, at) = (Notes::new(dir.path()), |port| SocketAddr::from(([10, 0, 0, 1], port)));
         (1..=3).for_each(|port| notes.leader(at(port)));
-        fs::write(&hangs, "").expect("it goes on");
+        fs::write(&hangs, "").expect("unblocks the reader");
         let limit = Duration::from_secs(60);
         drop(notes.written.wait_timeout_while(lock(&notes.unwritten), limit, |left| left.has_writer));
         assert_eq!(followed(dir.path()), Some(at(3)));

@@ -95,7 +95,7 @@ mod tests {
         loans.forgotten(2);
         assert!(loans.is_stale(Ino(2)));
         loans.end(Ino(2));
-        assert!(loans.is_stale(Ino(2)), "one is open still");
+        assert!(loans.is_stale(Ino(2)), "one borrow remains");
         loans.end(Ino(2));
         assert!(!loans.is_stale(Ino(2)));
         assert_eq!(loans.all(), [Ino(3)]);
@@ -110,7 +110,7 @@ mod tests {
         first.into_iter().for_each(|seal| loans.note_near(seal));
         loans.forgotten(2);
         loans.reopened(Ino(2), first);
-        assert!(!loans.is_stale(Ino(2)), "its server has nothing to do with it");
+        assert!(!loans.is_stale(Ino(2)), "a local copy survives a failover");
         assert_eq!(loans.all(), [Ino(3)]);
         loans.reopened(Ino(2), second);
         loans.reopened(Ino(2), first);

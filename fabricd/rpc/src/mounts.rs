@@ -219,7 +219,7 @@ fn may_answer<H: Host>(host: &H, stream: &Stream, clock: Option<ClientClock>) ->
     !stream.is_remote() && !host.is_elected() || host.leads() && clock.is_none_or(|clock| host.led_at(clock))
 }
 
-/// Like `may_answer`, but for the result of a read.
+/// Whether the result of a read may be returned. Local mounts skip the check if no failover is possible.
 fn may_show<H: Host>(host: &H, stream: &Stream, clock: Option<ClientClock>) -> bool {
     !stream.is_remote() && !host.is_elected() || host.may_show(clock)
 }

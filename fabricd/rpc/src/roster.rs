@@ -392,11 +392,7 @@ mod tests {
             [&late, &gone, &by_its_key, &other_first].map(|peer| next.meet(peer, &socket, true))
         };
         assert_eq!(lets_in(&site, &new), [true, false, false, false]);
-        assert_eq!(
-            Authority::next_node(&new, &[]).expect("a number"),
-            NodeId(8),
-            "nobody else has its number"
-        );
+        assert_eq!(Authority::next_node(&new, &[]).expect("a number"), NodeId(8), "node IDs are not reused");
         assert_eq!(lets_in(&without_key, &dir.path().join("newer")), [false; 4]);
     }
 }

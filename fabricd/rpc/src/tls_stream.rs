@@ -245,7 +245,7 @@ pub(crate) mod tests {
             let accepted = scope.spawn(|| {
                 let (socket, _) = listener.accept().expect("accepts");
                 let config = b.server(&[b"test"]).expect("a config");
-                TlsStream::accept(socket, &config, SILENT).expect("greets")
+                TlsStream::accept(socket, &config, SILENT).expect("handshake")
             });
             let socket = TcpStream::connect(addr).expect("connects");
             let (config, name) = (a.client(b"test").expect("a config"), name_of(NodeId(2)).expect("a name"));
@@ -255,14 +255,14 @@ pub(crate) mod tests {
 
     /// Returns a loopback connection with a `TlsStream` at both ends.
     pub(crate) fn pair() -> (TlsStream, TlsStream) {
-        pair_by(|socket, config, name| TlsStream::connect(socket, &config, name, SILENT).expect("greets"))
+        pair_by(|socket, config, name| TlsStream::connect(socket, &config, name, SILENT).expect("handshake"))
     }
 
     #[test]
     fn nodes_that_leave_the_records_to_rustls_understand_it() {
         let (mut other, own) = pair_by(|mut socket, config, name| {
             let mut tls = ClientConnection::new(config, name).expect("a connection");
-            tls.complete_io(&mut socket).expect("greets");
+            tls.complete_io(&mut socket).expect("handshake");
             StreamOwned::new(tls, socket)
         });
         thread::scope(|scope| {
@@ -281,7 +281,7 @@ pub(crate) mod tests {
                 assert!(heard == said);
             }
             other.conn.send_close_notify();
-            other.flush().expect("says that this is all");
+            other.flush().expect("sends close_notify");
         });
     }
 

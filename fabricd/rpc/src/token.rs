@@ -236,14 +236,14 @@ mod tests {
         let now = SystemTime::now();
         let early = now - TOKEN_TIME / 2;
         set(early);
-        assert_eq!((join(), modified()), (Ok(None), early), "its day does not begin again");
+        assert_eq!((join(), modified()), (Ok(None), early), "use does not extend the lifetime");
         set(now + 3 * TOKEN_TIME);
-        assert_eq!(join(), Ok(None), "one from before the clock was set back");
-        assert!(modified() < now + TOKEN_TIME, "it is good for a day from now on");
+        assert_eq!(join(), Ok(None), "the token survives a clock step backwards");
+        assert!(modified() < now + TOKEN_TIME, "the lifetime restarts now");
         set(now - TOKEN_TIME);
         assert_eq!(join(), Err(Kind::NotPermitted));
         Token::issue(dir.path(), 1, None).expect("a token");
-        assert!(!path.exists(), "old ones go");
+        assert!(!path.exists(), "expired tokens are deleted");
     }
 
     #[test]
@@ -263,7 +263,7 @@ mod tests {
         }
         let rights = Rights { path: "/mem".into(), dir: 5, root: true };
         let guest = Token::issue(dir.path(), 2, Some(rights.clone())).expect("a token");
-        assert_eq!(join(guest, true).map_err(|e| e.kind()), Err(Kind::NotPermitted), "that uses nothing");
+        assert_eq!(join(guest, true).map_err(|e| e.kind()), Err(Kind::NotPermitted), "refused without use");
         assert_eq!(
             [join(guest, false), join(guest, false)],
             [Ok(Some(rights.clone())), Ok(Some(rights.clone()))]

@@ -61,14 +61,11 @@ fn messages_of_this_version_mean_what_they_meant() {
     samples::<Told>(("of-join", 0), &mut all);
     let known: BTreeSet<String> = KNOWN.lines().map(str::to_owned).collect();
     let gone: Vec<_> = known.difference(&all).take(9).collect();
-    assert!(
-        gone.is_empty(),
-        "machines with an earlier build say this, which now means something else: {gone:#?}"
-    );
+    assert!(gone.is_empty(), "these messages of earlier releases now decode differently: {gone:#?}");
     let new: Vec<_> = all.difference(&known).cloned().collect();
     let path = std::env::temp_dir().join("kos-messages.txt");
     if !new.is_empty() {
         std::fs::write(&path, new.join("\n")).expect("writes");
     }
-    assert!(new.is_empty(), "{} new ones belong into messages-1.txt: {}", new.len(), path.display());
+    assert!(new.is_empty(), "add {} new samples to messages-1.txt from {}", new.len(), path.display());
 }

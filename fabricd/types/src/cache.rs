@@ -99,7 +99,7 @@ mod tests {
         let cache = Cache::new(10);
         for key in 0..1000 {
             cache.insert(key, key);
-            assert_eq!(cache.get(0), Some(0), "asked for all the time");
+            assert_eq!(cache.get(0), Some(0), "a hot entry stays cached");
         }
         let held = (0..1000).filter(|&key| cache.get(key).is_some()).count();
         assert!((10..=20).contains(&held), "{held}");

@@ -79,7 +79,7 @@ mod tests {
     fn was_killed(mut child: Child) -> bool {
         let (stat, began) = (format!("/proc/{}/stat", child.id()), Instant::now());
         while !fs::read_to_string(&stat).expect("its state").contains(") Z ") {
-            assert!(began.elapsed() < Duration::from_secs(60), "it does not end");
+            assert!(began.elapsed() < Duration::from_secs(60), "the child did not exit");
             std::thread::sleep(Duration::from_millis(5));
         }
         let was_killed = is_killed(child.id());

@@ -181,28 +181,13 @@ pub enum Op {
         name: Vec<u8>,
     },
     /// Remove a name of something that is not a directory. Replies `Unlinked`.
-    Unlink {
-        parent: Ino,
-        name: Vec<u8>,
-    },
+    Unlink { parent: Ino, name: Vec<u8> },
     /// Remove an empty directory. Replies `Unlinked`.
-    Rmdir {
-        parent: Ino,
-        name: Vec<u8>,
-    },
+    Rmdir { parent: Ino, name: Vec<u8> },
     /// rename(2). Replies `Renamed`.
-    Rename {
-        parent: Ino,
-        name: Vec<u8>,
-        new_parent: Ino,
-        new_name: Vec<u8>,
-        mode: RenameMode,
-    },
+    Rename { parent: Ino, name: Vec<u8>, new_parent: Ino, new_name: Vec<u8>, mode: RenameMode },
     /// Change attributes. Replies `Attr`.
-    SetAttr {
-        ino: Ino,
-        set: SetAttr,
-    },
+    SetAttr { ino: Ino, set: SetAttr },
     /// Set an extended attribute. Replies `Done`.
     SetXattr {
         ino: Ino,
@@ -249,54 +234,29 @@ pub enum Op {
         extents: Vec<ExtentPut>,
     },
     /// Make a range a hole, without changing the size. Replies `Attr`.
-    Punch {
-        ino: Ino,
-        off: u64,
-        len: u64,
-    },
+    Punch { ino: Ino, off: u64, len: u64 },
     /// Implements copy_file_range(2) by sharing the source range's extents with the destination. Replies with
     /// the `Attr` of `to`.
-    Clone {
-        from: Ino,
-        from_off: u64,
-        to: Ino,
-        to_off: u64,
-        len: u64,
-    },
+    Clone { from: Ino, from_off: u64, to: Ino, to_off: u64, len: u64 },
     /// Deletes an unlinked inode after its last close. Replies `Done`. Does nothing if the inode has a name
     /// or is already deleted.
-    Reap {
-        ino: Ino,
-    },
+    Reap { ino: Ino },
     /// Open a session. Replies `Session`.
     OpenSession,
     /// Ends a session. Its stored replies are retained, because the client may still ask for the outcome of a
     /// command. Replies `Done`.
-    EndSession {
-        session: SessionId,
-    },
+    EndSession { session: SessionId },
     /// Deletes the records of an ended session, if they still exist. Replies `Done`.
-    ForgetSession {
-        session: SessionId,
-    },
+    ForgetSession { session: SessionId },
     /// Increments a session's epoch, which revokes everything granted to the session. Replies `Session`.
-    FenceSession {
-        session: SessionId,
-    },
+    FenceSession { session: SessionId },
     /// Retired, and kept only for the wire format. No release has sent it. Replies `Unsupported`.
-    Fence {
-        ino: Ino,
-        grant: u64,
-    },
+    Fence { ino: Ino, grant: u64 },
     /// Takes a snapshot of the file tree. Replies `Snapshot`; fails with `Exists` if the name is taken, or
     /// with `Busy` if there are too many snapshots.
-    TakeSnapshot {
-        name: Vec<u8>,
-    },
+    TakeSnapshot { name: Vec<u8> },
     /// Deletes a snapshot. Replies `Done`; fails with `NotFound` if no snapshot has this name.
-    DropSnapshot {
-        name: Vec<u8>,
-    },
+    DropSnapshot { name: Vec<u8> },
     /// Scans up to `max` old record versions, and deletes those that no snapshot needs. Replies `Pruned`.
     Prune {
         /// The key at which to resume, from the previous `Pruned` reply. Empty to start a new scan.

@@ -210,9 +210,7 @@ pub enum ToLeader {
         wants: Vec<Want>,
     },
     /// Withdraws a pending lease request.
-    Cancel {
-        request: RequestId,
-    },
+    Cancel { request: RequestId },
     /// Releases a read lease.
     Release {
         /// The leased inode, or [`TREE`] to release all read leases.
@@ -281,9 +279,7 @@ pub enum ToClient {
         span: Span,
     },
     /// The request exceeded a limit and was not queued.
-    Refused {
-        request: RequestId,
-    },
+    Refused { request: RequestId },
     /// The session has ended or was fenced, so its leases are no longer valid.
     Gone,
     /// Asks the client to commit all buffered writes and dirty mapped pages, without giving up its leases.
@@ -303,7 +299,7 @@ pub enum Holds {
     /// The request holds the pages of this range, which a single lease covers. The kernel cannot evict them
     /// until the request is answered.
     Pages(Span),
-    /// Like `Pages`, but for a write request. Most of the pages remain readable while the request waits.
+    /// A write request holds the pages of this range. Most of them remain readable while it waits.
     Written(Span),
     /// The request holds pages that span several leases. It fails rather than block a recall, because two
     /// mounts that each held some of the leases would deadlock.

@@ -58,6 +58,8 @@ mod tests {
                 });
             }
         });
-        fs::remove_file(dir.join("file")).and_then(|()| fs::remove_dir(dir)).expect("no draft is left");
+        fs::remove_file(dir.join("file"))
+            .and_then(|()| fs::remove_dir(dir))
+            .expect("no temporary file remains");
     }
 }

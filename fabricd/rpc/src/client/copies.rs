@@ -213,15 +213,15 @@ mod tests {
             });
             assert_eq!(read(&copies, (20 << 20) - 4096), Some([9; 4096]));
         });
-        assert_eq!(read(&copies, 2 * AHEAD_MAX), None, "that is far away");
+        assert_eq!(read(&copies, 2 * AHEAD_MAX), None, "the range is too far ahead");
         let begun = Instant::now();
         assert_eq!(read(&copies, 20 << 20), None);
-        assert!(begun.elapsed() >= STILL_MAX, "it might have come");
+        assert!(begun.elapsed() >= STILL_MAX, "the read waits for the stall timeout");
         let begun = Instant::now();
         (0..100).for_each(|_| assert_eq!(read(&copies, 20 << 20), None));
-        assert!(begun.elapsed() < 100 * STILL_MAX, "nobody waits again");
+        assert!(begun.elapsed() < 100 * STILL_MAX, "later reads do not wait");
         arrive(&dir, 8, 30 << 20);
-        assert_eq!(read(&copies, (30 << 20) - 4096), Some([8; 4096]), "what is there is taken");
+        assert_eq!(read(&copies, (30 << 20) - 4096), Some([8; 4096]), "loaded data is readable");
     }
 
     #[test]
@@ -236,7 +236,7 @@ mod tests {
         assert!(copies.whole(Seal { since: Seq(4), ..SEAL }).is_none(), "another seal");
         fs::remove_file(near::whole(&dir, SEAL)).expect("remove");
         read(&copies, 0);
-        assert!(lock(&copies.known).is_empty(), "its memory is free");
+        assert!(lock(&copies.known).is_empty(), "the evicted entry is closed");
         assert_eq!(read(&copies, SIZE - 4096), None);
         // The node loads the same file again. The progress of the evicted entry must not apply to the new
         // entry.

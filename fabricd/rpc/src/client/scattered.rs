@@ -71,7 +71,7 @@ struct Node {
 pub(super) struct Nodes {
     known: Mutex<HashMap<NodeId, Arc<Node>>>,
     stripes: Cache<StripeId, Arc<Known>>,
-    /// Stripes that were already read once through the leader. The next read locates their shards.
+    /// Stripes already read once through the leader. The next read locates their shards.
     met: Cache<StripeId, ()>,
     /// Buffers for computing parity shards.
     buffers: Buffers,

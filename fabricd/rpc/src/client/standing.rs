@@ -10,6 +10,8 @@ use crate::message::ClientId;
 
 /// The client state that a mount process passes to its successor, so that the successor can resume the
 /// session.
+///
+/// It is passed as JSON across upgrades, so the field names must not change.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Standing {
     number: ClientId,

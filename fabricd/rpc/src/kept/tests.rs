@@ -67,7 +67,7 @@ fn warm(kept: &mut Kept, mut is_kept: impl FnMut(&mut Kept) -> bool) {
 #[test]
 fn an_answer_is_kept_only_if_its_keep_was_held_from_before_the_question() {
     let mut kept = live();
-    assert!(!stat(&mut kept, FILE, 1) && kept.out.is_empty(), "once is not worth a keep");
+    assert!(!stat(&mut kept, FILE, 1) && kept.out.is_empty(), "one miss requests no lease");
     assert!(!stat(&mut kept, FILE, 1));
     let late = |kept: &mut Kept, asked| {
         kept.note(NOW, asked, (FILE, Question::Attr), &Ok(Answer::Attr(attr(FILE, 0))));
@@ -168,7 +168,7 @@ fn what_is_of_no_use_makes_room_and_is_released() {
 #[test]
 fn how_new_files_are_shared_is_kept_while_their_directory_changes() {
     let mut kept = live();
-    let question = Question::sharing_in(DIR).expect("it may be kept");
+    let question = Question::sharing_in(DIR).expect("the directory is cacheable");
     let sharing = |kept: &mut Kept| ask(kept, question.clone(), Answer::Sharing(Sharing::default()));
     warm(&mut kept, sharing);
     recall(&mut kept, DIR);

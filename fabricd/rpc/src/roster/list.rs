@@ -166,10 +166,10 @@ mod tests {
         let mut list = list();
         let admitted = |list: &List| ["a1", "b2", "c3", "d4", "new"].map(|key| list.admits(key));
         assert_eq!(admitted(&list), [true; 5]);
-        let refused = list.forget(Leaver::Mounts([10, 0, 0, 9].into())).expect_err("nobody came from there");
+        let refused = list.forget(Leaver::Mounts([10, 0, 0, 9].into())).expect_err("the address is unknown");
         assert!(refused.to_string().contains("10.0.0.2, fe80::4"), "{refused}");
         list.forget(Leaver::Mounts([10, 0, 0, 2].into())).expect("forgets");
-        assert_eq!(admitted(&list), [true, true, false, true, true], "its node is another one's");
+        assert_eq!(admitted(&list), [true, true, false, true, true], "the node stays allowed");
         list.forget(Leaver::Node(NodeId(2))).expect("forgets");
         assert_eq!(admitted(&list), [true, false, false, true, false]);
         list.forget(Leaver::Node(NodeId::FIRST)).expect("forgets");

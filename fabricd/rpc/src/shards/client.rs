@@ -57,7 +57,7 @@ impl fmt::Debug for ShardClient {
 
 /// A request that has been sent, and whose response has not been read yet.
 #[derive(Debug)]
-#[must_use = "the answer is to be heard"]
+#[must_use = "the response must be read"]
 pub struct Asked<'a> {
     client: &'a ShardClient,
     stream: TlsStream,

@@ -1,3 +1,5 @@
+//! Tests of the shard protocol over loopback TLS, against an in-memory storage node.
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
@@ -281,7 +283,7 @@ fn a_mount_brings_and_reads_shards_and_nothing_more() {
     let parts: [&[u8]; 3] = [&header, &payload, &table];
     mount.put(name, KEPT, &parts, PATIENCE).expect("sent").done().expect("kept");
     let again = mount.put(name, KEPT, &[b"other"], PATIENCE).expect("sent").done();
-    assert_eq!(again.map_err(|e| e.kind()), Err(Kind::InUse), "what is there stays");
+    assert_eq!(again.map_err(|e| e.kind()), Err(Kind::InUse), "a mount cannot overwrite a shard");
     let mut sums = [0; SUMS_BYTES];
     mount.sums(name, PATIENCE).expect("asked").bytes(&mut sums).expect("reads");
     assert!(sums[..] == [&header[..], &table].concat()[..]);
