@@ -150,7 +150,7 @@ fn rooms_know_only_what_is_below_them() {
     for (root, room, unknown) in MUST_NOT_KNOW {
         let graph = graph(&crate::repository().join(root));
         let own: Vec<_> = graph.iter().filter(|(file, _)| file.starts_with(room)).collect();
-        assert!(!own.is_empty(), "{root}/{room} is no room any more");
+        assert!(!own.is_empty(), "{root}/{room} matches no file");
         for (file, imported) in own {
             for other in imported {
                 let is_allowed = !unknown.iter().any(|unknown| other.starts_with(unknown));

@@ -385,8 +385,8 @@ impl Daemon {
     #[must_use]
     pub fn segments(&self) -> Vec<PathBuf> {
         let mut found = Vec::new();
-        for place in fs::read_dir(self.state().join("shards")).expect("places") {
-            for file in fs::read_dir(place.expect("place").path()).expect("place") {
+        for place in fs::read_dir(self.state().join("shards")).expect("shard directories") {
+            for file in fs::read_dir(place.expect("shard directory").path()).expect("shard directory") {
                 let path = file.expect("file").path();
                 if path.extension().is_some_and(|e| e == "kos") {
                     found.push(path);

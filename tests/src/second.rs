@@ -195,6 +195,6 @@ pub fn run(command: &mut Command) -> (Option<i32>, String) {
         std::thread::sleep(Duration::from_millis(5));
     };
     let mut text = String::new();
-    said.rewind().and_then(|()| said.read_to_string(&mut text)).expect("what it said");
+    said.rewind().and_then(|()| said.read_to_string(&mut text)).expect("the output");
     (status.code(), text)
 }

@@ -130,7 +130,7 @@ struct Payload<'a>(&'a [u8]);
 impl Payload<'_> {
     fn name(&self, name: &[u8]) {
         assert!(!name.is_empty() && !name.contains(&0));
-        assert!(self.0.as_ptr_range().contains(&name.as_ptr()), "it lies where it was sent");
+        assert!(self.0.as_ptr_range().contains(&name.as_ptr()), "points into the payload");
     }
 
     /// Asserts that the names and their NUL terminators fill the payload exactly.

@@ -82,7 +82,7 @@ fn a_node_goes_on_from_a_backup_when_it_is_told_to() {
     place.expect(&["down"], 0);
     place.expect(&["up"], 0);
     assert!(tree(&files) == before && place.read("new") == Rng::new(64).bytes(LEN));
-    wait_for("all to be well", || place.health() == Some(0));
+    wait_for("good health", || place.health() == Some(0));
     place.expect(&["down"], 0);
 }
 

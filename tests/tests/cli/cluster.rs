@@ -67,13 +67,13 @@ impl Cluster {
     pub(crate) fn is_whole(&self, spare: u64) {
         // Read `sys/health` directly, because `kos status` can be up to a second out of date.
         let health = self.0.mount().join("sys/health");
-        wait_for("all to be well", || fs::read_to_string(&health).expect("health") == "ok\n");
+        wait_for("good health", || fs::read_to_string(&health).expect("health") == "ok\n");
         self.is_spare(spare);
     }
 
     /// Waits until the status reports that the cluster tolerates exactly `nodes` node failures.
     fn is_spare(&self, nodes: u64) {
-        wait_for("the news of it", || self.status()["nodes_may_fail"] == nodes);
+        wait_for("the fault tolerance", || self.status()["nodes_may_fail"] == nodes);
     }
 
     fn events(&self) -> String {
@@ -179,7 +179,7 @@ impl Drop for Second {
 /// Returns the disk space used by all shard directories of a node.
 fn bytes_of(state: &Path) -> u64 {
     let places = entries(&state.join("shards")).into_iter().map(|place| state.join("shards").join(place));
-    let files = places.flat_map(|place| fs::read_dir(place).expect("a place"));
+    let files = places.flat_map(|place| fs::read_dir(place).expect("shard directory"));
     files
         .map(|file| {
             std::os::unix::fs::MetadataExt::blocks(&file.expect("a file").metadata().expect("a file")) * 512
@@ -220,7 +220,7 @@ fn two_nodes_die_while_programs_write_and_read_and_nobody_sees_an_error() {
         assert!(second.read(name) == *data, "{name}");
     }
     let knows = |status: &Value| status["nodes_up"] == 4 && status["nodes_may_fail"] == 0;
-    wait_for("the news", || knows(&cluster.status()));
+    wait_for("the report", || knows(&cluster.status()));
     let said = place.expect(&["status"], 4);
     assert!(said.contains("no answer from node 3, 5") && said.contains("kos up"), "{said}");
 
@@ -268,7 +268,7 @@ fn damage_a_lost_disk_and_a_node_that_hangs_cost_no_byte() {
     let control =
         entries(&nodes).into_iter().map(|node| nodes.join(node).join("ctl")).find(|path| path.exists());
     fs::write(control.expect("a file for commands"), "scrub").expect("asks for it");
-    wait_for("a look at all shards", || cluster.events().contains("all shards were checked"));
+    wait_for("the scrub", || cluster.events().contains("all shards were checked"));
     cluster.is_whole(2);
 
     // One node loses the contents of its disks.
@@ -277,7 +277,7 @@ fn damage_a_lost_disk_and_a_node_that_hangs_cost_no_byte() {
         fs::remove_dir_all(cluster.state_of(6).join(dir)).expect("removes");
     }
     place.expect(&["up"], 0);
-    wait_for("the news", || cluster.events().contains(" lacks "));
+    wait_for("the report", || cluster.events().contains(" lacks "));
     cluster.is_whole(2);
 
     // Drain one node for removal.
@@ -289,7 +289,7 @@ fn damage_a_lost_disk_and_a_node_that_hangs_cost_no_byte() {
     cluster.is_whole(1);
     // Poll, because `kos status` can be up to a second out of date.
     let word = Value::from("node 4 is drained and can be removed");
-    wait_for("the word", || cluster.status()["remarks"].as_array().is_some_and(|said| said.contains(&word)));
+    wait_for("the remark", || cluster.status()["remarks"].as_array().is_some_and(|said| said.contains(&word)));
     place.expect(&["up"], 0);
     fs::write(about.join("ctl"), "undrain\n").expect("undrains");
     cluster.is_whole(2);
@@ -383,7 +383,7 @@ fn a_disk_that_all_nodes_are_on_counts_once_and_keeps_what_it_took() {
     };
     assert_eq!(refused.kind(), ErrorKind::StorageFull, "after {taken} MiB");
     assert!(taken > 50, "refused after {taken} MiB of a disk of 600");
-    file.sync_all().expect("what write(2) took finds its room");
+    file.sync_all().expect("accepted writes have space");
     drop(file);
     let again = cluster.second("second");
     assert!(again.read("big").chunks_exact(1 << 20).take(taken).all(|found| found == block));

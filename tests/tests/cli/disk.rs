@@ -65,7 +65,7 @@ fn a_disk_comes_and_goes_while_programs_write() {
     assert!(names(&said, &new), "{said}");
     wait_for("an even spread", || place.health() == Some(0));
     assert!(shard_bytes(&new) > 4 << 20, "half of what is there");
-    wait_for("a copy of the metadata", || new.join("meta/CURRENT").exists());
+    wait_for("a metadata mirror", || new.join("meta/CURRENT").exists());
     assert_eq!(state_of(&place, &new).as_deref(), Some("up"));
     assert!(kos_disk(&place, &["add"], &new, 0).contains("already"));
 

@@ -35,7 +35,7 @@ impl<'a> Guest<'a> {
     fn join(place: &'a Place, name: &str, init: &[&str]) -> Self {
         let said = place.expect(&[&["init"], init].concat(), 0);
         let line =
-            said.lines().find_map(|line| line.trim().strip_prefix("sudo kos ")).expect("a line to type");
+            said.lines().find_map(|line| line.trim().strip_prefix("sudo kos ")).expect("the join command");
         let (state, dir) = (place.root.path().join(format!("{name}-state")), place.root.path().join(name));
         let words: Vec<&str> = line.split(' ').chain(["--mount", dir.to_str().expect("a path")]).collect();
         place.on(&[&state], &words, 0);

@@ -251,7 +251,7 @@ fn many_jobs_are_listed_as_few_are() {
         let json = listed.lines().skip_while(|line| !line.starts_with('[')).collect::<Vec<_>>().join("\n");
         serde_json::from_str(json.split("\nkos: ").next().unwrap_or_default()).expect("json")
     };
-    wait_for("the scheduler's look", || listed("70").iter().all(|job| job["why"] == listed("1")[0]["why"]));
+    wait_for("the scheduler's pass", || listed("70").iter().all(|job| job["why"] == listed("1")[0]["why"]));
     let (all, few) = (listed("70"), listed("9"));
     assert_eq!((all.len(), &all[61..]), (70, &few[..]), "by one table, and each by its own files");
     let table = fs::read_to_string(place.mount().join("sched/jobs")).expect("table");

@@ -405,7 +405,7 @@ fn a_daemon_that_hangs_is_degraded() {
     assert!(said.contains("degraded") && names(&said, &place.mount()), "{said}");
     place.signal(Signal::CONT);
     wait_for("health", || place.health() == Some(0));
-    place.write("file", b"it goes on");
+    place.write("file", b"resumed");
     place.expect(&["down"], 0);
     place.is_gone();
 }

@@ -43,7 +43,7 @@ fn named_nodes_have_copies_before_anybody_reads() {
     wait_for("copies everywhere", || holders(&file) == ["node-1", "node-2", "node-3"]);
     let below = write(&after.join("below"));
     seal(&below);
-    wait_for("the first node's own", || holders(&below) == ["node-1"]);
+    wait_for("the leader's cache entry", || holders(&below) == ["node-1"]);
     set_near(&after, "node-3");
     wait_for("a copy there", || holders(&below) == ["node-1", "node-3"]);
     assert_eq!(

@@ -52,7 +52,7 @@ fn a_node_that_only_hears_or_is_only_heard_costs_no_byte() {
             // dropped silently.
             expect(ip(&format!("{neigh} replace {way} lladdr 02:00:00:00:00:01")), 0);
             assert!(cluster.second(&format!("cut-{nth}")).read("old") == old);
-            wait_for("the news", || cluster.status()["nodes_may_fail"] == 1);
+            wait_for("the report", || cluster.status()["nodes_may_fail"] == 1);
             expect(ip(&format!("{neigh} del {way}")), 0);
             wait_for("its return", || cluster.status()["nodes_up"] == 6);
         }

@@ -322,7 +322,7 @@ pub(crate) fn run(mut command: Command) -> (Option<i32>, String) {
         thread::sleep(Duration::from_millis(5));
     };
     let mut text = String::new();
-    said.rewind().and_then(|()| said.read_to_string(&mut text)).expect("what it said");
+    said.rewind().and_then(|()| said.read_to_string(&mut text)).expect("the output");
     (status.code(), text)
 }
 

@@ -243,7 +243,7 @@ fn a_code_that_one_directory_can_lose_is_kept_and_told() {
     place.write_synced("bare", &Rng::new(39).bytes(LEN));
     assert_eq!(code("bare"), "4+2");
     let word = "stripes would be lost if one data directory failed";
-    wait_for("a word", || place.expect(&["status"], 0).contains(word));
+    wait_for("the warning", || place.expect(&["status"], 0).contains(word));
     place.expect(&["down"], 0);
     assert!(place.expect(&["up"], 0).contains(word));
     place.expect(&["down"], 0);

@@ -106,7 +106,7 @@ fn without_its_supervisor_a_daemon_goes_on() {
     place.expect(&["up"], 0);
     let daemon = place.pid().expect("running");
     assert!(place.send(supervisor(&place), Signal::KILL));
-    wait_for("the news", || run(&place)["supervisor"].is_null());
+    wait_for("the report", || run(&place)["supervisor"].is_null());
     let events = place.mount().join("sys/events");
     let events = within("events", move || fs::read_to_string(events));
     assert!(events.contains("supervisor the supervisor has exited"), "{events}");

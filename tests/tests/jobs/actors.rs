@@ -35,7 +35,7 @@ fn an_actor_answers_in_order_and_goes_on_elsewhere_with_its_state() {
     let state = daemon.mem().join("sum");
     fs::write(&state, "0 0\n").expect("state");
     fs::write(jobs.dir.join("adder"), COUNTER.replace("STATE", &state.display().to_string()))
-        .expect("dropped");
+        .expect("submitted");
     let inbox = jobs.by_name("adder").join("inbox");
     let send = |numbers: std::ops::RangeInclusive<u32>| {
         let mut inbox = File::options().append(true).open(&inbox).expect("inbox");
@@ -75,7 +75,7 @@ fn the_end_of_a_job_is_posted_to_who_asked_for_it() {
     // Brackets and braces in the URL must be sent literally, not expanded as a pattern.
     let path = "/ended[1-2]{a,b}";
     let url = format!("http://{}{path}", server.local_addr().expect("its address"));
-    fs::write(jobs.dir.join("told"), format!("#!/bin/sh\n#KOS --callback={url}\nexit 4\n")).expect("dropped");
+    fs::write(jobs.dir.join("told"), format!("#!/bin/sh\n#KOS --callback={url}\nexit 4\n")).expect("submitted");
     // The callback must follow a redirect.
     for (path, answer) in [(path, "301 Moved\r\nLocation: /there"), ("/there", "204 No Content")] {
         let (mut caller, _) = server.accept().expect("a call");

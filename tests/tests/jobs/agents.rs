@@ -126,7 +126,7 @@ fn a_job_that_must_not_run_twice_is_lost_with_its_agent() {
     let mut daemon = Daemon::with_agents(2);
     let watched = Watched::of(&daemon);
     watched.drop("once", "#KOS --restart=no", "600");
-    wait_for("its begin", || watched.begins("once") == 1);
+    wait_for("the job to start", || watched.begins("once") == 1);
     let agents = daemon.agents();
     agents.iter().find(|agent| agent.name() == watched.node("once")).expect("its agent").send(Signal::KILL);
     assert_eq!(watched.jobs.wait("once"), "137\n");
@@ -169,7 +169,7 @@ n=0; until [ -e stop ]; do n=$((n + 1)); echo $n; echo $n >> $KOS_RESULT/lines; 
         let before = lines();
         wait_for("more lines", || lines() > before + 5);
     };
-    wait_for("its begin", || jobs.by_name("clock").join("result/lines").exists());
+    wait_for("the job to start", || jobs.by_name("clock").join("result/lines").exists());
     for _ in 0..2 {
         daemon.upgrade();
         goes_on();
@@ -222,7 +222,7 @@ fn agents_end_with_the_node_and_their_jobs_with_them() {
     let mut daemon = Daemon::with_agents(2);
     let watched = Watched::of(&daemon);
     watched.drop("long", "", "654.25");
-    wait_for("its begin", || watched.begins("long") == 1);
+    wait_for("the job to start", || watched.begins("long") == 1);
     let socket = daemon.state().join("kos.sock").to_string_lossy().into_owned();
     wait_for("its sleep", || runs("654.25"));
     assert!(runs(&socket));

@@ -17,7 +17,7 @@ fn status_and_why_say_what_was_there_of_the_data() {
     fs::write(dir.join("open"), &data).expect("write");
     let drop_job = |name: &str, path: &std::path::Path| {
         let script = format!("#!/bin/sh\n#KOS --reads={}\nsleep 60\n", path.display());
-        fs::write(jobs.dir.join(name), script).expect("dropped");
+        fs::write(jobs.dir.join(name), script).expect("submitted");
     };
     for (name, path, said) in [
         ("whole", &dir, "all of its data, 3000 kB"),
@@ -26,7 +26,7 @@ fn status_and_why_say_what_was_there_of_the_data() {
     ] {
         drop_job(name, path);
         let why = || jobs.read(name, "why");
-        wait_for("its begin", || why().starts_with("it runs on "));
+        wait_for("the job to start", || why().starts_with("it runs on "));
         assert_eq!(jobs.status(name, "data"), format!("{said:?}"), "{name}");
         assert!(
             said.is_empty() || why().trim_end().ends_with(&format!(", which had cached {said}")),

@@ -13,7 +13,7 @@ use kos_view::status::Status;
 use crate::{Jobs, sh_as};
 
 fn drop_script(jobs: &Jobs, name: &str, options: &str, body: &str) {
-    fs::write(jobs.dir.join(name), format!("#!/bin/sh\n#KOS {options}\n{body}\n")).expect("dropped");
+    fs::write(jobs.dir.join(name), format!("#!/bin/sh\n#KOS {options}\n{body}\n")).expect("submitted");
 }
 
 fn read(mount: &Path, file: &str) -> String {

@@ -32,7 +32,7 @@ fn a_kernel_waits_for_gpus_that_nobody_has() {
     let mut daemon = Daemon::start();
     let jobs = Jobs::of(&daemon);
     let text = "kernel = \"add\"\nthreads = 1\ndevice = \"gpu\"\ngpus = 4000\n";
-    fs::write(jobs.dir.join("add"), text).expect("dropped");
+    fs::write(jobs.dir.join("add"), text).expect("submitted");
     wait_for("a reason", || jobs.read("add", "why").contains("no node"));
     fs::write(jobs.by_name("add").join("ctl"), "kill").expect("ctl");
     assert_eq!(jobs.wait("add"), "143\n");
@@ -52,7 +52,7 @@ fn a_node_that_was_built_in_tmp_runs_kernels() {
     let jobs = Jobs::of(&daemon);
     for sandbox in ["full", "light"] {
         let region = daemon.mount().join("mem").join(sandbox);
-        fs::write(&region, [0; 8]).expect("a region");
+        fs::write(&region, [0; 8]).expect("a file");
         let spec = format!("kernel = \"fill_i32\"\nargs = [{region:?}, 1]\nsandbox = \"{sandbox}\"\n");
         fs::write(jobs.dir.join(sandbox), spec).expect("a job");
         assert_eq!(
@@ -78,7 +78,7 @@ fn kernels_wait_until_their_program_is_installed() {
     daemon.spawn();
     let jobs = Jobs::of(&daemon);
     let region = daemon.mount().join("mem/region");
-    fs::write(&region, [0; 8]).expect("a region");
+    fs::write(&region, [0; 8]).expect("a file");
     for sandbox in ["full", "light"] {
         // Other jobs still run. They also make the launcher look for `kos-kernel` while it is missing.
         fs::write(jobs.dir.join("other"), format!("#!/bin/sh\n#KOS --sandbox={sandbox}\ntrue\n"))
@@ -145,24 +145,24 @@ fn a_kernel_that_can_be_split_runs_on_several_agents_as_on_one() {
     fs::write(kernel.join("kernel.toml"), manifest).expect("kernel.toml");
     let run = |name: &str, parts: &str| {
         let out = daemon.mem().join(name);
-        fs::write(&out, vec![0; COUNT * 4]).expect("region");
+        fs::write(&out, vec![0; COUNT * 4]).expect("file");
         let out = out.display();
         let text =
             format!("kernel = \"place\"\nthreads = {COUNT}\nparts = {parts}\nargs = [\"{out}\", {COUNT}]\n");
         // A job that restricts its file access with `writes` must still be able to load its kernel.
         let text = if name == "alone" { format!("{text}writes = [\"{out}\"]\n") } else { text };
-        fs::write(jobs.dir.join(name), text).expect("dropped");
+        fs::write(jobs.dir.join(name), text).expect("submitted");
         jobs.wait(name)
     };
     assert_eq!((run("alone", "1"), run("refused", "2")), ("0\n".into(), "1\n".into()));
     assert!(jobs.read("refused", "stderr").contains("split = \"x\""));
     fs::write(kernel.join("kernel.toml"), format!("split = \"x\"\n{manifest}")).expect("kernel.toml");
-    let alone = fs::read(daemon.mem().join("alone")).expect("region");
+    let alone = fs::read(daemon.mem().join("alone")).expect("file");
     assert_eq!(alone[4..8], (1 + COUNT.div_ceil(256) as i32 * 256).to_le_bytes());
     for (name, parts, tasks) in [("seven", "7", "7"), ("auto", "\"auto\"", "3")] {
         assert_eq!(run(name, parts), "0\n", "{}", jobs.read(name, "stderr"));
         assert_eq!(jobs.status(name, "tasks_done"), tasks);
-        assert!(fs::read(daemon.mem().join(name)).expect("region") == alone, "{name}: another result");
+        assert!(fs::read(daemon.mem().join(name)).expect("file") == alone, "{name}: another result");
     }
     let versions: Vec<_> = ["alone", "auto"]
         .map(|name| fs::read_link(jobs.by_name(name).join("result/kernel")).expect("a link"))

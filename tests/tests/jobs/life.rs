@@ -17,7 +17,7 @@ fn unusual(n: u32) -> String {
 }
 
 fn drop_script(jobs: &Jobs, name: &str, body: &str) {
-    fs::write(jobs.dir.join(name), format!("#!/bin/bash\n{body}\n")).expect("dropped");
+    fs::write(jobs.dir.join(name), format!("#!/bin/bash\n{body}\n")).expect("submitted");
 }
 
 #[test]
@@ -60,7 +60,7 @@ close($server->accept);
 $client->getc;
 ";
     for name in ["one", "two", "three"] {
-        fs::write(jobs.dir.join(name), server).expect("dropped");
+        fs::write(jobs.dir.join(name), server).expect("submitted");
         assert_eq!(jobs.wait(name), "0\n", "{}", jobs.read(name, "stderr"));
     }
     daemon.stop();

@@ -9,7 +9,7 @@ use kos_tests::{Daemon, repository, wait_for};
 use crate::{Jobs, sh, value};
 
 fn drop_script(jobs: &Jobs, name: &str, options: &str, body: &str) {
-    fs::write(jobs.dir.join(name), format!("#!/bin/sh\n#KOS {options}\n{body}\n")).expect("dropped");
+    fs::write(jobs.dir.join(name), format!("#!/bin/sh\n#KOS {options}\n{body}\n")).expect("submitted");
 }
 
 fn views(jobs: &Jobs, view: &str) -> Vec<String> {
@@ -60,11 +60,11 @@ fn a_process_runs_a_batch_of_an_array() {
     let source = repository().join("kernels/kernel/tests/kernels/task.wat");
     fs::write(&module, wat::parse_file(source).expect("a module")).expect("module");
     let text = format!("command = [{:?}]\narray = \"0-60:2\"\nbatch = 10\n", module.display().to_string());
-    fs::write(jobs.dir.join("wasm"), &text).expect("dropped");
+    fs::write(jobs.dir.join("wasm"), &text).expect("submitted");
     assert_eq!(jobs.wait("wasm"), "0\n", "{}", jobs.read("wasm", "stderr"));
     assert_eq!((jobs.status("wasm", "tasks"), numbers("wasm", "KOS_TASK=").len()), ("4".into(), 31));
     assert_eq!(numbers("wasm", "JOB_COMPLETION_INDEX="), (0..61).step_by(2).collect::<Vec<_>>());
-    fs::write(jobs.dir.join("wasm"), text.replace("0-60:2", "3-33:10")).expect("dropped");
+    fs::write(jobs.dir.join("wasm"), text.replace("0-60:2", "3-33:10")).expect("submitted");
     assert_eq!((jobs.wait("wasm"), jobs.status("wasm", "tasks_failed")), ("3\n".into(), "1".into()));
     assert!(jobs.read("wasm", "stderr").ends_with("4 of 4 tasks failed\n"));
     daemon.stop();
@@ -150,7 +150,7 @@ fn a_suspended_job_stands_still() {
     drop_script(&jobs, "ticks", "--time=1h", "while :; do echo; sleep 0.02; done");
     let bytes = || jobs.read("ticks", "stdout").len();
     let ctl = |word: &str| fs::write(jobs.by_name("ticks").join("ctl"), word).expect("ctl");
-    wait_for("its begin", || bytes() > 3);
+    wait_for("the job to start", || bytes() > 3);
     ctl("suspend");
     assert_eq!(jobs.status("ticks", "state"), "\"suspended\"");
     wait_for("a pause", || {
@@ -199,7 +199,7 @@ fn the_policy_is_changed_while_jobs_run() {
     let cores = thread::available_parallelism().expect("cores").get().max(2);
     let all = format!("--cpus={cores}");
     drop_script(&jobs, "low", &format!("{all} --priority=2"), "while :; do echo; sleep 0.02; done");
-    wait_for("its begin", || jobs.read("low", "stdout").len() > 3);
+    wait_for("the job to start", || jobs.read("low", "stdout").len() > 3);
     drop_script(&jobs, "high", &format!("{all} --priority=9"), "echo ran");
     wait_for("a reason", || jobs.read("high", "why").contains("cpus, 0 are free on"));
     // The job appears in the queue even before the scheduler has examined it.
@@ -210,8 +210,8 @@ fn the_policy_is_changed_while_jobs_run() {
     fs::write(&policy, "policy = \"priority\"\n").expect("another policy");
     assert_eq!((jobs.wait("high"), jobs.read("high", "stdout")), ("0\n".into(), "ran\n".into()));
     let before = jobs.read("low", "stdout").len();
-    wait_for("the other one to go on", || jobs.read("low", "stdout").len() > before);
-    assert_eq!(jobs.status("low", "attempt"), "1", "it stood still");
+    wait_for("the preempted job to resume", || jobs.read("low", "stdout").len() > before);
+    assert_eq!(jobs.status("low", "attempt"), "1", "the job was only suspended");
     let metrics = fs::read_to_string(daemon.mount().join("sched/metrics")).expect("reads");
     assert!(value(&metrics, "context_switches").parse::<u32>().expect("a number") > 0, "{metrics}");
     drop_script(&jobs, "large", "--cpus=4000", "true");
@@ -244,7 +244,7 @@ fn nobody_holds_more_than_his_quota() {
     let body = "touch $KOS_RESULT/begun; until [ -e $KOS_RESULT/go ]; do sleep 0.02; done";
     let has_begun = |name| jobs.by_name(name).join("result/begun").exists();
     drop_script(&jobs, "first", "", body);
-    wait_for("its begin", || has_begun("first"));
+    wait_for("the job to start", || has_begun("first"));
     drop_script(&jobs, "second", "--type=AI_INFERENCE", body);
     let why = "sched/quotas: user 0 may use 1 tasks at once; 1 are in use, and this job needs 1";
     wait_for("a reason", || jobs.read("second", "why").contains(why));
@@ -256,11 +256,11 @@ fn nobody_holds_more_than_his_quota() {
     fs::write(jobs.by_name("first").join("ctl"), "suspend").expect("suspended");
     wait_for("a pause", || jobs.status("first", "state") == "\"suspended\"");
     thread::sleep(Duration::from_secs(1));
-    assert!(!has_begun("second"), "beside one that stands still");
+    assert!(!has_begun("second"), "a suspended job keeps its quota");
     fs::write(jobs.by_name("first").join("ctl"), "resume").expect("resumed");
 
     fs::write(&quotas, "[jobs.AI_INFERENCE]\n").expect("written");
-    wait_for("the second one's begin", || has_begun("second"));
+    wait_for("the second job to start", || has_begun("second"));
     for name in ["first", "second"] {
         fs::write(jobs.by_name(name).join("result/go"), "").expect("go");
         assert_eq!(jobs.wait(name), "0\n");

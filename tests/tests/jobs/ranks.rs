@@ -51,7 +51,7 @@ fn parts_of_a_program_reach_each_other_and_begin_and_fail_together() {
     let jobs = Jobs::of(&daemon);
     fs::write(jobs.dir.join("program"), PROGRAM).expect("drop");
     let heard = |times: usize| {
-        wait_for("all parts", || jobs.read("program", "stdout").matches("heard 6").count() == times);
+        wait_for("all ranks", || jobs.read("program", "stdout").matches("heard 6").count() == times);
     };
     heard(1);
     let begun = jobs.read("program", "stdout");
@@ -63,7 +63,7 @@ fn parts_of_a_program_reach_each_other_and_begin_and_fail_together() {
     let victim = agents.iter().find(|agent| tasks.contains(&agent.name())).expect("one of its agents");
     victim.send(Signal::KILL);
     heard(2);
-    assert_eq!(jobs.read("program", "stdout").matches("begins 2 ").count(), RANKS, "all begin anew");
+    assert_eq!(jobs.read("program", "stdout").matches("begins 2 ").count(), RANKS, "all ranks restart");
     for file in ["fail", "end"] {
         fs::write(daemon.mem().join(file), "").expect("write");
     }

@@ -139,7 +139,7 @@ fn a_file_of_the_same_name_replaces_the_copies_and_no_request_fails() {
         let (asks, ends) = (scope.spawn(ask), Ends(&is_over));
         fs::write(daemon.mem().join("sick-b"), "").expect("write");
         let broken = drop_version(&jobs, USER, "b", "--copies=2");
-        wait_for("a copy that is never healthy", || jobs.status(&broken, "tasks_running") == "1");
+        wait_for("the unhealthy instance", || jobs.status(&broken, "tasks_running") == "1");
         await_why(
             &jobs,
             &old,
@@ -184,7 +184,7 @@ fn old_copies_leave_first_where_that_makes_room_and_come_back_without_the_new_ve
 
     fs::write(daemon.mem().join("sick-c"), "").expect("write");
     let broken = drop_version(&jobs, USER, "c", &format!("--cpus={cores}"));
-    wait_for("it in the old ones' room", || jobs.status(&broken, "tasks_running") == "1");
+    wait_for("the new version to start", || jobs.status(&broken, "tasks_running") == "1");
     let waits = connect(&address).expect("connects");
     fs::write(jobs.by_name(&broken).join("ctl"), "kill").expect("ctl");
     assert!(last_word(&waits, "who\n").starts_with("a-"), "a connection waits for a healthy copy");

@@ -78,7 +78,7 @@ fn a_file_means_the_same_however_it_was_saved() {
         [("utf-8", windows.into_bytes()), ("utf-16", utf16)]
     };
     for (name, bytes) in saved("#!/bin/sh\n#KOS --cpus=1\necho ü $KOS_CPUS\n") {
-        fs::write(jobs.dir.join(name), bytes).expect("dropped");
+        fs::write(jobs.dir.join(name), bytes).expect("submitted");
         assert_eq!((jobs.wait(name), jobs.read(name, "stdout")), ("0\n".into(), "ü 1\n".into()), "{name}");
     }
     for (_, bytes) in saved("policy = \"fifo\"\n") {

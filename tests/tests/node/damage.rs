@@ -54,7 +54,7 @@ fn reads_right(daemon: &mut Daemon, data: &[u8]) {
         assert!(daemon.metric(counter) > 0, "{counter}");
     }
     // The repair is logged on completion, which may be after the counters change.
-    wait_for("the news", || daemon.log().contains("repaired") || daemon.log().contains("rebuilt"));
+    wait_for("the report", || daemon.log().contains("repaired") || daemon.log().contains("rebuilt"));
     daemon.stop();
     daemon.spawn();
     assert!(fs::read(&path).expect("read") == data, "wrong bytes after the repair");

@@ -55,7 +55,7 @@ fn a_failed_flush_in_the_background_is_told_at_close() {
     let mut file = File::create(&path).expect("create");
     file.write_all(b"kept").expect("write");
     wait_for("the flush", || daemon.log().contains("unflushed"));
-    assert_eq!(close(file).expect_err("told").raw_os_error(), Some(libc::EIO));
+    assert_eq!(close(file).expect_err("the error is reported").raw_os_error(), Some(libc::EIO));
     File::open(&path).and_then(|file| file.sync_all()).expect("the second try");
     assert_eq!(fs::read(&path).expect("read"), b"kept");
     daemon.stop();

@@ -34,7 +34,7 @@ fn calls_of_all_mounts_are_counted_and_the_slowest_are_named() {
     write(&second.mem().join("there"), 2 * MIB);
     assert_eq!(fs::read(second.mem().join("here")).expect("read").len() as u64, MIB);
     let bytes = || ["written", "read"].map(|what| daemon.metric(&format!("kos_call_{what}_bytes_total")));
-    wait_for("word of the second mount", || bytes() == [3 * MIB, MIB]);
+    wait_for("the second mount's metrics", || bytes() == [3 * MIB, MIB]);
     for name in ["count{call=\"fsync\"}", "bucket{call=\"fsync\",le=\"+Inf\"}", "count{call=\"create\"}"] {
         assert_eq!(daemon.metric(&format!("kos_call_seconds_{name}")), 2, "{name}");
     }
@@ -43,7 +43,7 @@ fn calls_of_all_mounts_are_counted_and_the_slowest_are_named() {
     (&file).write_all(b"late").expect("write");
     let stopped = Stopped::new(Pid::from_raw(daemon.pid().cast_signed()).expect("a pid"));
     let state = || fs::read_to_string(format!("/proc/{}/status", daemon.pid())).expect("its status");
-    wait_for("the daemon to stand", || state().contains("State:\tT"));
+    wait_for("the daemon to pause", || state().contains("State:\tT"));
     thread::scope(|scope| {
         scope.spawn(|| file.sync_all().expect("fsync"));
         thread::sleep(Duration::from_secs(1));
@@ -98,7 +98,7 @@ fn memory_is_told_by_type_and_state() {
         (stored, pinned) == (12, 0) && used <= 6 && spilled >= 6
     });
     let mut open = File::create(small.join("open")).expect("create");
-    wait_for("room for what is buffered", || {
+    wait_for("the reservation", || {
         open.write_all(&Rng::new(2).bytes(MIB as usize)).expect("write");
         of("small", ["dirty"; 4])[0] > 0
     });
@@ -125,7 +125,7 @@ fn snapshots_hold_what_files_have_no_longer() {
         rows(&daemon.mount(), "sys/held").iter().map(row).collect::<Vec<_>>()
     };
     wait_for("what both hold", || held() == ["one 3 1", "two 2 0", "- 3 3"]);
-    fs::remove_dir(snap.join("one")).expect("dropped");
+    fs::remove_dir(snap.join("one")).expect("submitted");
     wait_for("what the other one holds", || held() == ["two 2 2", "- 2 2"]);
     daemon.stop();
 }

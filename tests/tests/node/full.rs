@@ -50,13 +50,13 @@ fn fill(daemon: &Daemon) -> PathBuf {
 fn a_disk_filled_by_others_stops_nothing_for_ever() {
     let mut daemon = Daemon::on_disk(DISK_BYTES);
     let (kept, late) = (daemon.mem().join("kept"), daemon.mem().join("late"));
-    put(&kept, &contents(1)).expect("room");
+    put(&kept, &contents(1)).expect("free space");
     // This write is accepted into the buffer while the disk still has space.
     let mut file = File::create(&late).expect("create");
-    file.write_all(&contents(2)).expect("room");
+    file.write_all(&contents(2)).expect("free space");
     let foreign = fill(&daemon);
-    assert_eq!(file.sync_all().expect_err("no room").kind(), ErrorKind::StorageFull);
-    assert_eq!(put(&daemon.mem().join("new"), b"x").expect_err("no room").kind(), ErrorKind::StorageFull);
+    assert_eq!(file.sync_all().expect_err("the disk is full").kind(), ErrorKind::StorageFull);
+    assert_eq!(put(&daemon.mem().join("new"), b"x").expect_err("the disk is full").kind(), ErrorKind::StorageFull);
     assert!(fs::read(&kept).expect("reads need none") == contents(1));
     assert!(fs::read(&late).expect("from memory") == contents(2));
     // Set large extended attributes until the metadata store runs out of space.
@@ -91,7 +91,7 @@ fn a_disk_filled_by_others_stops_nothing_for_ever() {
     assert!(shards < 39 << 20, "{refused:?}\n{}", sizes(&daemon));
     wait_for("metadata", || set(0).is_ok());
     wait_for("health", || health(&daemon) == "ok\n");
-    put(&daemon.mem().join("new"), b"x").expect("room");
+    put(&daemon.mem().join("new"), b"x").expect("free space");
     let events = fs::read_to_string(daemon.mount().join("sys/events")).expect("events");
     assert!(events.contains(" unflushed cannot flush inode "), "{events}");
     drop(file);
@@ -125,7 +125,7 @@ fn syncs_beside_refused_changes_stop_nothing_for_ever() {
         file.sync_all()
     };
     for program in 0..PROGRAMS {
-        put(&path(program), &[program]).expect("room");
+        put(&path(program), &[program]).expect("free space");
     }
     for _ in 0..3 {
         let foreign = fill(&daemon);
@@ -147,7 +147,7 @@ fn syncs_beside_refused_changes_stop_nothing_for_ever() {
         });
         fs::remove_file(foreign).expect("remove");
         for program in 0..PROGRAMS {
-            wait_for("room", || change(program, 0).is_ok());
+            wait_for("free space", || change(program, 0).is_ok());
         }
     }
     daemon.kill();
@@ -162,9 +162,9 @@ fn syncs_beside_refused_changes_stop_nothing_for_ever() {
 fn an_end_on_a_full_disk_unmounts_and_says_what_is_lost() {
     let mut daemon = Daemon::on_disk(DISK_BYTES);
     let (kept, late) = (daemon.mem().join("kept"), daemon.mem().join("late"));
-    put(&kept, &contents(1)).expect("room");
+    put(&kept, &contents(1)).expect("free space");
     let mut file = File::create(&late).expect("create");
-    file.write_all(&contents(2)).expect("room");
+    file.write_all(&contents(2)).expect("free space");
     drop(file);
     let foreign = fill(&daemon);
     assert!(!daemon.try_stop().success(), "not all was flushed");

@@ -218,7 +218,7 @@ fn when_the_metadata_does_not_sync_changes_end_and_go_on_later() {
     assert!(matches!(open.0.map_err(|e| e.raw_os_error()), Err(Some(libc::EIO | libc::ETIMEDOUT))));
     for number in 0..3 {
         let dir = mem.join(format!("dir{number}"));
-        let refused = within("mkdir", move || fs::create_dir(dir)).expect_err("nobody knows").raw_os_error();
+        let refused = within("mkdir", move || fs::create_dir(dir)).expect_err("the metadata is stalled").raw_os_error();
         assert!(matches!(refused, Some(libc::EIO | libc::ETIMEDOUT)), "{refused:?}");
     }
     assert!(hang.requests() > 0, "it hangs");
@@ -237,7 +237,7 @@ fn when_the_metadata_does_not_sync_changes_end_and_go_on_later() {
     }
     let (told, open) = within("fsync", move || (open.1.sync_all(), open.1));
     println!("{told:?}");
-    within("fsync", move || open.sync_all()).expect("told once at most");
+    within("fsync", move || open.sync_all()).expect("reported at most once");
     machine.put("after", 2).expect("write");
     let off = machine.power.cut_power();
     machine.daemon.kill();
@@ -257,7 +257,7 @@ fn when_the_metadata_hangs_at_once_changes_end_and_go_on_later() {
     fs::create_dir(mem.join("here")).expect("mkdir");
     let hang = machine.power.hang_dir("meta");
     let refused = |result: io::Result<()>| {
-        let errno = result.expect_err("nobody knows").raw_os_error();
+        let errno = result.expect_err("the metadata is stalled").raw_os_error();
         assert!(matches!(errno, Some(libc::EIO | libc::ETIMEDOUT)), "{errno:?}");
     };
     // Issue more requests than there are FUSE threads, both in the blocked request's directory and in another

@@ -119,7 +119,7 @@ fn what_was_synced_is_not_given_up_for_a_damaged_log() {
     flip(&log, [fs::metadata(&log).expect("log").len() / 2]);
     refused_until_the_loss_is_accepted(&mut daemon);
     assert!(found(&daemon) > 0, "what is left can be read");
-    put(&daemon.mem().join("new"), b"new").expect("it goes on");
+    put(&daemon.mem().join("new"), b"new").expect("a write after recovery");
     daemon.stop();
     daemon.spawn();
     assert_eq!(fs::read(daemon.mem().join("new")).expect("read"), b"new");
@@ -137,7 +137,7 @@ fn a_damaged_table_is_refused_and_the_rest_of_it_can_be_had() {
     refused_until_the_loss_is_accepted(&mut daemon);
     let kept = daemon.state().join("meta.damaged");
     assert!(kept.join("CURRENT").exists(), "the damaged tables are kept");
-    put(&daemon.mem().join("new"), b"new").expect("it goes on");
+    put(&daemon.mem().join("new"), b"new").expect("a write after recovery");
     assert!(found(&daemon) < FILES);
     daemon.stop();
 }
@@ -192,7 +192,7 @@ fn damage_that_is_met_while_the_node_runs_has_it_go_on_with_another_copy() {
     };
     assert_eq!(read(), Err(Errno::IO), "nothing was damaged");
     let health = || fs::read_to_string(daemon.mount().join("sys/health")).unwrap_or_default();
-    wait_for("a word", || health().contains("uses another mirror"));
+    wait_for("the warning", || health().contains("uses another mirror"));
     wait_for("the next daemon", || health() == "ok\n");
     assert_eq!((read(), found(&daemon)), (Ok(true), FILES));
     daemon.stop();
@@ -217,8 +217,8 @@ fn metadata_that_was_refused_is_told_and_goes_on_by_itself() {
         power.refuse(Some(("meta", errno)));
         let refused = put(&new, &[8; LEN]).expect_err("refused");
         assert!(told.is_none_or(|told| refused.kind() == told), "{refused}");
-        wait_for("a word", || health().contains("the metadata accepts no changes"));
-        assert!(fs::read(&kept).expect("reads go on") == [7; LEN]);
+        wait_for("the warning", || health().contains("the metadata accepts no changes"));
+        assert!(fs::read(&kept).expect("reads still work") == [7; LEN]);
         power.refuse(None);
         wait_for("changes", || put(&new, &[9; LEN]).is_ok());
         wait_for("health", || health() == "ok\n");

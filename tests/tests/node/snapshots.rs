@@ -178,12 +178,12 @@ fn a_full_pool_gets_back_what_only_such_a_one_holds() {
         file.sync_all()
     };
     let before = free();
-    put("old", 150, &mut rng).expect("room");
+    put("old", 150, &mut rng).expect("free space");
     let name = begin_hourly(&daemon);
     fs::remove_file(mem.join("old")).expect("unlink");
     wait_for("what it holds to count as free", || free() + 10 >= before);
     assert_eq!(names(&daemon), std::slice::from_ref(&name));
-    put("new", 200, &mut rng).expect("its room");
+    put("new", 200, &mut rng).expect("reclaimed space");
     assert_eq!(names(&daemon), [""; 0]);
     let events = fs::read_to_string(daemon.mount().join("sys/events")).expect("events");
     assert!(events.contains(&format!("{name} was deleted")), "{events}");
@@ -206,12 +206,12 @@ fn a_full_memory_tier_gets_back_what_only_such_a_one_holds() {
         let mut file = fs::File::create(mem.join(name))?;
         file.write_all(&data).and_then(|()| file.sync_all())
     };
-    put("old").expect("room");
+    put("old").expect("free space");
     begin_hourly(&daemon);
     let inodes = || rustix::fs::statvfs(&mem).map(|found| found.f_files - found.f_ffree).expect("statfs");
     let before = inodes();
     fs::remove_file(mem.join("old")).expect("unlink");
     wait_for("its inode to go", || inodes() < before);
-    put("new").expect("its room");
+    put("new").expect("reclaimed space");
     assert_eq!(names(&daemon), [""; 0]);
 }

@@ -65,7 +65,7 @@ fn a_full_pool_refuses_the_write_and_keeps_what_it_took() {
     let mut again = File::create(mem.join("again")).expect("create");
     for _ in 0..taken / 2 {
         // Retry, because children forked by concurrent tests may hold the deleted file open until they exec.
-        wait_for("room again", || again.write_all(&block).is_ok());
+        wait_for("free space", || again.write_all(&block).is_ok());
     }
     again.sync_all().expect("fsync");
 }
@@ -98,7 +98,7 @@ fn a_quota_refuses_the_write_that_grows() {
     fs::remove_file(dir.join("f")).expect("unlink");
     drop(file);
     // Retry, because the inode is freed only when the kernel forgets it.
-    wait_for("room again", || fs::write(dir.join("i"), &block).is_ok());
+    wait_for("free space", || fs::write(dir.join("i"), &block).is_ok());
     // The quota does not apply outside the directory.
     fs::write(daemon.mem().join("free"), vec![7; 20 * MIB]).expect("write");
 }
@@ -248,12 +248,12 @@ fn what_is_mapped_and_stored_on_a_full_pool_is_kept_and_told() {
     assert_eq!(errno(File::open(&path)), libc::ENOSPC, "the next one is told");
     assert!(is_all_sevens(&path), "and then reads what is there");
     let health = || fs::read_to_string(daemon.mount().join("sys/health")).expect("health");
-    wait_for("a word", || health().starts_with("degraded"));
+    wait_for("the warning", || health().starts_with("degraded"));
     let events = || fs::read_to_string(daemon.mount().join("sys/events")).expect("events");
     wait_for("an event", || events().contains("unflushed"));
     drop(file);
     fs::remove_file(mem.join("big")).expect("unlink");
-    wait_for("room", || File::open(&path).and_then(|file| file.sync_all()).is_ok());
+    wait_for("free space", || File::open(&path).and_then(|file| file.sync_all()).is_ok());
     wait_for("health", || health() == "ok\n");
     assert!(is_all_sevens(&path));
 }

@@ -50,7 +50,7 @@ fn used(daemon: &Daemon) -> u64 {
 
 /// Waits until the memory tier is at most 90% full.
 fn settle(daemon: &Daemon) {
-    wait_for("room in memory", || used(daemon) <= BUDGET / 10 * 9);
+    wait_for("free memory", || used(daemon) <= BUDGET / 10 * 9);
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn share(daemon: &Daemon, name: &str) -> (u64, u64) {
 
 /// Waits until the named share of the memory tier is at most 90% full.
 fn settle_share(daemon: &Daemon, name: &str) {
-    wait_for("room in the share", || {
+    wait_for("space in the share", || {
         let (used, total) = share(daemon, name);
         used <= total / 10 * 9
     });
@@ -239,12 +239,12 @@ fn pinned_beyond_its_share_is_refused_by_the_write() {
             Err(e) => break e,
         }
         if taken % 4 == 0 {
-            file.sync_all().expect("what write took finds its room");
+            file.sync_all().expect("accepted writes have space");
         }
     };
     assert_eq!(error.raw_os_error(), Some(libc::ENOSPC));
     assert!(taken >= 12, "{taken} MiB: what is not pinned did not make room");
-    file.sync_all().expect("what write took finds its room");
+    file.sync_all().expect("accepted writes have space");
     drop(file);
     let (found, from_disk) = read(&daemon, &data.join("file"));
     assert!(found == other && from_disk > 0, "it made room");
@@ -299,12 +299,12 @@ fn pinned_beyond_the_budget_is_refused_by_the_write() {
             Err(e) => break e,
         }
         if taken % 8 == 0 {
-            file.sync_all().expect("what write took finds its room");
+            file.sync_all().expect("accepted writes have space");
         }
     };
     assert_eq!(error.raw_os_error(), Some(libc::ENOSPC));
     assert!(taken >= 30, "{taken} MiB: what is not pinned did not make room");
-    file.sync_all().expect("what write took finds its room");
+    file.sync_all().expect("accepted writes have space");
     drop(file);
     // Unpinned writes still succeed, and deleting a pinned file frees its space.
     write(&plain.join("more"), &block);

@@ -55,8 +55,8 @@ impl Audit {
             assert_eq!(old, None, "two shards at {at:?} of place {place}");
         }
         let mut bytes = 0;
-        for place in fs::read_dir(state.join("shards")).expect("places") {
-            let dir = place.expect("place").path();
+        for place in fs::read_dir(state.join("shards")).expect("shard directories") {
+            let dir = place.expect("shard directory").path();
             let number = dir.file_name().and_then(|n| n.to_str()?.parse().ok()).expect("a number");
             bytes += of_place(&dir, &places.remove(&number).unwrap_or_default());
         }
@@ -94,7 +94,7 @@ fn of_place(dir: &Path, shards: &BTreeMap<(u64, u64), u64>) -> u64 {
         let is_segment = file.path().extension().is_some_and(|e| e == "kos");
         is_segment.then(|| file.metadata().expect("segment").blocks() * 512)
     };
-    let allocated: u64 = fs::read_dir(dir).expect("place").filter_map(segment).sum();
+    let allocated: u64 = fs::read_dir(dir).expect("shard directory").filter_map(segment).sum();
     let live: u64 = shards.values().sum();
     assert_eq!(allocated, live, "{}: allocated, and taken by live shards", dir.display());
     live

@@ -195,7 +195,7 @@ fn memory_that_did_not_move_to_disk_is_still_there() {
 
 /// Overwrites all segments in shard directory 0 of a stopped node.
 fn corrupt(machine: &Machine) {
-    for entry in fs::read_dir(machine.daemon.state().join("shards/0")).expect("place") {
+    for entry in fs::read_dir(machine.daemon.state().join("shards/0")).expect("shard directory") {
         let path = entry.expect("entry").path();
         if path.extension().is_some_and(|e| e == "kos") {
             let len = fs::metadata(&path).expect("segment").len() as usize;

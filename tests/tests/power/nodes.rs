@@ -73,8 +73,8 @@ impl Store {
 
     /// Returns the sum of `of` over the node's segment files.
     fn segments(&self, of: fn(&Metadata) -> u64) -> u64 {
-        let places = fs::read_dir(self.state().join("shards")).expect("places");
-        let files = places.flat_map(|place| fs::read_dir(place.expect("place").path()).expect("place"));
+        let places = fs::read_dir(self.state().join("shards")).expect("shard directories");
+        let files = places.flat_map(|place| fs::read_dir(place.expect("shard directory").path()).expect("shard directory"));
         let segments = files.map(|file| file.expect("file").path());
         let segments = segments.filter(|path| path.extension().is_some_and(|e| e == "kos"));
         // An empty segment may be deleted concurrently.
@@ -201,13 +201,13 @@ impl Nodes {
 
     /// Waits until all nodes are reachable and no shard is missing.
     fn is_whole(&self) {
-        wait_for("all to be whole", || self.health() == "ok\n");
+        wait_for("good health", || self.health() == "ok\n");
     }
 
     /// Waits until the leader reports exactly the listed nodes as unreachable.
     fn are_away(&self, nodes: &str) {
         let away = format!("no answer from node {nodes}: ");
-        wait_for("the news", || self.health().contains(&away));
+        wait_for("the report", || self.health().contains(&away));
     }
 
     /// Asserts that both metadata replicas are identical to the metadata of the leader, which must have just
@@ -236,7 +236,7 @@ impl Nodes {
         self.are_away("2");
         self.node.start(faults);
         // The injected fault can fire before the cluster is healthy: a returning node frees its surplus shards.
-        wait_for("all to be whole", || {
+        wait_for("good health", || {
             !faults.is_empty() && self.node.has_ended() || self.health() == "ok\n"
         });
     }
@@ -300,7 +300,7 @@ impl Nodes {
             thread::sleep(Duration::from_millis(400));
             disturb(self);
             drop(hang);
-            written.join().expect("no panic").expect("a node's end disturbs no fsync");
+            written.join().expect("no panic").expect("fsync survives a node failure");
         });
         self.next += 1;
         self.acked.push(number);
@@ -323,7 +323,7 @@ impl Nodes {
                 }
                 wait_for("the fault", || {
                     if point != fault::FREE {
-                        self.write().expect("a node's end disturbs no fsync");
+                        self.write().expect("fsync survives a node failure");
                     }
                     self.node.has_ended()
                 });
@@ -426,7 +426,7 @@ fn nothing_acked_is_lost_when_all_nodes_lose_their_power() {
         let cuts = [(); 3].map(|()| Cut::choose(&mut rng));
         nodes.node.power_on(&offs.1, cuts[1], &mut rng);
         nodes.other.power_on(&offs.2, cuts[2], &mut rng);
-        nodes.first.power_on(&offs.0, cuts[0], &mut rng).expect("the first node is back");
+        nodes.first.power_on(&offs.0, cuts[0], &mut rng).expect("the leader restarts");
         let all =
             workers.iter_mut().try_for_each(Worker::check).and_then(|()| walk(&nodes.first.daemon.mem()));
         all.unwrap_or_else(|e| panic!("{point}, {cuts:?}: {e}"));
@@ -458,7 +458,7 @@ fn a_stripe_that_was_lost_with_its_number_does_not_come_back() {
         nodes.first.daemon.kill();
         off
     });
-    nodes.first.power_on(&off, Cut::Nothing, &mut nodes.rng).expect("the first node is back");
+    nodes.first.power_on(&off, Cut::Nothing, &mut nodes.rng).expect("the leader restarts");
     nodes.is_whole();
     nodes.write_slowly(|nodes| nodes.blink(Cut::Nothing));
     nodes.is_whole();

@@ -35,12 +35,12 @@ fn read_all(daemon: &Daemon, path: &Path, data: &[u8]) -> (File, Mmap, bool) {
 /// prevent passthrough for the next open.
 fn read_in_place(daemon: &Daemon, path: &Path, data: &[u8]) -> (File, Mmap) {
     let mut found = None;
-    wait_for("a read in place", || {
+    wait_for("a passthrough read", || {
         let (file, mapping, in_place) = read_all(daemon, path, data);
         found = in_place.then_some((file, mapping));
         in_place
     });
-    found.expect("in place")
+    found.expect("passthrough")
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn what_was_changed_meanwhile_is_not_opened_in_place() {
     let stopped = Stopped::new(process);
     daemon.kill();
     daemon.spawn();
-    wait_for("its time to be over", || unseal(&here).is_ok());
+    wait_for("the grace period to end", || unseal(&here).is_ok());
     let other = Rng::new(8).bytes(3 * MIB);
     sealed(&daemon, here.clone(), &other);
     drop(stopped);

@@ -40,7 +40,7 @@ fn until_unasked(daemon: &Daemon, act: impl Fn() + Sync) {
         (0..WARM).for_each(|_| act());
         let stopped = Stopped::new(Pid::from_raw(daemon.pid().cast_signed()).expect("a pid"));
         let state = || fs::read_to_string(format!("/proc/{}/status", daemon.pid())).expect("its status");
-        wait_for("the daemon to stand", || state().contains("State:\tT"));
+        wait_for("the daemon to pause", || state().contains("State:\tT"));
         let (tell, told) = mpsc::channel();
         thread::scope(|scope| {
             // Run it twice, so that the second open also covers the preceding close.
@@ -158,7 +158,7 @@ fn who_looks_all_the_time_never_sees_less_than_was_done_or_seen() {
         let watchers = [second.mem(), second.mem(), third.mem()].map(|dir| scope.spawn(move || watch(dir)));
         for links in 2..=LINKS {
             let due = looks.load(Ordering::SeqCst) + 200;
-            wait_for("looks", || {
+            wait_for("polls", || {
                 looks.load(Ordering::SeqCst) > due || watchers.iter().any(|w| w.is_finished())
             });
             let dir = if links % 2 == 0 { daemon.mem() } else { second.mem() };

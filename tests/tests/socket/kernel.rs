@@ -36,7 +36,7 @@ fn until_unasked(process: Pid, paths: &[PathBuf]) {
     wait_for("an answer of the kernel", || {
         (0..300).for_each(|_| look());
         let stopped = Stopped::new(process);
-        wait_for("the process to stand", || fs::read_dir(&tasks).expect("threads").flatten().all(is_stopped));
+        wait_for("the process to pause", || fs::read_dir(&tasks).expect("threads").flatten().all(is_stopped));
         let (tell, told) = mpsc::channel();
         thread::scope(|scope| {
             scope.spawn(|| tell.send([look()]));
@@ -240,7 +240,7 @@ fn who_looks_all_the_time_never_finds_a_name_that_was_replaced() {
             }
         };
         let change = |side: usize| {
-            wait_for("looks", || looks.iter().all(|looks| looks.load(Ordering::SeqCst) > 2000));
+            wait_for("polls", || looks.iter().all(|looks| looks.load(Ordering::SeqCst) > 2000));
             // In every other directory, one of the two mounts only reads.
             for len in (1..=CHANGES).filter(|_| side == 0 || nth % 2 == 0) {
                 let new = format!("new {side}");

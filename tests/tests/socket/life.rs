@@ -116,7 +116,7 @@ fn mount_and_fstab_find_the_helper() {
     fs::write(root.path().join("fstab"), table).expect("fstab");
     let script = r#"
         set -eu
-        # Copies of the mounts of tests beside this one would keep those alive. One whose directory is
+        # Copies of the mounts of tests beside this one would keep those alive. A mount whose directory is
         # removed meanwhile is gone here too.
         awk '/kosfs/ { print $5 }' /proc/self/mountinfo | sort -r | while read -r point; do
             umount -l "$point" || ! grep " $point " /proc/self/mountinfo

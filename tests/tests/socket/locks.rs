@@ -208,10 +208,10 @@ fn a_signal_ends_the_wait() {
     let (says, hears) = std::sync::mpsc::channel();
     let ended = thread::scope(|scope| {
         let waiting = scope.spawn(|| {
-            says.send(rustix::thread::gettid().as_raw_nonzero().get()).expect("heard");
+            says.send(rustix::thread::gettid().as_raw_nonzero().get()).expect("send");
             wait_until_locked(&waiter, (0, 1))
         });
-        let thread = hears.recv().expect("said");
+        let thread = hears.recv().expect("receive");
         thread::sleep(Duration::from_millis(300));
         assert!(!waiting.is_finished());
         // SAFETY: the target thread is still running, and the signal handler does nothing.

@@ -29,11 +29,11 @@ fn a_mount_that_was_stopped_says_what_it_lost_and_goes_on() {
     kill_process(process, Signal::CONT).expect("continue");
     let lost = file.sync_all().expect_err("what was written is lost");
     assert_eq!(lost.raw_os_error(), Some(libc::EIO));
-    file.sync_all().expect("told once");
+    file.sync_all().expect("reported once");
     for dir in [daemon.mem(), second.mem()] {
         assert_eq!(fs::read(dir.join("file")).expect("read"), b"newer", "nothing old comes late");
     }
-    file.write_all_at(b"again", 0).expect("the mount goes on");
+    file.write_all_at(b"again", 0).expect("the mount recovers");
     assert_eq!(fs::read(daemon.mem().join("file")).expect("read"), b"again");
     drop(file);
     second.umount(false);

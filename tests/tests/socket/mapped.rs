@@ -54,7 +54,7 @@ fn own(owner: usize) -> impl Iterator<Item = usize> {
 
 /// The entry point of the child processes that `both_store` starts. Not a test by itself.
 #[test]
-#[ignore = "no test: it is started by the others"]
+#[ignore = "child process of other tests"]
 fn maps() {
     let Some(path) = std::env::var_os(FILE) else { return };
     let number = |name: &str| std::env::var(name).expect(name).parse::<u64>().expect("a number");

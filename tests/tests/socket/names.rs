@@ -132,7 +132,7 @@ fn a_directory_is_known_without_the_daemon() {
             let _ = tell.send(found);
         });
         let found = told.recv_timeout(Duration::from_secs(1));
-        kill_process(pid, Signal::CONT).expect("go on");
+        kill_process(pid, Signal::CONT).expect("resume");
         asks.join().expect("thread");
         found == Ok(true)
     });

@@ -139,8 +139,8 @@ fn a_mount_that_is_cut_off_neither_keeps_its_locks_nor_shows_what_is_old() {
             && is_refused(fs::read(second.mem().join("file")).map(drop))
     );
     drop((there, here));
-    wait_for("news", || fs::read(second.mem().join("file")).is_ok_and(|read| read == b"newer"));
-    file.write_all_at(b"again", 0).expect("the mount goes on");
+    wait_for("the new data", || fs::read(second.mem().join("file")).is_ok_and(|read| read == b"newer"));
+    file.write_all_at(b"again", 0).expect("the mount recovers");
     assert_eq!(fs::read(daemon.mem().join("file")).expect("read"), b"again");
     let there = open(&second.mem(), "lock");
     wait_for("the lock", || locks(&there));

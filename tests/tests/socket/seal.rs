@@ -61,7 +61,7 @@ fn the_last_close_of_both_mounts_seals() {
     // Write another file through the same mount, so that the FUSE release of `a` has arrived before
     // continuing.
     fs::write(daemon.mem().join("after"), b"x").expect("write");
-    b.write_all(b"c").expect("the other may go on");
+    b.write_all(b"c").expect("the other mount can still write");
     assert!(!is_sealed());
     drop(b);
     wait_for("the seal", is_sealed);
@@ -162,7 +162,7 @@ fn what_grew_elsewhere_before_its_seal_is_read_whole() {
             seal_closed(writer);
             // Reopen through /proc, which skips the lookup that would refresh the file size.
             let again = File::open(format!("/proc/self/fd/{}", old.as_raw_fd())).expect("open");
-            for (how, file) in [("anew", &again), ("as it was", &old)] {
+            for (how, file) in [("reopened", &again), ("original", &old)] {
                 let mut found = vec![0; data.len()];
                 file.read_exact_at(&mut found, 0).unwrap_or_else(|e| panic!("{how}: {e}"));
                 assert!(found == data && map(file)[..] == data, "{how}");

@@ -150,7 +150,7 @@ fn a_file_lives_while_either_has_it_open() {
         assert_eq!((&found, file.metadata().expect("stat").nlink()), (b"still here", 0));
         file.write_all_at(b"and more", 10).expect("write");
         drop(file);
-        wait_for("the inode's end", || {
+        wait_for("the inode to be freed", || {
             caches::forget_unused();
             inodes() == before
         });

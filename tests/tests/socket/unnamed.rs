@@ -51,7 +51,7 @@ fn what_is_named_in_one_mount_is_seen_by_the_other_with_its_bytes() {
         fs::remove_file(second.mem().join(name)).expect("remove");
         assert_eq!(open.metadata().expect("stat").nlink(), 0);
     }
-    wait_for("the inodes' end", || {
+    wait_for("the inodes to be freed", || {
         caches::forget_unused();
         inodes(&daemon) == before
     });
@@ -82,7 +82,7 @@ fn what_a_killed_mount_had_without_a_name_is_gone_soon() {
     assert_eq!(inodes(&daemon), before + 4);
     kill_process(process, Signal::KILL).expect("kill");
     drop((nameless, named, unlinked, there));
-    wait_for("the inodes' end", || inodes(&daemon) == before + 2);
+    wait_for("the inodes to be freed", || inodes(&daemon) == before + 2);
     assert_eq!(fs::read(daemon.mem().join("named")).expect("read"), b"named");
     let mut found = [0; 6];
     here.read_exact_at(&mut found, 0).expect("it is open here");
@@ -149,7 +149,7 @@ fn what_others_have_open_without_a_name_outlives_a_crash() {
         assert_eq!(file.metadata().expect("stat").nlink(), 0);
     }
     drop((open, late));
-    wait_for("the inodes' end", || {
+    wait_for("the inodes to be freed", || {
         caches::forget_unused();
         inodes(&daemon) == before
     });

@@ -31,7 +31,7 @@ const PATH: &str = "KOS_WATCHDOG_PATH";
 /// The entry point of a `Reader` child process, not a test by itself. Prints the first byte of a mapping at
 /// startup and after each line on stdin.
 #[test]
-#[ignore = "no test: it is started by another"]
+#[ignore = "child process of another test"]
 fn reads() {
     let Some(path) = std::env::var_os(PATH) else { return };
     let map = map(Path::new(&path));
@@ -56,7 +56,7 @@ impl Reader {
         command.args(["--ignored", "--exact", "--nocapture", "watchdog::reads"]).env(PATH, path);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut process = command.spawn().expect("reader");
-        let said = BufReader::new(process.stderr.take().expect("its words"));
+        let said = BufReader::new(process.stderr.take().expect("the output"));
         let mut reader = Self { process, said };
         assert_eq!(reader.says(), "byte 1\n");
         reader

@@ -31,7 +31,7 @@ fn disks_come_and_go_on_any_machine() {
     machines[0].write("old", &data);
     let (machines, _switch) = join(machines);
     let [first, second, third] = &machines[..] else { panic!("three") };
-    wait_for("three copies", || third.copies() == 3);
+    wait_for("three replicas", || third.copies() == 3);
     assert!(first.disk("/two/kosfs")["bytes_shards"].as_u64() > Some(0));
     assert!(!first.root().join("two/kosfs/meta").exists(), "a copy that is left behind");
 
@@ -42,7 +42,7 @@ fn disks_come_and_go_on_any_machine() {
     });
     third.write("new", &data[3..]);
     wait_for("its share", || second.disk("/two/kosfs")["bytes_shards"].as_u64() > Some(1 << 20));
-    wait_for("the disk's end", || first.disk("/two/kosfs")["state"] == "gone");
+    wait_for("the drain", || first.disk("/two/kosfs")["state"] == "gone");
     first.expect(&["umount", "/two"]);
 
     // After a restart, the node must find the added disk without being given its path.
@@ -50,15 +50,15 @@ fn disks_come_and_go_on_any_machine() {
     second.kos(&["down"]);
     second.kos(&["up", "--tier-ram", "64M"]);
     wait_for("the disk", || second.disk("/two/kosfs")["state"] == "up");
-    wait_for("all to be well", is_well);
+    wait_for("good health", is_well);
     // The shards of a lost disk must be rebuilt.
     second.kos(&["down"]);
     second.expect(&["umount", "/two"]);
     second.kos(&["up", "--tier-ram", "64M"]);
-    wait_for("the news", || second.disk("/two/kosfs")["state"] == "failed");
+    wait_for("the report", || second.disk("/two/kosfs")["state"] == "failed");
     second.kos(&["disk", "drain", "/two/kosfs"]);
-    wait_for("the disk's end", || second.disk("/two/kosfs")["state"] != "draining");
-    wait_for("all to be well", is_well);
+    wait_for("the drain", || second.disk("/two/kosfs")["state"] != "draining");
+    wait_for("good health", is_well);
     third.kos(&["down"]);
     assert!(first.read("old") == data && first.read("new") == data[3..]);
     for machine in [second, first] {

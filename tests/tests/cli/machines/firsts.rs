@@ -78,7 +78,7 @@ fn the_first_machine_dies_and_another_one_takes_its_place() {
         let counts_its_shards = status["under_replicated_stripes"].as_u64() > Some(0);
         counts_its_shards && status["lost_stripes"] == 0 && why.contains("no answer from node 1")
     };
-    wait_for("all to be well but for that machine", is_well);
+    wait_for("only node 1 to be reported down", is_well);
     for machine in [&only_mounts, third, second] {
         machine.kos(&["down"]);
     }
@@ -98,7 +98,7 @@ fn the_first_machine_is_drained_and_goes() {
         machines[1].expect(&["sh", "-c", &format!("echo drain > {about}/ctl")]);
         machines[0].kos(&["upgrade"]);
         wait_for("the next leader to see it", || has("state draining"));
-        wait_for("all that it has to move", || has("may_go yes"));
+        wait_for("the drain", || has("may_go yes"));
         assert!(has("state draining"));
         write_through(&machines[1..], || drop(machines[0].kos(&["down"])));
         for machine in &machines[1..] {
@@ -185,15 +185,15 @@ fn all_lose_power_and_come_back_at_other_addresses() {
     machines[0].expect(&["bash", "-c", "python3 -c \"$1\" > /var/lib/values &", "bash", READ]);
     let values = machines[0].root().join("var/lib/values");
     let values = || fs::read_to_string(&values).unwrap_or_default();
-    wait_for("its first words", || values().contains("old\n"));
+    wait_for("the first output", || values().contains("old\n"));
     switch.expect(&["ip", "link", "set", "port1", "down"]);
     let cut_off = machines.remove(0);
     let mut next = None;
-    wait_for("another first one", || {
+    wait_for("a new leader", || {
         next = machines.iter().position(Machine::leads);
         next.is_some()
     });
-    let first = next.expect("another first one");
+    let first = next.expect("a new leader");
     assert!(machines[1 - first].read("file") == data);
     // Programs on the partitioned former leader must not read stale data.
     machines[first].write("value", b"new");
@@ -229,18 +229,18 @@ fn programs_on_a_first_machine_that_was_cut_off_go_on() {
     }
     let said =
         |file: &str| fs::read_to_string(machines[0].root().join("var/lib").join(file)).unwrap_or_default();
-    wait_for("their first words", || said("values").contains("old\n") && said("synced").contains("9\n"));
+    wait_for("the first output", || said("values").contains("old\n") && said("synced").contains("9\n"));
     // Leave the leader with the only mount, so that nothing recalls its leases.
     machines[1..].iter().for_each(|other| drop(other.expect(&["umount", "/kos"])));
     thread::sleep(Duration::from_secs(3));
     switch.expect(&["ip", "link", "set", "port1", "down"]);
-    wait_for("another first one", || machines[1..].iter().any(Machine::leads));
+    wait_for("a new leader", || machines[1..].iter().any(Machine::leads));
     machines[1..].iter().for_each(|other| drop(other.kos(&["up"])));
     machines[1].write("value", b"new");
     let changed = monotonic();
     thread::sleep(Duration::from_secs(1));
     switch.expect(&["ip", "link", "set", "port1", "up"]);
-    wait_for("the new words", || said("values").contains("new\n"));
+    wait_for("the new value", || said("values").contains("new\n"));
     let text = said("values");
     let values = text.lines().filter_map(|line| Some(line.split_once(' ')?.1));
     assert!(values.into_iter().all(|value| value == "old" || value == "new"), "{text}");
@@ -252,7 +252,7 @@ fn programs_on_a_first_machine_that_was_cut_off_go_on() {
     let there: Vec<&str> = std::str::from_utf8(&there).expect("text").lines().collect();
     let numbers = synced.lines().filter(|line| line.parse::<u32>().is_ok());
     assert!(numbers.clone().all(|number| there.contains(&number)), "{synced}");
-    wait_for("it to belong to the others", || machines[0].status()["health"] == "ok");
+    wait_for("the old leader to rejoin", || machines[0].status()["health"] == "ok");
     machines[0].write("more", b"words");
     assert!(machines[2].read("more") == b"words");
     end(&machines);
@@ -313,7 +313,7 @@ fn each_machine_may_be_the_first_one_and_die_and_come_back() {
         machines[first].expect(&["bash", "-c", &background, "bash", SYNC]);
         let synced = machines[first].root().join("var/lib").join(&acked);
         let synced = || fs::read(&synced).unwrap_or_default();
-        wait_for("its first words", || !synced().is_empty());
+        wait_for("the first output", || !synced().is_empty());
         thread::scope(|scope| {
             let add = |other: &usize| machines[*other].expect(&["python3", "-c", ADD, &TIMES.to_string()]);
             let adding: Vec<_> = others.iter().map(|other| scope.spawn(move || add(other))).collect();
@@ -337,7 +337,7 @@ fn each_machine_may_be_the_first_one_and_die_and_come_back() {
         // The old leader does not know this file, and must not free its shards when it returns.
         let later = format!("later-{round}");
         machines[others[1]].write(&later, &data[round + 9..]);
-        let next = *others.iter().find(|other| machines[**other].leads()).expect("another first one");
+        let next = *others.iter().find(|other| machines[**other].leads()).expect("a new leader");
         switch.expect(&["ip", "link", "set", &cable, "up"]);
         machines[first].signal(Signal::CONT);
         // A leader that was only partitioned or paused learns that it was replaced, and rejoins as a
@@ -363,7 +363,7 @@ fn each_machine_may_be_the_first_one_and_die_and_come_back() {
             assert_eq!(machine.expect(&["python3", "-c", read]), format!("{sum}\n"));
         }
         let is_well = || machines[next].run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0);
-        wait_for("three copies, and all to be well", || machines[next].copies() == 3 && is_well());
+        wait_for("three healthy replicas", || machines[next].copies() == 3 && is_well());
         first = next;
     }
     end(&machines);

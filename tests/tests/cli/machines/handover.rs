@@ -84,7 +84,7 @@ fn machines_are_upgraded_and_go_back_one_after_the_other_while_programs_write() 
     for (number, machine) in (1..).zip(&machines) {
         machine.expect(&["touch", &stays(number, "work/go")]);
         assert_eq!(machine.expect(&["cat", &stays(number, "wait"), &stays(number, "stdout")]), "0\n1\n");
-        wait_for("its agent to take the program", || runs(machine, "--agent", other));
+        wait_for("the agent's upgrade", || runs(machine, "--agent", other));
         machine.drop_job(&format!("on-{number}"), &format!("--on=node=node-{number}"), "echo runs");
         assert_eq!(machine.expect(&["cat", &format!("/kos/jobs/by-name/on-{number}/wait")]), "0\n");
     }
@@ -172,7 +172,7 @@ fn mounts_take_another_program_while_theirs_hold_files_locks_and_mappings() {
     // No open file or lock may be left over from the mount's previous binary.
     assert!(is_free(5) && first.run(&["flock", "-n", "/kos/mem/whole", "true"]).0 == Some(0));
     wait_for("a seal", || first.try_kos(&["seal", "/kos/mem/log", "/kos/mem/data/7"]).0 == Some(0));
-    wait_for("the end of what has no name", || inodes() == before);
+    wait_for("unlinked inodes to be freed", || inodes() == before);
     assert!(!first.expect(&["cat", "/kos/sys/events"]).contains("fenced"));
     second.expect(&["umount", "/data"]);
     for machine in [second, first] {
@@ -228,13 +228,13 @@ fn a_machine_whose_mount_was_killed_runs_no_jobs_until_it_has_another() {
         first.drop_job(&format!("job-{number}"), "--on=node=node-2", "echo runs");
     }
     // The agent leaves the cluster, so tasks already assigned to it can be rescheduled immediately.
-    wait_for("the news of its agent", || {
+    wait_for("the agent's departure", || {
         first.expect(&["cat", "/kos/sys/events"]).contains("node-2 is gone; running attempts lost: ")
     });
     let why = || first.run(&["cat", "/kos/jobs/by-name/job-4/why"]).1;
     wait_for("the reason", || why().contains("no node has the label node=node-2"));
     assert!(why().contains("run `kos status` on its machine"), "{}", why());
-    wait_for("the word of its agent", || {
+    wait_for("the agent's warning", || {
         second.try_kos(&["status"]).1.contains("this machine runs no jobs: /kos is not responding")
     });
     second.kos(&["up"]);

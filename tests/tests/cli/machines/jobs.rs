@@ -58,7 +58,7 @@ impl Machine {
             });
         }
         self.drop_clock(name, "--cpus=1");
-        wait_for("its begin", || self.began(name, true).is_some());
+        wait_for("the job to start", || self.began(name, true).is_some());
         for number in 0..busy.len() {
             self.kos(&["cancel", &format!("fill-{number}")]);
             assert_eq!(self.of_job(&format!("fill-{number}"), "wait"), "143\n");
@@ -72,7 +72,7 @@ fn jobs_of_a_dead_machine_begin_elsewhere_within_seconds_and_others_go_on() {
     let host = machines[0].expect(&["uname", "-n"]);
     let (host, cores) = (host.trim(), available_parallelism().map_or(2, |cores| cores.get().max(2)));
     machines[0].drop_clock("stays", "--on=node=node-3 --cpus=1");
-    wait_for("its begin", || machines[0].began("stays", true).is_some());
+    wait_for("the job to start", || machines[0].began("stays", true).is_some());
     machines[0].drop_clock_beside("one", &[(host, cores), ("node-2", cores), ("node-3", cores - 1)]);
     assert_eq!(machines[0].of_job("one", "why"), "it runs on node-4\n");
     let lose = |machines: &mut Vec<Machine>, number: usize| {
@@ -84,7 +84,7 @@ fn jobs_of_a_dead_machine_begin_elsewhere_within_seconds_and_others_go_on() {
         died
     };
     let died = lose(&mut machines, 3);
-    wait_for("it elsewhere", || machines[0].began("one", false).is_some());
+    wait_for("the job to move", || machines[0].began("one", false).is_some());
     let took = machines[0].began("one", false).expect("a time") - died;
     println!("a machine dies: its job begins elsewhere after {took:?}");
     assert!(took < ELSEWHERE, "{took:?}");
@@ -97,7 +97,7 @@ fn jobs_of_a_dead_machine_begin_elsewhere_within_seconds_and_others_go_on() {
     // This call blocks until there is a new leader.
     second.expect(&["touch", "/kos/mem/two-waits"]);
     let leads = now() - died;
-    wait_for("it elsewhere", || second.began("two", false).is_some());
+    wait_for("the job to move", || second.began("two", false).is_some());
     let took = second.began("two", false).expect("a time") - died;
     println!(
         "the leader's machine dies: another one leads after {leads:?}, its job begins there after {took:?}"
@@ -179,10 +179,10 @@ fn a_job_that_is_cut_off_stands_still_before_it_begins_elsewhere_and_a_suspended
     let (first, second) = (&machines[0], &machines[1]);
     let cable = |how| switch.expect(&["ip", "link", "set", "port2", how]);
     let ctl = |word: &str| first.expect(&["sh", "-c", &format!("echo {word} > /kos/nodes/node-1/ctl")]);
-    wait_for("its agent to be as the others", || first.status()["workers"][0]["name"] == "node-1");
+    wait_for("the agent to register as node-1", || first.status()["workers"][0]["name"] == "node-1");
     ctl("drain");
     first.drop_job("spins", "--cpus=1 --network=yes", SPIN);
-    wait_for("its begin", || second.spinner().is_some());
+    wait_for("the job to start", || second.spinner().is_some());
     ctl("undrain");
 
     first.kos(&["suspend", "spins"]);
@@ -193,21 +193,21 @@ fn a_job_that_is_cut_off_stands_still_before_it_begins_elsewhere_and_a_suspended
     assert_eq!(first.of_job("after", "wait"), "0\n", "its agent is back");
     assert!(second.spinner_rests());
     first.kos(&["resume", "spins"]);
-    wait_for("that it goes on", || !second.spinner_rests());
+    wait_for("the job to resume", || !second.spinner_rests());
 
     cable("down");
-    wait_for("it elsewhere", || first.spinner().is_some());
+    wait_for("the job to move", || first.spinner().is_some());
     assert!(second.spinner_rests());
     let (_, stood) = second.spinner().expect("its process");
     cable("up");
     // The old attempt must be killed without running again. Exiting may itself use a tick or two of CPU time.
     wait_for("its end", || second.spinner().inspect(|(_, ticks)| assert!(*ticks <= stood + 2)).is_none());
-    wait_for("that the other one goes on", || !first.spinner_rests());
+    wait_for("the new attempt to run", || !first.spinner_rests());
 
     // A task is killed if its agent cannot reach a leader for too long.
     first.kos(&["cancel", "spins"]);
     first.drop_job("waits", "--on=node=node-2 --network=yes", SPIN);
-    wait_for("its begin", || second.spinner().is_some());
+    wait_for("the job to start", || second.spinner().is_some());
     cable("down");
     wait_for("its end", || second.spinner().is_none());
     cable("up");

@@ -64,7 +64,7 @@ fn machines_join_and_one_may_be_cut_off() {
     assert_eq!(first.expect(&["cat", &stays("wait"), &stays("stdout")]), "0\n1\n");
     // During the upgrade another machine may have led. The other two machines cannot reach each other, so
     // wait until the original leader is back and the replicas are in sync.
-    wait_for("the first one to lead", || first.leads() && first.status()["leader_may_fail"] == true);
+    wait_for("node 1 to lead", || first.leads() && first.status()["leader_may_fail"] == true);
     let moves = |file: &str| format!("/kos/jobs/by-name/moves/{file}");
     let options = format!("--on=!node={}", first.expect(&["uname", "-n"]).trim());
     first.drop_job("moves", &options, "until [ -e go ]; do sleep 0.1; done; echo $KOS_ATTEMPT");

@@ -16,13 +16,13 @@ fn leader(machines: &[Machine]) -> Option<(usize, String)> {
 fn a_machine_that_joined_says_how_the_cluster_is() {
     let (machines, _switch) = cluster(3);
     let [first, second, third] = &machines[..] else { panic!("three") };
-    wait_for("all to be well", || third.status()["health"] == "ok");
+    wait_for("good health", || third.status()["health"] == "ok");
     let status = third.status();
     assert_eq!((status["nodes_up"].as_u64(), status["mounts"].as_array().map(Vec::len)), (Some(3), Some(1)));
     assert_eq!(status["mounts"][0]["state"], "mounted");
 
     second.kos(&["down"]);
-    wait_for("the news", || first.status()["health"] == "degraded");
+    wait_for("the report", || first.status()["health"] == "degraded");
     let (code, said) = third.try_kos(&["status"]);
     assert!(code == Some(4) && said.contains("no answer from node 2"), "{said}");
     let away = said.lines().find(|line| line.starts_with("node     2  down")).unwrap_or_default();
@@ -32,7 +32,7 @@ fn a_machine_that_joined_says_how_the_cluster_is() {
         "{said}"
     );
     second.kos(&["up"]);
-    wait_for("all to be well", || {
+    wait_for("good health", || {
         third.status()["leader_may_fail"] == true && third.status()["health"] == "ok"
     });
     assert!(second.kos(&["status"]).contains("1 of the nodes (leader included) can fail"));
@@ -79,13 +79,13 @@ fn who_was_off_while_another_machine_took_over_finds_it() {
     only_mounts.kos(&["down"]);
     let former = machines.remove(0);
     former.reboot();
-    wait_for("another first one", || leader(&machines).is_some());
+    wait_for("a new leader", || leader(&machines).is_some());
     assert!(machines[1].read("file") == data);
     only_mounts.kos(&["up"]);
     assert!(only_mounts.read("file") == data);
 
     // Move the other machines to new addresses, so that every address that the former leader knows is stale.
-    let (first, at) = leader(&machines).expect("a first one");
+    let (first, at) = leader(&machines).expect("a leader");
     assert!(at.ends_with(":7660"), "{at}");
     for (number, machine) in (2..).zip(&machines) {
         machine.reboot();
@@ -120,7 +120,7 @@ fn a_machine_is_forgotten_and_stays_outside_whoever_leads() {
     machines.push(fourth);
     let only_mounts = [5, 6].map(|number| join(&machines[0], number, &["--only-mount"]));
     let is_well = || machines[0].status()["health"] == "ok" && machines[0].status()["nodes_may_fail"] == 1;
-    wait_for("all to be well", is_well);
+    wait_for("good health", is_well);
     let (code, said) = machines[1].try_kos(&["forget", "node-1"]);
     assert!(code == Some(1) && said.contains("is the leader; run `kos down` on it"), "{said}");
     for (name, why) in
@@ -153,13 +153,13 @@ fn a_machine_is_forgotten_and_stays_outside_whoever_leads() {
     for machine in machines.iter().chain([&only_mounts[1]]) {
         assert!(machine.read("file") == data);
     }
-    wait_for("all to be well", || {
+    wait_for("good health", || {
         let status = machines[0].status();
         status["health"] == "ok" && status["nodes_up"] == 4
     });
 
     // Every possible next leader must know about the new machine before the current leader is killed.
-    wait_for("the news with each copy of the metadata", || {
+    wait_for("every replica to know the new machine", || {
         let sites = machines[1..].iter().map(|machine| machine.root().join("var/lib/kosfs/first/site"));
         let sites: Vec<_> = sites.filter_map(|site| std::fs::read(site).ok()).collect();
         let is_known = |site: &Vec<u8>| site.windows(9).any(|text| text == b"10.77.0.7");
@@ -167,11 +167,11 @@ fn a_machine_is_forgotten_and_stays_outside_whoever_leads() {
     });
 
     drop(machines.remove(0));
-    wait_for("another first one", || leader(&machines).is_some());
+    wait_for("a new leader", || leader(&machines).is_some());
     for machine in machines.iter().chain([&only_mounts[1]]) {
         assert!(machine.read("file") == data);
     }
-    let (_, at) = leader(&machines).expect("a first one");
+    let (_, at) = leader(&machines).expect("a leader");
     let (code, said) = gone.try_kos(&["join", &at]);
     assert!(code == Some(1) && said.contains("not in the same cluster"), "{said}");
     assert_ne!(gone.run(&read).0, Some(0));
@@ -192,7 +192,7 @@ fn what_changes_while_machines_run_is_known_to_all() {
         let status = first.status();
         status["health"] == "ok" && status["nodes_up"] == 3
     };
-    wait_for("all to be well", is_whole);
+    wait_for("good health", is_whole);
     move_to(third, 77, 33);
     assert!(third.kos(&["up", "--tier-ram", "64M"]).contains("this machine's address is now 10.77.0.33"));
     wait_for("the third one", is_whole);
@@ -205,10 +205,10 @@ fn what_changes_while_machines_run_is_known_to_all() {
     // A drained and stopped node does not degrade the cluster's health, even after the leader restarts.
     first.expect(&["sh", "-c", "echo drain > /kos/nodes/node-3/ctl"]);
     let may_go = || first.run(&["grep", "-qx", "may_go yes", "/kos/nodes/node-3/status"]).0 == Some(0);
-    wait_for("all that it has to move", may_go);
+    wait_for("the drain", may_go);
     third.kos(&["down"]);
     first.kos(&["upgrade"]);
-    wait_for("the news of two", || first.status()["nodes_up"] == 2);
+    wait_for("two nodes to be up", || first.status()["nodes_up"] == 2);
     let said = first.expect(&["cat", "/kos/sys/health"]);
     assert_eq!(said, "ok\n");
 }

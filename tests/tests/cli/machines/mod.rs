@@ -72,7 +72,7 @@ impl Machine {
         let mut keeper =
             command.arg(dir.path()).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("unshare");
         let mut said = String::new();
-        BufReader::new(keeper.stdout.take().expect("its words")).read_line(&mut said).expect("its words");
+        BufReader::new(keeper.stdout.take().expect("the output")).read_line(&mut said).expect("the output");
         assert_eq!(said, "up\n");
         let machine = Self { _dir: dir, keeper };
         copy_binary("mount-kosfs", &machine.root().join("sbin/mount.kosfs"));
@@ -230,7 +230,7 @@ impl Drop for Machine {
 
 /// Extracts the arguments of the join command from the output of `kos init`.
 fn line(said: &str) -> Vec<&str> {
-    let line = said.lines().find_map(|line| line.trim().strip_prefix("sudo kos ")).expect("a line to type");
+    let line = said.lines().find_map(|line| line.trim().strip_prefix("sudo kos ")).expect("the join command");
     line.split(' ').collect()
 }
 
@@ -270,7 +270,7 @@ fn lan(machines: &[Machine]) -> Machine {
 /// switch.
 fn join(machines: Vec<Machine>) -> (Vec<Machine>, Machine) {
     let switch = lan(&machines);
-    let (first, others) = machines.split_first().expect("a first one");
+    let (first, others) = machines.split_first().expect("a leader");
     for other in others {
         let said = first.kos(&["init", "--tier-ram", "64M"]);
         other.kos(&[&line(&said)[..], &["--tier-ram", "64M"]].concat());

@@ -57,6 +57,6 @@ fn readers_draw_copies_while_one_that_feeds_them_dies_and_an_upgrade_keeps_them(
     let before = copy();
     other.kos(&["upgrade"]);
     assert_eq!(copy(), before);
-    wait_for("word of it", || have(first, &[3]));
+    wait_for("the cache report", || have(first, &[3]));
     assert_eq!(other.expect(&["cksum", "/kos/mem/model"]), right);
 }

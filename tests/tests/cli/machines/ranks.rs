@@ -43,14 +43,14 @@ fn parts_of_a_program_reach_each_other_and_begin_anew_without_a_dead_machine() {
     // Each rank requests all cores of a machine, so the ranks must run on different machines.
     let cores = available_parallelism().map_or(2, |cores| cores.get().max(2));
     machines[0].drop_job("ranks", &format!("--ranks=2 --cpus={cores}"), PROGRAM);
-    wait_for("the first part's word", || read(&machines[0], "/kos/mem/heard-1") == "hello");
+    wait_for("rank 0's greeting", || read(&machines[0], "/kos/mem/heard-1") == "hello");
     let hosts = read(&machines[0], "/kos/jobs/by-name/ranks/hosts");
     let place = |name: &String| hosts.contains(&format!(" {}", name.trim()));
     assert!(hosts.lines().all(|line| line.starts_with("10.77.0.")), "{hosts}");
     let lost = names.iter().rposition(place).expect("a machine of its own");
     assert!(lost > 0, "{hosts}");
     drop(machines.remove(lost));
-    wait_for("the same elsewhere", || read(&machines[0], "/kos/mem/heard-2") == "hello");
+    wait_for("the second attempt", || read(&machines[0], "/kos/mem/heard-2") == "hello");
     machines[0].kos(&["cancel", "ranks"]);
     machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
 }

@@ -44,9 +44,9 @@ fn longest(machines: &[Machine], happens: impl FnOnce(&Machine)) -> f64 {
     let other = &machines[(first + 1) % machines.len()];
     other.expect(&["bash", "-c", "python3 -c \"$1\" makes > /var/lib/longest 2>&1 &", "bash", MAKE]);
     let said = || fs::read_to_string(other.root().join("var/lib/longest")).unwrap_or_default();
-    wait_for("its first words", || !said().is_empty());
+    wait_for("the first output", || !said().is_empty());
     happens(&machines[first]);
-    wait_for("another one to lead", || {
+    wait_for("a new leader", || {
         machines.iter().enumerate().any(|(nth, one)| nth != first && one.leads())
     });
     // Wait for a new file, which shows that the blocked operation has finished and its latency was printed.
@@ -78,7 +78,7 @@ fn the_machine_that_leads_may_go_and_come_back() {
     let ended = machines.iter().position(|machine| machine.processes().is_empty()).expect("one was killed");
     machines[ended].reboot();
     machines[ended].kos(&["up", "--tier-ram", "64M"]);
-    wait_for("three copies", || machines[leader(&machines)].copies() == 3);
+    wait_for("three replicas", || machines[leader(&machines)].copies() == 3);
     let ended = longest(&machines, |first| drop(first.kos(&["down"])));
     let events = machines[leader(&machines)].expect(&["cat", "/kos/sys/events"]);
     let (_, since) = events.rsplit_once("is now the leader").expect("it has begun");
@@ -90,7 +90,7 @@ fn the_machine_that_leads_may_go_and_come_back() {
         }
         assert!(machine.read("file") == data && machine.read("other") == data[7..]);
     }
-    wait_for("three copies", || machines[leader(&machines)].copies() == 3);
+    wait_for("three replicas", || machines[leader(&machines)].copies() == 3);
     // Kill only the leader's node process, leaving its mount running through the failover.
     let first = leader(&machines);
     let is_node = |pid: &rustix::process::Pid| {
@@ -111,7 +111,7 @@ fn what_the_last_leader_has_is_not_written_anew_at_once() {
     let (machines, _switch) = cluster(3);
     let data = Rng::new(9).bytes(LEN);
     machines[1].write("file", &data);
-    wait_for("all to be well", || {
+    wait_for("good health", || {
         let status = machines[1].status();
         status["leader_may_fail"] == true && status["health"] == "ok"
     });
@@ -119,7 +119,7 @@ fn what_the_last_leader_has_is_not_written_anew_at_once() {
     let other = &machines[(gone + 1) % 3];
     machines[gone].kill();
     assert!(other.read("file") == data);
-    wait_for("two that have enough of everything, and need each other for that", || {
+    wait_for("two nodes up, neither of them spare", || {
         let status = other.status();
         let spare = [0, 1, 2].map(|nth| status["nodes"][nth]["spare"] == true);
         status["nodes_up"] == 2 && spare == [0, 1, 2].map(|nth| nth == gone)
@@ -145,7 +145,7 @@ fn consoles_of_all_machines_show_the_same_and_take_one_token_whoever_leads() {
             machines.iter().all(|one| page.contains(&one.name()))
         });
     }
-    wait_for("three copies", || machines[leader(&machines)].copies() == 3);
+    wait_for("three replicas", || machines[leader(&machines)].copies() == 3);
     let first = leader(&machines);
     machines[first].kos(&["down"]);
     let [one, other] = [1, 2].map(|nth| &machines[(first + nth) % 3]);
@@ -155,7 +155,7 @@ fn consoles_of_all_machines_show_the_same_and_take_one_token_whoever_leads() {
     let (code, said) = curl(one, &[&job[..], &["-H", &token]].concat(), "/api/jobs");
     assert_eq!(code, Some(0), "{said}");
     let id = serde_json::from_str::<serde_json::Value>(&said).expect("json")["id"].to_string();
-    wait_for("its words", || {
+    wait_for("the job's output", || {
         curl(other, &["-H", &token], &format!("/api/jobs/{id}/stdout")).1 == "from afar\n"
     });
     for machine in [one, other] {

@@ -69,18 +69,18 @@ fn each_line_for_one_machine_does_what_it_says() {
 
     // Lose each of the two original disks in turn.
     let is_well = || machine.run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0);
-    wait_for("all to be well", is_well);
+    wait_for("good health", is_well);
     let lines = &page["A disk died"];
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk1/kosfs kos down && rm -r /disk2/kosfs"]);
     machine.kos(&["up", "--state", first, "--tier-ram", "64M"]);
     machine.types(&lines[..2], first);
     let is_gone = || machine.kos(&["disk", "--state", first]).contains("can be removed");
-    wait_for("the disk's end", is_gone);
-    wait_for("all to be well", is_well);
+    wait_for("the drain", is_gone);
+    wait_for("good health", is_well);
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk1/kosfs kos down && rm -r /disk1/kosfs"]);
     machine.types(&lines[2..], first);
     is_there();
-    wait_for("all to be well", is_well);
+    wait_for("good health", is_well);
 
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk1/kosfs kos down"]);
     for disk in [1, 3] {
@@ -94,7 +94,7 @@ fn each_line_for_one_machine_does_what_it_says() {
     // Wait for a mirror sync since the latest start, because the next step keeps only the first data
     // directory.
     let last = "grep -e start: -e 'up-to-date metadata' /kos/sys/events | tail -n 1 | grep -q up-to-date";
-    wait_for("a copy of the metadata on each disk", || machine.run(&["sh", "-c", last]).0 == Some(0));
+    wait_for("a metadata mirror on each disk", || machine.run(&["sh", "-c", last]).0 == Some(0));
 
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk1/kosfs kos down && mkdir /var/lib/kosfs"]);
     machine.expect(&["sh", "-ec", "cp -a /disk1/kosfs/. /var/lib/kosfs && rm -r /disk[123]/*"]);
@@ -123,7 +123,7 @@ fn each_line_for_several_machines_does_what_it_says() {
     let data = Rng::new(42).bytes(LEN);
     machines[0].write("file", &data);
     let is_well = |machine: &Machine| machine.run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0);
-    wait_for("all to be well", || is_well(&machines[1]));
+    wait_for("good health", || is_well(&machines[1]));
     drop(machines.remove(0));
     let left = &machines[0];
     left.equip();
@@ -139,7 +139,7 @@ fn machines_go_on_from_a_backup_when_none_has_the_metadata() {
     let (page, (machines, _switch)) = (page(), cluster(3));
     let data = Rng::new(43).bytes(LEN);
     wait_for("copies", || machines[1].copies() == 3);
-    wait_for("all to be well", || machines[1].run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0));
+    wait_for("good health", || machines[1].run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0));
     machines[0].write("file", &data);
     machines[0].back_up();
     machines[0].write("later", &data);
@@ -197,7 +197,7 @@ fn a_backup_also_outlives_a_first_machine_that_is_not_alike_the_others() {
     first.kos(&["up", "--state", "/var/lib/kosfs", "--state", "/var/lib/second", "--tier-ram", "64M"]);
     let (mut machines, _switch) = join(vec![first, Machine::boot()]);
     let data = Rng::new(44).bytes(LEN);
-    wait_for("all to be well", || machines[1].run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0));
+    wait_for("good health", || machines[1].run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0));
     machines[0].write("file", &data);
     machines[0].back_up();
     machines[1].kos(&["down"]);

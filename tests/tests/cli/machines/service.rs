@@ -50,7 +50,7 @@ fn a_joined_machine_is_kept_whole_until_somebody_ends_it() {
     assert!(process(&second, "up").is_some() && reads());
     second.kos(&["down"]);
     wait_for("its end", || process(&second, "up").is_none());
-    assert!(process(&second, "--store").is_none(), "it is not begun anew");
+    assert!(process(&second, "--store").is_none(), "the node is not restarted");
 
     // At boot, the service may start before the leader does, and must wait for it.
     first.kos(&["down"]);

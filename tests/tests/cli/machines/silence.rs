@@ -32,7 +32,7 @@ fn beside(machines: &[Machine], program: &str, happens: impl FnOnce()) -> Vec<St
         happens();
         thread::sleep(Duration::from_secs(2));
         machines.iter().for_each(|machine| {
-            fs::write(machine.root().join("var/lib/stop"), b"").expect("a word to the program");
+            fs::write(machine.root().join("var/lib/stop"), b"").expect("the stop file");
         });
         running.into_iter().map(|program| program.join().expect("it lives")).collect()
     })
@@ -129,8 +129,8 @@ fn write_past_a_hung_disk(count: usize) {
     let (writer, hung) = (&machines[1], &machines[count - 1]);
     // A node restarts when it first receives the cluster state. The restart needs the disk, so wait for it
     // before freezing.
-    wait_for("its part in the record", || hung.root().join("var/lib/kosfs/status.json").exists());
-    wait_for("all to be there", || writer.status()["nodes_up"] == count);
+    wait_for("the node's status file", || hung.root().join("var/lib/kosfs/status.json").exists());
+    wait_for("all nodes", || writer.status()["nodes_up"] == count);
     let data = Rng::new(11).bytes(3 << 20);
     // Alternate large files, whose shards the mount sends directly, with small files, which go through the
     // leader.
@@ -145,12 +145,12 @@ fn write_past_a_hung_disk(count: usize) {
     // If each of the ten files hit the 4 s timeout, the total would be 40 s.
     assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
     let events = || writer.expect(&["cat", "/kos/sys/events"]);
-    wait_for("that it is told", || events().contains("receives no new shards: its disk does not answer"));
+    wait_for("the event", || events().contains("receives no new shards: its disk does not answer"));
     let told = format!("the disk of node {count} does not answer");
-    wait_for("that it is shown", || writer.try_kos(&["status"]).1.contains(&told));
+    wait_for("the status", || writer.try_kos(&["status"]).1.contains(&told));
     drop(frozen);
     let is_back = |after: &str| after.contains(" is reachable");
-    wait_for("that it takes shards", || {
+    wait_for("the disk to recover", || {
         events().rsplit("receives no new shards").next().is_some_and(is_back)
     });
     assert!(files().all(|(name, bytes)| hung.read(&name) == bytes));

@@ -46,7 +46,7 @@ impl Machine {
     /// Waits until the status shows the one-week countdown to finalizing the upgrade, which starts when all
     /// machines run the new version.
     fn await_week(&self) {
-        wait_for("the week's begin", || {
+        wait_for("the countdown", || {
             self.status()["upgrade"]["seconds_left"].as_u64() > Some(6 * 24 * 3600)
         });
     }
@@ -75,7 +75,7 @@ fn machines_of_an_earlier_program_are_alike_once_the_upgrade_is_finished_and_pro
     third.await_week();
     assert!(third.kos(&["status"]).contains("kos upgrade --finish"));
     third.kos(&["down"]);
-    wait_for("the news", || first.status()["upgrade"]["silent"][0] == 3);
+    wait_for("the report", || first.status()["upgrade"]["silent"][0] == 3);
     let (code, said) = second.try_kos(&["upgrade", "--finish"]);
     assert!(code == Some(1) && said.contains("--without node-3"), "{said}");
     third.kos(&["up", "--tier-ram", "64M"]);
@@ -91,7 +91,7 @@ fn machines_of_an_earlier_program_are_alike_once_the_upgrade_is_finished_and_pro
     wait_for("the job", || first.run(&["cat", &stays("why")]).1.starts_with("it runs on"));
     let count = thread::scope(|scope| {
         let holds = scope.spawn(|| first.expect(&["python3", "-c", HOLD]));
-        wait_for("its first words", || third.run(&["test", "-s", "/kos/mem/numbers"]).0 == Some(0));
+        wait_for("the first output", || third.run(&["test", "-s", "/kos/mem/numbers"]).0 == Some(0));
         let waits =
             scope.spawn(|| third.expect(&["flock", "/kos/mem/numbers", "wc", "-l", "/kos/mem/numbers"]));
         let finished = std::panic::catch_unwind(|| {
@@ -99,7 +99,7 @@ fn machines_of_an_earlier_program_are_alike_once_the_upgrade_is_finished_and_pro
                 assert!(second.kos(&["upgrade", "--finish"]).contains("you can no longer roll back"))
             });
         });
-        fs::write(first.root().join("var/lib/stop"), b"").expect("a word to the program");
+        fs::write(first.root().join("var/lib/stop"), b"").expect("the stop file");
         finished.expect("no error");
         let count = holds.join().expect("no error");
         assert_eq!(
@@ -124,14 +124,14 @@ fn machines_of_an_earlier_program_are_alike_once_the_upgrade_is_finished_and_pro
     let has_agent = |name: &str| {
         first.status()["workers"].as_array().is_some_and(|all| all.iter().any(|one| one["name"] == name))
     };
-    wait_for("its agent to be as the others", || has_agent("node-1") && !has_agent(&first.name()));
+    wait_for("the agent to register as node-1", || has_agent("node-1") && !has_agent(&first.name()));
     // The old socket path must still work, both for the existing mount and for a new one.
     for _ in 0..2 {
         first.expect(&["cmp", "/mnt/mem/numbers", "/kos/mem/numbers"]);
         first.expect(&["sh", "-c", "umount /mnt && mount -t kosfs /var/lib/kosfs/kos.sock /mnt"]);
     }
     first.expect(&["umount", "/mnt"]);
-    wait_for("three copies", || machines.iter().all(|machine| machine.copies() == 3));
+    wait_for("three replicas", || machines.iter().all(|machine| machine.copies() == 3));
     machines.iter().for_each(Machine::assert_whole);
     assert!(third.kos(&["upgrade", "--finish"]).contains("no upgrade to finish"));
     machines.iter().for_each(|machine| drop(machine.kos(&["down"])));
@@ -146,12 +146,12 @@ fn a_machine_that_speaks_the_older_version_serves_and_holds_up_the_finish() {
     third.install_with(&daemon);
     write_through(&machines, || {
         third.expect(&["env", "KOS_OLDER=1", &format!("{OTHER}/kos"), "upgrade"]);
-        wait_for("the news", || first.status()["upgrade"]["older"][0] == 3);
+        wait_for("the report", || first.status()["upgrade"]["older"][0] == 3);
     });
     assert!(first.status()["upgrade"]["seconds_left"].is_null(), "no week runs while one has gone back");
     let (code, said) = second.try_kos(&["upgrade", "--finish"]);
     assert!(code == Some(1) && said.contains("older version") && said.contains("node-3"), "{said}");
-    wait_for("all to be well", || third.status()["health"] == "ok");
+    wait_for("good health", || third.status()["health"] == "ok");
     third.assert_whole();
     assert!(!machines.iter().any(Machine::keeps_record));
 
@@ -171,11 +171,11 @@ fn an_upgrade_is_finished_where_another_machine_has_taken_the_place_of_the_first
     });
     switch.expect(&["ip", "link", "set", "port1", "up"]);
     first.kos(&["up", "--tier-ram", "64M"]);
-    wait_for("all to be well", || first.status()["health"] == "ok" && first.status()["nodes_up"] == 4);
+    wait_for("good health", || first.status()["health"] == "ok" && first.status()["nodes_up"] == 4);
     first.await_week();
     first.expect(&["sh", "-c", "rm /kos/mem/n*-*"]);
     write_through(&machines, || drop(first.kos(&["upgrade", "--finish"])));
-    wait_for("three copies", || machines.iter().all(|machine| machine.copies() == 3));
+    wait_for("three replicas", || machines.iter().all(|machine| machine.copies() == 3));
     machines.iter().for_each(Machine::assert_whole);
     let (leads, rest): (Vec<_>, Vec<_>) = machines.iter().partition(|machine| machine.leads());
     leads[0].kos(&["down"]);

@@ -44,7 +44,7 @@ fn a_file_half_written_at_the_crash_is_submitted_once_by_its_close() {
     // must not start.
     assert!(jobs.join("half").exists());
     drop(half);
-    wait_for("its begin", || !jobs.join("half").exists());
+    wait_for("the job to start", || !jobs.join("half").exists());
     assert_eq!((wait(&jobs, "half"), output(&jobs, "half")), ("0\n".into(), "done\n".into()));
     assert_eq!(listed(&jobs), ["1"]);
     daemon.crash();
@@ -68,7 +68,7 @@ fn a_file_without_bytes_waits_for_them_across_a_crash() {
         drop(empty);
         assert!(jobs.join(name).exists(), "{name}: nor when it is closed");
         fs::write(jobs.join(name), "#!/bin/sh\necho ran\n").expect("write");
-        wait_for("its begin", || !jobs.join(name).exists());
+        wait_for("the job to start", || !jobs.join(name).exists());
         assert_eq!((wait(&jobs, name), output(&jobs, name)), ("0\n".into(), "ran\n".into()), "{name}");
     }
     assert_eq!(listed(&jobs), ["1", "2"]);
@@ -91,7 +91,7 @@ fn what_was_accepted_before_the_crash_is_that_job_after_it() {
     assert!(text.contains("state = \"new\""), "{text}");
     open.write_all(b"echo two\n").expect("write");
     drop(open);
-    wait_for("its begin", || !jobs.join("twice").exists());
+    wait_for("the job to start", || !jobs.join("twice").exists());
     assert_eq!((wait(&jobs, "twice"), output(&jobs, "twice")), ("0\n".into(), "one\ntwo\n".into()));
     assert_eq!(listed(&jobs), ["1"]);
     daemon.stop();
@@ -143,7 +143,7 @@ fn jobs_that_are_dropped_all_the_time_run_once_each() {
     daemon.stop();
 }
 
-#[expect(unsafe_code, reason = "std's close says nothing")]
+#[expect(unsafe_code, reason = "the standard library hides the error of close")]
 fn close(file: File) -> i32 {
     use std::os::fd::IntoRawFd as _;
     // SAFETY: `into_raw_fd` gives up ownership of the descriptor, so nothing else closes it.

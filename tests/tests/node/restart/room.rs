@@ -32,7 +32,7 @@ fn quotas_are_exact_across_crashes() {
             let file = File::create(dir.join("file")).expect("create");
             // Retry, because children forked by concurrent tests may hold the deleted file open until they
             // exec.
-            wait_for("the room", || file.write_all_at(&[0; 8 * MIB], 0).is_ok());
+            wait_for("free space", || file.write_all_at(&[0; 8 * MIB], 0).is_ok());
             file.set_len(0).expect("set_len");
             for part in 0..8 {
                 file.write_all_at(&rng.bytes(MIB), part * MIB as u64)
@@ -53,7 +53,7 @@ fn quotas_are_exact_across_crashes() {
         }
         let (file, all) = (File::create(dir.join("all")).expect("create"), rng.bytes(10_000_000));
         // The whole quota must become available, because deleted files keep no reservation.
-        wait_for("the room", || file.write_all_at(&all, 0).is_ok());
+        wait_for("free space", || file.write_all_at(&all, 0).is_ok());
         file.sync_all().expect("fsync");
     }
     let before = used(&daemon);
@@ -88,7 +88,7 @@ fn what_is_unlinked_and_closed_while_the_daemon_dies_is_freed() {
             is_over.store(true, Ordering::SeqCst);
         });
     }
-    wait_for("the room of all", || inodes(&daemon) == before);
+    wait_for("all inodes to be freed", || inodes(&daemon) == before);
     daemon.stop();
 }
 
@@ -151,7 +151,7 @@ fn a_full_disk_is_as_full_after_a_crash() {
         if !removed {
             fs::remove_file(&spare).expect("remove");
         }
-        wait_for("the room", || free(&daemon) + 30 > before);
+        wait_for("free space", || free(&daemon) + 30 > before);
     }
     assert!(counts.iter().all(|&count| count + 30 > counts[0]), "room is lost: {counts:?}");
     daemon.stop();

@@ -138,10 +138,10 @@ fn a_signal_ends_a_wait_that_began_before_the_crash() {
         let (says, hears) = mpsc::channel();
         let ended = thread::scope(|scope| {
             let waiting = scope.spawn(|| {
-                says.send(rustix::thread::gettid().as_raw_nonzero().get()).expect("heard");
+                says.send(rustix::thread::gettid().as_raw_nonzero().get()).expect("send");
                 take(&waits)
             });
-            let thread = hears.recv().expect("said");
+            let thread = hears.recv().expect("receive");
             thread::sleep(MOMENT);
             daemon.crash();
             thread::sleep(MOMENT);

@@ -29,7 +29,7 @@ fn stripes_read(daemon: &Daemon) -> u64 {
 /// the mode of an open that is not yet released, and because a file is cached only at its second open.
 fn open_in_place(daemon: &Daemon, path: &Path) -> File {
     let mut opened = None;
-    wait_for("an open in place", || {
+    wait_for("a passthrough open", || {
         // Without passthrough, an `O_DIRECT` read always reaches the daemon.
         let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path).expect("open");
         let before = stripes_read(daemon);
@@ -124,7 +124,7 @@ fn modes_are_not_mixed() {
     seal(&path);
     wait_for("the copy", || copies(&daemon) > 0);
     drop(mapping);
-    wait_for("an open in place", || {
+    wait_for("a passthrough open", || {
         let file = opens("all are closed");
         let in_place = unseal(&path) == Err(Errno::BUSY);
         if !in_place {
@@ -312,7 +312,7 @@ fn copies_have_half_of_the_budget_and_make_way_for_what_is_written() {
     let held = File::open(&names[5]).expect("open");
     let dir = memory_dir(&daemon, "none");
     write(&dir.join("file"), &rng.bytes(28 * MIB));
-    wait_for("room", || used(&daemon) <= BUDGET / 10 * 9);
+    wait_for("free space", || used(&daemon) <= BUDGET / 10 * 9);
     assert!(copies(&daemon) < 30 << 20, "{}", copies(&daemon));
     let mut found = Vec::new();
     (&held).read_to_end(&mut found).expect("read");
