@@ -1,10 +1,10 @@
-//! Buffers that are used again: memory fresh from the kernel costs about what filling it does.
+//! Reuses large buffers, because getting fresh memory from the kernel costs about as much as filling it.
 
 use std::sync::Mutex;
 
 use crate::lock;
 
-/// A few buffers that nobody uses.
+/// A bounded pool of idle buffers.
 #[derive(Debug)]
 pub struct BufferPool {
     kept: Mutex<Vec<Vec<u8>>>,
@@ -13,13 +13,14 @@ pub struct BufferPool {
 }
 
 impl BufferPool {
-    /// It keeps at most `count_max` buffers, and none that is larger than `bytes_max`.
+    /// Creates a pool that retains up to `count_max` buffers of at most `bytes_max` each.
     #[must_use]
     pub const fn new(count_max: usize, bytes_max: usize) -> Self {
         Self { kept: Mutex::new(Vec::new()), count_max, bytes_max }
     }
 
-    /// One that is empty, with room for `len` bytes and no more: what grew as it was filled would be too large to keep.
+    /// Returns an empty buffer with capacity for `len` bytes. It reserves exactly, because normal growth
+    /// could make the buffer too large to return to the pool.
     pub(crate) fn take_empty(&self, len: usize) -> Vec<u8> {
         let mut buffer = self.take();
         buffer.clear();
@@ -27,11 +28,11 @@ impl BufferPool {
         buffer
     }
 
-    /// One of `len` bytes, whichever they are.
+    /// Returns a buffer of `len` bytes with unspecified contents.
     pub(crate) fn take_filled(&self, len: usize) -> Vec<u8> {
         let mut buffer = self.take();
         if buffer.len() < len {
-            // Not what is there already.
+            // Zero only the added part of the buffer.
             buffer.reserve_exact(len - buffer.len());
             buffer.resize(len, 0);
         }
@@ -39,13 +40,13 @@ impl BufferPool {
         buffer
     }
 
-    /// One that holds what its last user left.
+    /// Returns a pooled buffer with its previous contents, or a new buffer if the pool is empty.
     #[must_use]
     pub fn take(&self) -> Vec<u8> {
         lock(&self.kept).pop().unwrap_or_default()
     }
 
-    /// It is not used any more.
+    /// Returns a buffer to the pool, or drops it if it is too large or the pool is full.
     pub fn give(&self, buffer: Vec<u8>) {
         let mut kept = lock(&self.kept);
         if kept.len() < self.count_max && buffer.capacity() <= self.bytes_max {

@@ -1,8 +1,8 @@
-//! The threads in which one disk is asked. Whoever asks waits for a bounded time and then goes on without an
-//! answer; the question stays with its thread, which owns all it needs, until the disk answers it.
+//! Runs the I/O of one disk on dedicated threads, so that callers can time out if the disk hangs. A request
+//! owns all its data, and stays on its thread until the disk completes it.
 //!
-//! A disk with questions that were given up is silent: it is asked nothing more until it has answered
-//! them all.
+//! A disk is *stalled* while any timed-out request is outstanding. Callers send it no new requests until all
+//! of those have completed.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -21,24 +21,24 @@ use crate::times::{DiskTimes, Times};
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// The questions to one disk, by kinds that do not wait for each other.
+/// The I/O queues of one disk. Reads, writes and syncs have separate threads, so that they do not wait for
+/// each other.
 #[derive(Debug)]
 pub struct DiskQueues {
-    /// Reads.
     pub reads: DiskQueue,
-    /// Appends, changes of names, and what gives blocks back.
+    /// The queue for appends, directory changes and hole punching.
     pub writes: DiskQueue,
-    /// Syncs.
     pub syncs: DiskQueue,
     silence: Arc<Silence>,
-    /// When a caller began what it does by itself; 0 for none.
+    /// When a caller started I/O on its own thread, in `since_start` milliseconds. It is 0 if there is no
+    /// such I/O.
     here: AtomicU64,
 }
 
-/// It is still going on, and was given up.
+/// Replaces the start time of I/O on a caller's own thread once that I/O has timed out but is still running.
 const GIVEN_UP: u64 = u64::MAX;
 
-/// What a caller does by itself.
+/// Marks disk I/O on the caller's own thread as in progress until this guard is dropped.
 #[derive(Debug)]
 pub struct Here<'a>(&'a DiskQueues);
 
@@ -50,14 +50,14 @@ impl Drop for Here<'_> {
     }
 }
 
-/// What a disk owes.
+/// Tracks whether a disk is stalled, meaning that requests have timed out and are still outstanding.
 #[derive(Debug, Default)]
 struct Silence {
-    /// Questions that were given up and are not answered yet.
+    /// The number of requests that have timed out and have not completed yet.
     unanswered: AtomicU32,
-    /// How often it has fallen silent.
+    /// The number of times that the disk has stalled.
     times: AtomicU64,
-    /// Since when it is.
+    /// When the current stall began, or `None` if the disk is responsive.
     since: Mutex<Option<Instant>>,
 }
 
@@ -82,7 +82,7 @@ impl Silence {
 }
 
 impl DiskQueues {
-    /// Those of a disk that is known by `name`.
+    /// Creates the queues for one disk. `name` becomes part of the thread names.
     #[must_use]
     pub fn new(name: &str) -> Self {
         let silence = Arc::<Silence>::default();
@@ -101,39 +101,43 @@ impl DiskQueues {
         }
     }
 
-    /// How often the disk has fallen silent.
+    /// Returns the number of times that the disk has stalled.
     #[must_use]
     pub fn silences(&self) -> u64 {
         self.silence.times.load(Ordering::Relaxed)
     }
 
-    /// How long its reads, its writes and its syncs took.
+    /// Returns the latency statistics of reads, writes and syncs, in that order.
     #[must_use]
     pub fn times(&self) -> [DiskTimes; 3] {
         [&self.reads, &self.writes, &self.syncs]
             .map(|queue| lock(&queue.shared.state).times.at(since_start()))
     }
 
-    /// Since when the disk is silent.
+    /// Returns when the current stall began, or `None` if the disk is responsive.
     #[must_use]
     pub fn silent_since(&self) -> Option<Instant> {
         *lock(&self.silence.since)
     }
 
+    /// Checks that the disk is responsive.
+    ///
     /// # Errors
-    /// `TimedOut` while the disk is silent.
+    /// `TimedOut` while the disk is stalled.
     pub fn check(&self) -> Result<()> {
         if self.silence.unanswered.load(Ordering::Relaxed) == 0 { Ok(()) } else { Err(silent()) }
     }
 
-    /// The caller does by itself what the disk may hold up, until the answer is dropped. One at a time.
+    /// Registers disk I/O that the caller performs on its own thread, so that a hang can still be detected.
+    /// Only one of the returned guards may exist at a time.
     #[must_use]
     pub fn here(&self) -> Here<'_> {
         self.here.store(since_start(), Ordering::Relaxed);
         Here(self)
     }
 
-    /// Whether that takes longer than `limit`: then the disk is silent.
+    /// Marks the disk as stalled if the I/O on a caller's own thread has been running for longer than
+    /// `limit`.
     pub fn look(&self, limit: Duration) {
         let began = self.here.load(Ordering::Relaxed);
         if began == 0
@@ -142,15 +146,15 @@ impl DiskQueues {
         {
             return;
         }
-        // Under the lock: its end must not be told before.
+        // Hold the lock, so that the I/O's completion cannot be recorded before its timeout.
         let mut since = lock(&self.silence.since);
         if self.here.compare_exchange(began, GIVEN_UP, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
             self.silence.add(&mut since);
         }
     }
 
-    /// Whether the disk has been at a question for so long that it should be asked nothing on the caller's own
-    /// thread, also what seldom waits.
+    /// Whether any request has been running for longer than `SLOW`. Callers should then avoid all I/O on
+    /// their own threads, even calls that rarely block.
     #[must_use]
     pub fn is_slow(&self) -> bool {
         [&self.reads, &self.writes, &self.syncs].into_iter().any(|queue| {
@@ -164,13 +168,13 @@ fn silent() -> Error {
     Error::new(Kind::TimedOut, "the disk does not answer")
 }
 
-/// Milliseconds, never 0.
+/// Returns monotonic milliseconds since the first call. The result is never 0, so that 0 can mean "none".
 fn since_start() -> u64 {
     static START: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
     START.get_or_init(Instant::now).elapsed().as_millis() as u64 + 1
 }
 
-/// Threads for one kind of questions, begun when they are needed.
+/// A bounded queue for one kind of disk request, with threads that are started on demand.
 pub struct DiskQueue {
     name: String,
     threads_max: usize,
@@ -182,14 +186,14 @@ pub struct DiskQueue {
 struct Shared {
     state: Mutex<State>,
     more: Condvar,
-    /// When the question began that has run longest; 0 without any.
+    /// The start time of the oldest running request, or 0 if none is running.
     oldest: AtomicU64,
 }
 
 #[derive(Default)]
 struct State {
     queue: VecDeque<Job>,
-    /// When those that run began.
+    /// The start times of the running requests.
     running: Vec<u64>,
     idle: usize,
     threads: usize,
@@ -203,7 +207,7 @@ impl fmt::Debug for DiskQueue {
     }
 }
 
-/// A question that was asked.
+/// A handle for waiting on a submitted disk request.
 pub struct Asked<T> {
     slot: Arc<Slot<T>>,
     silence: Arc<Silence>,
@@ -223,15 +227,16 @@ struct Slot<T> {
 enum Answer<T> {
     Awaited,
     Came(T),
-    /// Nobody waits any more.
+    /// The caller has stopped waiting for the result.
     GivenUp,
 }
 
 impl DiskQueue {
-    /// Ask; an answer that comes when nobody waits any more goes to `late`.
+    /// Submits a request to run on an I/O thread. If it completes after the caller has timed out, its result
+    /// is passed to `late` for cleanup.
     ///
     /// # Errors
-    /// `Busy` when too many wait already; `Io` without a thread.
+    /// `Busy` if the queue is full; `Io` if no thread can be started.
     pub fn ask<T: Send + 'static>(
         &self,
         question: impl FnOnce() -> T + Send + 'static,
@@ -316,17 +321,17 @@ impl Shared {
 
 impl Drop for DiskQueue {
     fn drop(&mut self) {
-        // Not waited for: a disk that hangs would hold up the end.
+        // Do not join the threads, because a hung disk would block shutdown.
         lock(&self.shared.state).ended = true;
         self.shared.more.notify_all();
     }
 }
 
 impl<T> Asked<T> {
-    /// Wait until then.
+    /// Waits for the result until the deadline `until`.
     ///
     /// # Errors
-    /// `TimedOut`: the disk is silent from now on, until it has answered.
+    /// `TimedOut`. The disk then counts as stalled until the request completes.
     pub fn wait(self, until: Instant) -> Result<T> {
         let left = until.saturating_duration_since(Instant::now());
         let awaited = |answer: &mut Answer<T>| matches!(answer, Answer::Awaited);
@@ -338,14 +343,15 @@ impl<T> Asked<T> {
         match mem::replace(&mut *answer, Answer::GivenUp) {
             Answer::Came(answer) => Ok(answer),
             Answer::Awaited | Answer::GivenUp => {
-                // Under the lock: its thread must not tell of an answer before.
+                // The lock is still held, so that the I/O thread cannot record the completion before this
+                // timeout.
                 self.silence.gave_up();
                 Err(silent())
             }
         }
     }
 
-    /// Wait for so long.
+    /// Waits up to `limit` for the result.
     ///
     /// # Errors
     /// As [`Self::wait`].
@@ -362,7 +368,7 @@ mod tests {
     use super::*;
 
     const SHORT: Duration = Duration::from_millis(20);
-    /// Far more than a thread takes on a busy machine.
+    /// A timeout far longer than any scheduling delay on a busy machine.
     const LONG: Duration = Duration::from_secs(60);
 
     #[test]
@@ -382,7 +388,7 @@ mod tests {
     fn a_disk_is_silent_until_all_is_answered() {
         static LATE: AtomicUsize = AtomicUsize::new(0);
         let queues = DiskQueues::new("0");
-        // One runs for each thread, the others wait behind them.
+        // Half of these requests block the reader threads, and the other half stay queued.
         let (ends, asked): (Vec<_>, Vec<_>) = (0..2 * READERS)
             .map(|_| {
                 let (end, hangs) = mpsc::channel::<()>();
@@ -396,14 +402,14 @@ mod tests {
         while !queues.is_slow() {
             thread::sleep(SHORT);
         }
-        assert_eq!(queues.check(), Ok(()), "slow is not silent");
+        assert_eq!(queues.check(), Ok(()), "slow is not stalled");
         for asked in asked {
             assert_eq!(asked.wait_for(SHORT).map_err(|e| e.kind()), Err(Kind::TimedOut));
             assert_eq!(queues.check().map_err(|e| e.kind()), Err(Kind::TimedOut));
         }
         assert_eq!(queues.writes.ask(|| 7, |_| ()).expect("asks").wait_for(LONG), Ok(7), "apart");
         assert!(queues.check().is_err() && queues.silent_since().is_some());
-        assert_eq!(queues.silences(), 1, "once, however many were given up");
+        assert_eq!(queues.silences(), 1, "several timeouts count as one stall");
         drop(ends);
         let begun = Instant::now();
         while queues.check().is_err() {
@@ -411,7 +417,7 @@ mod tests {
             thread::sleep(SHORT);
         }
         assert_eq!((queues.silent_since(), queues.is_slow()), (None, false));
-        assert_eq!(LATE.load(Ordering::SeqCst), READERS, "those that had not begun are not asked at all");
+        assert_eq!(LATE.load(Ordering::SeqCst), READERS, "queued requests are skipped after a timeout");
     }
 
     #[test]

@@ -1,13 +1,15 @@
-//! Failpoints: steps of the commit path that a test makes fail, by the variable `KOS_FAULTS`. They
-//! exist only in builds with the feature `faults`, which no binary that is installed has; in all
-//! others every call here is nothing.
+//! Failpoints, with which tests inject faults into the commit path through the environment variable
+//! `KOS_FAULTS`. They exist only with the Cargo feature `faults`, which installed binaries do not have.
+//! Without it, every call is a no-op.
 //!
-//! `KOS_FAULTS` is a list, separated by commas: `POINT=ACTION@N` lets the Nth pass through a point
-//! fail, `POINT=ACTION@NxM` those from the Nth on, M of them. The actions are `io` and `nospace`,
-//! errors as of a disk, and `abort`, the end of the process. The word `no-fsync` leaves every fsync
-//! of ours out.
+//! `KOS_FAULTS` is a comma-separated list:
+//! - `POINT=ACTION@N` fails the Nth pass through a failpoint.
+//! - `POINT=ACTION@NxM` fails M passes, starting with the Nth.
+//! - `no-fsync` skips the fsync calls in kosfs's own code.
+//!
+//! The actions `io` and `nospace` return disk errors, and `abort` kills the process.
 
-/// Every point, in the order of a write's way.
+/// All failpoints, in the order in which written data passes them.
 pub const POINTS: [&str; 15] = [
     BATCH,
     SEGMENT,
@@ -31,43 +33,44 @@ pub const BATCH: &str = "batch";
 pub const SEGMENT: &str = "segment";
 /// A shard is about to be appended.
 pub const APPEND: &str = "append";
-/// A place is about to be synced.
+/// A shard directory is about to be synced.
 pub const PLACE_SYNC: &str = "place-sync";
-/// A commit's shards are as durable as they have to be; the tables know nothing of it.
+/// A commit's shards are as durable as required, but the metadata has not been written yet.
 pub const SETTLED: &str = "settled";
-/// The tables are about to be written.
+/// The metadata store is about to be written.
 pub const TABLES_WRITE: &str = "tables-write";
-/// The tables have been written; an error here is one of unknown outcome.
+/// The metadata store has been written. An error here simulates a write whose outcome is unknown to the
+/// caller.
 pub const TABLES_WRITTEN: &str = "tables-written";
-/// The tables' log is about to be synced.
+/// The metadata store's write-ahead log is about to be synced.
 pub const LOG_SYNC: &str = "log-sync";
-/// A node that only stores has synced shards; who asked for it does not know.
+/// A shard node has synced shards but has not yet responded.
 pub const KEPT: &str = "kept";
-/// The tables have forgotten dead stripes, their blocks are still there.
+/// Dead stripes have been deleted from the metadata, but their shards have not been freed yet.
 pub const COLLECTED: &str = "collected";
-/// A shard's blocks are about to be given back.
+/// A shard's disk blocks are about to be freed.
 pub const FREE: &str = "free";
 /// The memory tier is about to be moved to disk.
 pub const MOVE: &str = "move";
 
-/// A list with other state directories is gone by.
+/// A changed disk list has just been applied.
 pub const DISK_TAKEN: &str = "disk-taken";
-/// Nothing names what is in a directory that is to go.
+/// The index no longer references a draining data directory, which has not been cleared yet.
 pub const DISK_EMPTY: &str = "disk-empty";
-/// Nothing is in it any more, and the list has it still.
+/// A drained data directory has been cleared, but is still in the disk list.
 pub const DISK_CLEARED: &str = "disk-cleared";
 
-/// Pass through a point.
+/// Passes a failpoint, which does nothing without the feature `faults`.
 ///
 /// # Errors
-/// What the test asked for.
+/// Never fails in this build.
 #[cfg(not(feature = "faults"))]
 #[inline(always)]
 pub const fn at(_point: &'static str) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Whether fsync is to be left out.
+/// Whether fsync calls should be skipped, which is never the case without the feature `faults`.
 #[cfg(not(feature = "faults"))]
 #[must_use]
 #[inline(always)]
@@ -99,9 +102,9 @@ mod on {
     #[derive(Debug)]
     struct Fault {
         point: String,
-        /// None aborts.
+        /// The error to inject, or `None` to abort the process.
         error: Option<Errno>,
-        /// Passes that fail: the first, and how many.
+        /// The first pass through the failpoint that fails, counted from 1. `count` consecutive passes fail.
         first: u64,
         count: u64,
         passes: AtomicU64,
@@ -145,10 +148,10 @@ mod on {
         }
     }
 
-    /// Pass through a point.
+    /// Passes a failpoint, and injects a fault if `KOS_FAULTS` specifies one for this pass.
     ///
     /// # Errors
-    /// What the test asked for.
+    /// The injected error.
     pub fn at(point: &'static str) -> io::Result<()> {
         for fault in Plan::get().faults.iter().filter(|fault| fault.point == point) {
             let pass = fault.passes.fetch_add(1, Ordering::SeqCst) + 1;
@@ -167,7 +170,7 @@ mod on {
         Ok(())
     }
 
-    /// Whether fsync is to be left out.
+    /// Whether `KOS_FAULTS` asks to skip fsync calls.
     #[must_use]
     pub fn fsync_is_out() -> bool {
         Plan::get().no_fsync

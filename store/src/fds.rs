@@ -1,5 +1,5 @@
-//! A bounded set of segments open for reading: the least recently used one is closed for a new
-//! one. A reader keeps its file open while it reads, whatever happens here.
+//! An LRU cache of segment files that are open for reading. Readers hold their own reference, so eviction
+//! never closes a file during a read.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::lock;
 
-/// The open files of one place.
+/// The open segment files of one shard directory.
 #[derive(Debug)]
 pub(crate) struct Fds {
     max: usize,
@@ -17,7 +17,7 @@ pub(crate) struct Fds {
 
 #[derive(Debug, Default)]
 struct Open {
-    /// Rises with each use.
+    /// A logical clock for the LRU order, incremented on every lookup.
     clock: u64,
     files: HashMap<u64, Entry>,
 }
@@ -29,7 +29,7 @@ struct Entry {
 }
 
 impl Fds {
-    /// At most `max` files, at least one.
+    /// Creates a cache of up to `max` files. Panics if `max` is zero.
     pub(crate) fn new(max: usize) -> Self {
         assert!(max > 0, "a cache of no files");
         Self { max, open: Mutex::default() }
@@ -42,12 +42,12 @@ impl Fds {
         }
         let file = Arc::new(open()?);
         let mut all = lock(&self.open);
-        // Another reader may have been faster; its file is as good.
+        // Another reader may have opened the segment in the meantime. If so, use its file.
         if let Some(file) = all.touch(segment) {
             return Ok(file);
         }
         if all.files.len() >= self.max {
-            // A scan of a few hundred numbers, next to an open(2).
+            // A linear scan of a few hundred entries is cheap compared with the open(2) above.
             let oldest = all.files.iter().min_by_key(|(_, entry)| entry.used).map(|(&segment, _)| segment);
             oldest.map(|segment| all.files.remove(&segment));
         }

@@ -1,6 +1,8 @@
-//! Group sync of one place: callers share a round of fdatasync that began after what they wait
-//! for was written. After a failed round nothing here succeeds again: the kernel has dropped the
-//! dirty pages and a second fsync would say that all is well.
+//! Group sync for one shard directory: concurrent callers share a round of fdatasync that started after their
+//! writes.
+//!
+//! A failed round poisons the directory, and all later syncs fail. The kernel has dropped the dirty pages, so
+//! a second fsync would falsely report success.
 
 use std::fs::File;
 use std::io;
@@ -14,7 +16,7 @@ use rustix::io::retry_on_intr;
 use crate::limits::UNSYNCED_SEGMENTS_MAX;
 use crate::{fault, lock};
 
-/// What of a place is written but not yet stable.
+/// Tracks and syncs the writes to a shard directory that are not durable yet.
 #[derive(Debug)]
 pub(crate) struct GroupSync {
     dir: File,
@@ -24,19 +26,19 @@ pub(crate) struct GroupSync {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Changes made so far; the ticket of the latest one.
+    /// The number of changes so far. A change's sequence number is called its *ticket*.
     changes: u64,
-    /// All changes up to this ticket are stable.
+    /// All changes up to this sequence number are durable.
     stable: u64,
-    /// The ticket of the latest new entry of the directory.
+    /// The sequence number of the latest file creation in the directory.
     created: u64,
     dirty: Dirty,
-    /// A round runs outside of the lock.
+    /// Whether a thread is currently syncing, which it does without holding the lock.
     running: bool,
     poison: Option<Error>,
 }
 
-/// What the next round syncs.
+/// The files, and possibly the directory, that the next round must sync.
 #[derive(Debug, Default)]
 struct Dirty {
     files: Vec<Arc<File>>,
@@ -44,17 +46,17 @@ struct Dirty {
 }
 
 impl GroupSync {
-    /// Nothing is dirty; `dir` is the open directory of the place.
+    /// Starts with nothing to sync. `dir` is the open shard directory.
     pub(crate) fn new(dir: File) -> Self {
         Self { dir, state: Mutex::default(), round_over: Condvar::new() }
     }
 
-    /// The directory of the place.
+    /// Returns the open shard directory.
     pub(crate) const fn dir(&self) -> &File {
         &self.dir
     }
 
-    /// A write to `file` has finished.
+    /// Records a completed write to `file`, which the next round must sync.
     pub(crate) fn wrote(&self, file: &Arc<File>) {
         let mut state = lock(&self.state);
         state.changes += 1;
@@ -63,7 +65,7 @@ impl GroupSync {
         }
     }
 
-    /// The directory has a new entry.
+    /// Records that a file was created, so that the next round syncs the directory too.
     pub(crate) fn created(&self) {
         let mut state = lock(&self.state);
         state.changes += 1;
@@ -71,27 +73,27 @@ impl GroupSync {
         state.dirty.dir = true;
     }
 
-    /// The error of the failed round, if one has failed.
+    /// Fails if an earlier sync has failed.
     pub(crate) fn check(&self) -> Result<()> {
         lock(&self.state).poison.clone().map_or(Ok(()), Err)
     }
 
-    /// Whether so many files wait that somebody must sync.
+    /// Whether so many segment files are dirty that the caller must sync to release their descriptors.
     pub(crate) fn is_crowded(&self) -> bool {
         lock(&self.state).dirty.files.len() > UNSYNCED_SEGMENTS_MAX
     }
 
-    /// Everything that is written now: what [`Self::sync_to`] makes stable.
+    /// Returns a ticket for [`Self::sync_to`] that covers all writes completed so far.
     pub(crate) fn ticket(&self) -> u64 {
         lock(&self.state).changes
     }
 
-    /// Return when everything that was written before the call is stable.
+    /// Makes all writes that completed before this call durable.
     pub(crate) fn sync(&self) -> Result<()> {
         self.sync_to(self.ticket())
     }
 
-    /// Return when everything that was written before that ticket was taken is stable.
+    /// Makes all writes that completed before `ticket` was taken durable.
     pub(crate) fn sync_to(&self, ticket: u64) -> Result<()> {
         let mut state = lock(&self.state);
         loop {
@@ -109,7 +111,7 @@ impl GroupSync {
         }
     }
 
-    /// Return when every new entry of the directory is stable.
+    /// Makes the directory entries of all newly created files durable.
     pub(crate) fn sync_dir(&self) -> Result<()> {
         let (created, stable) = {
             let state = lock(&self.state);
@@ -118,7 +120,7 @@ impl GroupSync {
         if created > stable { self.sync() } else { self.check() }
     }
 
-    /// Run one round for everybody.
+    /// Runs one sync round on behalf of all waiters, and releases the lock during the I/O.
     fn lead<'a>(&'a self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
         state.running = true;
         let (ticket, dirty) = (state.changes, mem::take(&mut state.dirty));
@@ -158,7 +160,7 @@ impl GroupSync {
 mod tests {
     use super::*;
 
-    /// `/dev/null` takes every write and refuses fsync.
+    /// Opens `/dev/null`, on which writes succeed and fsync fails.
     fn null() -> Arc<File> {
         Arc::new(File::options().write(true).open("/dev/null").expect("/dev/null"))
     }
@@ -202,7 +204,8 @@ mod tests {
             let waiting = scope.spawn(|| flush.sync());
             std::thread::sleep(std::time::Duration::from_millis(50));
             assert!(!waiting.is_finished());
-            // The running round ends without having seen the write: the waiter leads its own.
+            // End the simulated round without covering the write, so that the waiter has to run its own
+            // round.
             lock(&flush.state).running = false;
             flush.round_over.notify_all();
             assert_eq!(waiting.join().expect("no panic"), Ok(()));

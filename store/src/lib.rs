@@ -1,9 +1,18 @@
-//! The disk tier: shards at rest in append-only segment files, spread over a node's places.
+//! Stores shards in append-only segment files, in one or more *shard directories* on disk or in memory.
 //!
-//! It owns bytes and their durability. It refuses to know what a shard is and which shard lies
-//! where: that index is its caller's, and is handed in at [`Store::open`]. Nothing is ever
-//! overwritten; a freed range becomes a hole, a segment without live bytes is deleted. A disk that hangs
-//! holds up nobody for longer than `limits` says.
+//! The crate is responsible only for byte ranges and their durability. The caller maintains the index of
+//! which shard is stored where, and passes all live locations to [`Store::open`], which frees everything
+//! else.
+//!
+//! Invariants:
+//! - Live data is never overwritten. A freed range becomes a hole, and a segment without live data is
+//!   deleted.
+//! - Segment numbers are never reused.
+//! - After a failed sync, a directory accepts no writes until it is reopened.
+//! - A hung disk blocks no caller for longer than the timeouts in `limits`.
+//!
+//! `Store` is the entry point. `place` opens and locks a shard directory, `log` manages its segments,
+//! `group_sync` batches its syncs, and `disk_queue` runs its I/O with timeouts.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod buffer_pool;
@@ -30,7 +39,7 @@ pub use place::Medium;
 pub use store::{Disk, PlaceStatus, Store, Usage};
 pub use times::DiskTimes;
 
-/// The guard of a mutex under which nothing panics.
+/// Locks a mutex. It cannot be poisoned, because no code in this crate panics while holding a lock.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("nothing panics under this lock")
 }

@@ -1,48 +1,51 @@
-//! Every bound of the disk tier, with its reason.
+//! The limits and timeouts of the shard store, each with its rationale.
 
 use std::time::Duration;
 
 pub(crate) use kos_types::limits::PLACES_MAX;
 use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
 
-/// Bytes of one segment: so large that rolling over and its directory fsync cost nothing, so
-/// small that a compactor can rewrite one in a second.
+/// Maximum size of a segment file. It is large enough that starting a new segment, with its directory fsync,
+/// is negligible, and small enough to rewrite in about a second.
 pub(crate) const SEGMENT_BYTES: u64 = 256 << 20;
-/// Open files for reading, all places together: a quarter of the customary limit of 1024
-/// descriptors. Each place has an equal share, so that one never waits for another's lock.
+/// Maximum number of segment files open for reading: a quarter of the customary limit of 1024 descriptors.
+/// Each shard directory has its own equal share, so that directories do not contend for a lock.
 pub(crate) const READ_FDS_MAX: usize = 256;
-/// Segments of one place that wait for their fdatasync; appends sync by themselves beyond it, so
-/// that a caller who never does cannot use up the descriptors.
+/// Maximum number of unsynced segments per shard directory. Beyond it, an append syncs first, so that a
+/// caller that never syncs cannot exhaust the descriptors.
 pub(crate) const UNSYNCED_SEGMENTS_MAX: usize = 8;
-/// Parts in one pwritev(2): IOV_MAX of Linux.
+/// Maximum number of buffers in one pwritev(2), which is Linux's `IOV_MAX`.
 pub(crate) const WRITE_PARTS_MAX: usize = 1024;
-/// How long a read may take before its place is taken for one that hangs: the worst of a busy disk, and little
-/// enough for whoever reads, as the bytes are also elsewhere.
+/// Timeout for a read, after which the disk counts as stalled. It covers the worst case of a busy disk, and
+/// is short because the data can be reconstructed from other shards.
 pub(crate) const READ_LIMIT: Duration = Duration::from_secs(5);
-/// The same for an append or a free, which wait while the kernel writes back what is dirty; less than the 30 s
-/// after which Linux itself gives a command to a disk up.
+/// Timeout for an append or a free, which can block while the kernel writes back dirty pages. It is below
+/// Linux's own 30 s timeout for disk commands.
 pub const WRITE_LIMIT: Duration = Duration::from_secs(20);
-/// The same for a sync: what is appended between two is a few hundred megabytes, the work of a slow disk for
-/// ten seconds.
+/// Timeout for a sync. A few hundred megabytes may be dirty, which takes a slow disk about ten seconds.
 pub const SYNC_LIMIT: Duration = Duration::from_secs(30);
-/// How long a place may take at a start to show what lies in it: a disk that was asleep, and a large directory.
+/// Timeout for listing a shard directory at startup. It allows for a sleeping disk and a large directory.
 pub(crate) const START_LIMIT: Duration = Duration::from_secs(30);
-/// A disk that has been at one question for so long is asked nothing on the caller's own thread.
+/// Once a request has been running for this long, even cached reads of that disk go through its I/O threads
+/// instead of the caller's thread.
 pub(crate) const SLOW: Duration = Duration::from_millis(200);
-/// Threads of a place that read: what one disk does well at a time.
+/// Reader threads per shard directory, about as many concurrent reads as one disk handles well.
 pub(crate) const READERS: usize = 4;
-/// Threads of a place that append and free: they copy to the page cache, two at a time are enough.
+/// Threads per shard directory for appends and frees. Two are enough, because appends only copy into the page
+/// cache.
 pub(crate) const WRITERS: usize = 2;
-/// Threads of a place that sync: one syncs, one waits to be the next, and the others find that theirs is done.
+/// Sync threads per shard directory: one runs the current round, and one waits to run the next. Those rounds
+/// also cover the other queued requests.
 pub(crate) const SYNCERS: usize = 2;
-/// Questions that wait for such a thread: more than there are threads in the daemon to ask them.
+/// Maximum number of requests in one disk queue. It exceeds the number of daemon threads that submit
+/// requests.
 pub(crate) const QUESTIONS_MAX: usize = 256;
-/// Buffers kept for shards on their way to and from disks, and bytes of one: a shard of a full stripe of 4+2. Larger
-/// ones are of rare geometries.
+/// The number and maximum size of pooled I/O buffers. A buffer fits one shard of a full 4+2 stripe; only rare
+/// geometries have larger shards.
 pub(crate) const BUFFERS: usize = 16;
 pub(crate) const BUFFER_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 
 const _: () = assert!(SEGMENT_BYTES.is_multiple_of(BLOCK_BYTES as u64));
-// A shard is at most a whole stripe, its header and its checksum table.
+// A segment must fit the largest shard, which is a whole stripe plus a header and a checksum table.
 const _: () = assert!(SEGMENT_BYTES > 2 * STRIPE_BYTES_MAX as u64);
 const _: () = assert!(READ_FDS_MAX / PLACES_MAX >= 1);

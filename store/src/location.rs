@@ -1,4 +1,4 @@
-//! Where a shard lies within a place, as the caller's index keeps it.
+//! The position of a shard within a shard directory, and its encoding for the caller's index.
 
 use kos_types::limits::BLOCK_BYTES;
 use kos_types::{Error, Kind, Result};
@@ -6,11 +6,11 @@ use kos_types::{Error, Kind, Result};
 /// A range of one segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Location {
-    /// Number of the segment within its place.
+    /// The number of the segment within its shard directory.
     pub segment: u64,
-    /// First byte in the file.
+    /// The byte offset in the segment file.
     pub offset: u64,
-    /// Bytes, at least 1.
+    /// The length in bytes, at least 1.
     pub len: u64,
 }
 
@@ -18,7 +18,7 @@ impl Location {
     /// Bytes of an encoded location.
     pub const BYTES: usize = 24;
 
-    /// Segment, offset and length, little-endian.
+    /// Encodes the segment, offset and length as little-endian integers.
     #[must_use]
     pub fn to_bytes(&self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
@@ -28,10 +28,10 @@ impl Location {
         bytes
     }
 
-    /// What [`Self::to_bytes`] encoded.
+    /// Decodes the output of [`Self::to_bytes`].
     ///
     /// # Errors
-    /// `Io` when no append can have returned this.
+    /// `Io` if the bytes are not a valid location.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self> {
         let (fields, rest) = bytes.as_chunks::<8>();
         let &[segment, offset, len] = fields else { return Err(bad("length")) };
@@ -43,10 +43,10 @@ impl Location {
         if location.is_possible() { Ok(location) } else { Err(bad("range")) }
     }
 
-    /// Whether an append can have returned this.
+    /// Whether an append could have returned this location: it is non-empty, block-aligned and in range.
     pub(crate) fn is_possible(&self) -> bool {
         let block = BLOCK_BYTES as u64;
-        // No number is the last one: there is always a next segment.
+        // The largest segment number is invalid, so that every segment has a successor.
         self.segment < u64::MAX
             && self.len > 0
             && self.len.is_multiple_of(block)

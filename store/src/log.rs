@@ -1,5 +1,5 @@
-//! The segments of one working place: append, read, free. Ranges are reserved under a mutex and
-//! written, punched and read outside of it.
+//! Appends to, reads and frees ranges in the segment files of one shard directory. Ranges are reserved under
+//! a mutex, and the I/O happens outside it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,47 +14,49 @@ use crate::fds::Fds;
 use crate::group_sync::GroupSync;
 use crate::{Location, fault, lock, segment};
 
-/// How full a segment is, for a compactor to choose by.
+/// The space usage of one segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentUsage {
-    /// Its number within the place.
+    /// The segment's number within its shard directory.
     pub segment: u64,
-    /// Bytes that somebody claims.
+    /// The bytes that have been appended and not freed.
     pub bytes_live: u64,
-    /// Bytes appended, those freed since included.
+    /// All bytes that have been appended, including those freed since.
     pub bytes_total: u64,
-    /// Appends still go here.
+    /// Whether new appends go to this segment.
     pub active: bool,
 }
 
-/// What opening a place found and was told.
+/// The contents of a shard directory at startup, according to the filesystem and to the caller's index.
 #[derive(Debug)]
 pub(crate) struct Found {
-    /// Length of every segment file.
+    /// The length of each segment file, by segment number.
     pub(crate) files: BTreeMap<u64, u64>,
-    /// Live ranges of every segment, of those without a file too: offset and bytes.
+    /// The `(offset, length)` ranges that the index references in each segment, even if the segment's file is
+    /// missing.
     pub(crate) live: BTreeMap<u64, Vec<(u64, u64)>>,
 }
 
-/// The segments of one place.
+/// The segment files of one shard directory.
 #[derive(Debug)]
 pub(crate) struct Log {
     dir: PathBuf,
-    /// The filesystem that it is on.
+    /// The device number of the directory's filesystem.
     pub(crate) device: u64,
     segment_bytes: u64,
     flush: GroupSync,
     fds: Fds,
     state: Mutex<State>,
-    /// Held by whoever begins the next segment, which waits for the disk: the state is not locked for that.
+    /// Serializes the creation of new segments. It is separate from `state`, so that `state` is not locked
+    /// during disk I/O.
     rolling: Mutex<()>,
-    /// Holds the place's lock, for as long as anything may still be written here.
+    /// Keeps the shard directory locked for as long as any thread may still write to it.
     _lock: File,
 }
 
 #[derive(Debug)]
 struct State {
-    /// Number of the next segment; never reused, also over restarts.
+    /// The number of the next segment. Numbers are never reused, even across restarts.
     next: u64,
     /// The file that appends go to; its number is `next - 1`.
     active: Option<Arc<File>>,
@@ -63,16 +65,17 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Segment {
-    /// Where the next append goes.
+    /// The offset for the next append to this segment.
     end: u64,
-    /// Bytes in use.
+    /// The bytes that have been appended and not freed.
     live: u64,
-    /// Writes and punches under way.
+    /// The number of appends and hole punches in progress, which prevent the segment's deletion.
     pending: u32,
 }
 
 impl Log {
-    /// Begin a new segment and delete those that nobody claims. `dir_file` is `dir`, open, and `lock_file` its lock.
+    /// Starts a new segment, and frees all segments and ranges that the index does not reference. `dir_file`
+    /// is the open directory, and `lock_file` holds its lock.
     pub(crate) fn open(
         dir: PathBuf,
         (dir_file, lock_file): (File, File),
@@ -103,7 +106,8 @@ impl Log {
             rolling: Mutex::default(),
             _lock: lock_file,
         };
-        // A disk that is full or read-only can still be read; each append tries again.
+        // Ignore a failure to create the segment: a full or read-only disk can still be read, and each append
+        // tries again.
         let mut dead: Vec<u64> = log.roll(0).ok().flatten().into_iter().collect();
         {
             let mut state = lock(&log.state);
@@ -118,11 +122,11 @@ impl Log {
         Ok(log)
     }
 
-    /// Give back what lies between live ranges: appends whose owner never came to claim them.
-    /// What a read-only disk refuses stays as it is.
+    /// Punches holes between the live ranges of a segment, which frees appends that never reached the index.
+    /// Errors, such as from a read-only disk, are ignored.
     fn punch_gaps(&self, number: u64, end: u64, mut live: Vec<(u64, u64)>) {
         live.sort_unstable();
-        // A torn tail may end within a block, which a hole up to there would not give back.
+        // Round the end up: a torn write may end within a block, and a hole frees only whole blocks.
         live.push((end.next_multiple_of(BLOCK_BYTES as u64), 0));
         let Ok(file) = File::options().write(true).open(segment::path(&self.dir, number)) else { return };
         let mut at = 0;
@@ -134,12 +138,12 @@ impl Log {
         }
     }
 
-    /// The directory of the place, open.
+    /// Returns the open shard directory.
     pub(crate) const fn dir_file(&self) -> &File {
         self.flush.dir()
     }
 
-    /// Write `parts` one after the other into a range of their own.
+    /// Appends the concatenation of `parts` to the active segment, and returns its location.
     pub(crate) fn append(&self, parts: &[&[u8]]) -> Result<Location> {
         let len: u64 = parts.iter().map(|part| part.len() as u64).sum();
         if len == 0 || !len.is_multiple_of(BLOCK_BYTES as u64) || len > self.segment_bytes {
@@ -158,7 +162,7 @@ impl Log {
                 Ok(location)
             }
             Err(e) => {
-                // What a punch cannot give back goes with its segment.
+                // If the punch fails, the blocks are freed when the segment is deleted.
                 let _ = segment::punch(&file, location.offset, len);
                 lock(&self.state).give_back(location);
                 self.settle(location, false);
@@ -167,23 +171,25 @@ impl Log {
         }
     }
 
-    /// All appends that have returned.
+    /// Returns a ticket for `sync_to` that covers all appends completed so far.
     pub(crate) fn ticket(&self) -> u64 {
         self.flush.ticket()
     }
 
-    /// Return when every append that had returned when the ticket was taken is stable.
+    /// Makes all appends that completed before `ticket` was taken durable.
     pub(crate) fn sync_to(&self, ticket: u64) -> Result<()> {
         self.flush.sync_to(ticket)
     }
 
-    /// The error of a sync that failed, if one has.
+    /// Fails if an earlier sync of this directory has failed.
     pub(crate) fn check(&self) -> Result<()> {
         self.flush.check()
     }
 
+    /// Checks that the range `at..at + len` is within `location`.
+    ///
     /// # Errors
-    /// `Invalid` unless `location` has bytes at `at..at + len`.
+    /// `Invalid` if it is not.
     pub(crate) fn check_range(location: Location, at: u64, len: usize) -> Result<()> {
         let end = at.checked_add(len as u64);
         if location.is_possible() && end.is_some_and(|end| end <= location.len) {
@@ -192,8 +198,8 @@ impl Log {
         Err(Error::new(Kind::Invalid, format!("read of {len} bytes at {at} of {location:?}")))
     }
 
-    /// Fill the head of `out` with what is in the page cache from byte `at` of `location` on, without waiting for the
-    /// disk; answers how many bytes.
+    /// Reads from offset `at` of `location` as far as the data is in the page cache, without waiting for the
+    /// disk. Returns the number of bytes read into `out`.
     pub(crate) fn read_cached(&self, location: Location, at: u64, out: &mut [u8]) -> usize {
         let Some(file) = self.fds.opened(location.segment) else { return 0 };
         let mut done = 0;
@@ -206,7 +212,7 @@ impl Log {
         done
     }
 
-    /// Fill `out` from byte `at` of `location` on.
+    /// Fills `out` from offset `at` of `location`.
     pub(crate) fn read(&self, location: Location, at: u64, out: &mut [u8]) -> Result<()> {
         Self::check_range(location, at, out.len())?;
         let path = segment::path(&self.dir, location.segment);
@@ -216,21 +222,21 @@ impl Log {
             .map_err(|e| Error::io(&format!("read {}", path.display()), &e))
     }
 
-    /// Whether the segment of `location` is listed and reaches to its end.
+    /// Whether the segment of `location` exists and is long enough to contain it.
     pub(crate) fn holds(&self, location: Location) -> bool {
         let end = location.offset.checked_add(location.len);
         let state = lock(&self.state);
         state.segments.get(&location.segment).is_some_and(|s| end.is_some_and(|end| end <= s.end))
     }
 
-    /// Give the blocks of `location` back, and its segment when this was the last of it.
+    /// Punches a hole at `location`, and deletes the segment if this was its last live range.
     pub(crate) fn free(&self, location: Location) -> Result<()> {
         if !location.is_possible() {
             return Err(Error::new(Kind::Invalid, format!("free of {location:?}")));
         }
         {
             let mut state = lock(&self.state);
-            // The file was lost before this store was opened: there is nothing to give back.
+            // The segment file was already missing when the store was opened, so there is nothing to free.
             let Some(segment) = state.segments.get_mut(&location.segment) else { return Ok(()) };
             let Some(live) = segment.live.checked_sub(location.len) else {
                 return Err(Error::new(Kind::Invalid, format!("free of {location:?}: more than is live")));
@@ -260,7 +266,7 @@ impl Log {
         state.segments.iter().map(usage).collect()
     }
 
-    /// A range of the active segment for one append, after rolling over where it does not fit.
+    /// Reserves `len` bytes for an append, and starts a new segment if they do not fit in the active one.
     fn reserve(&self, len: u64) -> Result<(Arc<File>, Location)> {
         loop {
             if let Some(reserved) = lock(&self.state).reserve(len, self.segment_bytes) {
@@ -271,8 +277,8 @@ impl Log {
         }
     }
 
-    /// Begin the next segment, unless `len` bytes have found room meanwhile. Answers the one before, when it has
-    /// nothing in it.
+    /// Starts a new segment, unless another thread has already made space for `len` bytes. Returns the number
+    /// of the previous segment if that is empty and should be deleted.
     fn roll(&self, len: u64) -> Result<Option<u64>> {
         let _one_at_a_time = lock(&self.rolling);
         let number = {
@@ -295,17 +301,18 @@ impl Log {
         Ok(number.checked_sub(1).and_then(|previous| state.take_dead(previous)))
     }
 
-    /// An operation on `location` ends; `live` says whether the range is to be counted.
+    /// Completes an append or a free, and deletes the segment if it is now empty. `live` says whether
+    /// `location` holds live data afterwards.
     fn settle(&self, location: Location, live: bool) {
         let dead = lock(&self.state).settle(location, live);
         dead.into_iter().for_each(|number| self.delete(number));
     }
 
-    /// Remove the file of a segment that nobody claims. One that stays behind has no live bytes at
-    /// the next open either, and goes then.
+    /// Deletes the file of an empty segment. If that fails, the next open deletes it.
     fn delete(&self, number: u64) {
         self.fds.forget(number);
-        // A newer segment must be on the disk first, or a crash could bring this number again.
+        // A newer segment's directory entry must be durable first, or this segment's number could be reused
+        // after a crash.
         if self.flush.sync_dir().is_ok() {
             let _ = fs::remove_file(segment::path(&self.dir, number));
         }
@@ -317,12 +324,12 @@ impl State {
         self.next.checked_sub(1).and_then(|newest| self.segments.get(&newest)).map_or(0, |s| s.end)
     }
 
-    /// Whether so many bytes fit in the active segment.
+    /// Whether `len` more bytes fit in the active segment.
     fn has_room(&self, len: u64, segment_bytes: u64) -> bool {
         self.active.is_some() && self.newest_end() + len <= segment_bytes
     }
 
-    /// The range at the end of the active segment, if it has room.
+    /// Reserves `len` bytes at the end of the active segment, if they fit.
     fn reserve(&mut self, len: u64, segment_bytes: u64) -> Option<(Arc<File>, Location)> {
         let file = self.active.as_ref().filter(|_| self.has_room(len, segment_bytes)).map(Arc::clone)?;
         let number = self.next - 1;
@@ -333,7 +340,7 @@ impl State {
         Some((file, location))
     }
 
-    /// Take the range of a failed append for the next one, if none has come after it.
+    /// Makes the range of a failed append available again, unless a later range has already been reserved.
     fn give_back(&mut self, location: Location) {
         let segment = self.segments.get_mut(&location.segment).expect("pending, so not deleted");
         if segment.end == location.offset + location.len {
@@ -351,8 +358,8 @@ impl State {
         self.take_dead(location.segment)
     }
 
-    /// Take a segment off the list when nothing is in it and nothing will be. The newest stays: the
-    /// number of the next one is told from it.
+    /// Removes a segment from the table, and returns its number, if it has no live data and no I/O in
+    /// progress. The newest segment always stays, because the next open derives the next number from it.
     fn take_dead(&mut self, number: u64) -> Option<u64> {
         let segment = self.segments.get(&number)?;
         let dead = segment.live == 0 && segment.pending == 0 && number + 1 < self.next;
@@ -362,7 +369,7 @@ impl State {
 
 #[cfg(test)]
 impl Log {
-    /// Let appends go to another file from now on.
+    /// Redirects future appends to `file`, so that tests can inject failures.
     pub(crate) fn divert(&self, file: File) {
         lock(&self.state).active = Some(Arc::new(file));
     }

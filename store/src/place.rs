@@ -1,4 +1,4 @@
-//! One place: whose directory it is, and what lies in it when the store opens.
+//! Opens a shard directory: locks it, checks its identity and lists its segments.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,38 +15,38 @@ use crate::disk_queue::{Asked, DiskQueues};
 use crate::log::{Found, Log};
 use crate::segment;
 
-/// The file that is locked while a store is open and says which place this is.
+/// The file that is locked while the store is open. It also records the shard directory's number.
 const LOCK: &str = "lock";
 
-/// What the places of a store are on.
+/// The kind of storage that holds a store's shard directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Medium {
-    /// Disks, which may hang: each is asked in threads of its own, and only waited for so long.
+    /// Disks, which may hang. Their I/O runs on dedicated threads with timeouts.
     Disk,
-    /// Memory, which answers.
+    /// A tmpfs, which does not hang. Its I/O runs on the caller's thread.
     Memory,
 }
 
-/// One directory of a store.
+/// One shard directory of a store.
 #[derive(Debug)]
 pub(crate) struct Place {
-    /// As it was given.
+    /// The directory's path, as the caller gave it.
     pub(crate) dir: PathBuf,
-    /// The segments, or why the place cannot be used.
+    /// The directory's segments, or the error that prevented opening it.
     pub(crate) log: Result<Arc<Log>>,
-    /// Where its disk is asked; memory is asked directly.
+    /// The I/O threads for the directory's disk. A directory in memory has none, and is accessed directly.
     pub(crate) queues: Option<DiskQueues>,
 }
 
-/// A directory that is ours while this lives, and what lies in it.
+/// A shard directory that has been locked and listed. Dropping this releases the lock.
 struct Claimed {
     dir: File,
     lock: File,
-    /// The length of every segment.
+    /// The length of each segment file, by segment number.
     files: BTreeMap<u64, u64>,
 }
 
-/// A place that is being opened.
+/// A shard directory that is being opened in the background.
 pub(crate) struct Opening {
     dir: PathBuf,
     queues: Option<DiskQueues>,
@@ -59,7 +59,8 @@ enum Claim {
 }
 
 impl Opening {
-    /// Begin to open place `number`, with shards in it where it `is_claimed`.
+    /// Starts opening shard directory `number`. `is_claimed` says that the index has shards in it, so it must
+    /// already exist.
     pub(crate) fn begin(dir: &Path, number: usize, is_claimed: bool, medium: Medium) -> Self {
         let own = dir.to_path_buf();
         let claim = move || {
@@ -76,11 +77,11 @@ impl Opening {
         Self { dir: dir.to_path_buf(), queues, claim }
     }
 
-    /// Open it, with what is in it. A place that does not work, or has not answered until then, is a place that failed, not
-    /// an error.
+    /// Finishes opening the directory, and keeps the ranges in `live`. A directory that is broken, or has not
+    /// responded by `until`, is returned as failed instead of causing an error.
     ///
     /// # Errors
-    /// `Busy` when another store has it; `Invalid` when it is another place of this one.
+    /// `Busy` if another store has locked the directory; `Invalid` if it previously had a different number.
     pub(crate) fn open(
         self,
         until: Instant,
@@ -91,7 +92,8 @@ impl Opening {
         let claimed = match claim {
             Claim::Done(claimed) => claimed,
             Claim::Asked(asked) => asked.wait(until).unwrap_or_else(|_| {
-                // What it answers later is of no use, and must not look as if the place came back.
+                // Drop the queues, so that a late response does not make the directory look as if it had
+                // recovered.
                 queues = None;
                 let why = "its disk did not answer during startup; check dmesg, then restart the node";
                 Err(Error::new(Kind::Io, why))
@@ -110,29 +112,30 @@ impl Opening {
 }
 
 impl Place {
-    /// The segments, while the place is there and answers.
+    /// Returns the directory's segments if the directory is usable.
     ///
     /// # Errors
-    /// `Io` when it could not be opened; `TimedOut` while its disk does not answer.
+    /// `Io` if it could not be opened; `TimedOut` while its disk is stalled.
     pub(crate) fn asked(&self) -> Result<&Arc<Log>> {
         self.queues.as_ref().map_or(Ok(()), DiskQueues::check)?;
         self.log.as_ref().map_err(Clone::clone)
     }
 
-    /// Why it takes no appends.
+    /// Returns the reason why the directory accepts no appends, or `None` if it is healthy.
     pub(crate) fn failed(&self) -> Option<Error> {
         let silent = |e: Error| Error::new(e.kind(), format!("{}: {e}", self.dir.display()));
         self.asked().map_err(silent).and_then(|log| log.check()).err()
     }
 }
 
-/// Lock the directory as place `number`, and make it when it is new.
+/// Locks `dir` and checks that it is shard directory `number`. Creates a missing directory, unless the index
+/// has shards in it (`claimed`).
 fn claim(dir: &Path, number: usize, claimed: bool) -> Result<File> {
     let path = dir.join(LOCK);
     let step = |e: io::Error| Error::io(&format!("lock {}", path.display()), &e);
     if !path.try_exists().map_err(step)? {
         if claimed {
-            // The mount point of a disk that is not mounted looks like a new directory.
+            // Do not initialize the directory: the mount point of an unmounted disk also looks empty.
             return Err(Error::new(
                 Kind::Io,
                 format!(
@@ -160,7 +163,7 @@ fn claim(dir: &Path, number: usize, claimed: bool) -> Result<File> {
     if said.is_empty() {
         lock.write_all(mine.as_bytes()).and_then(|()| lock.sync_all()).map_err(step)?;
     } else if said != mine {
-        // As another place its segments would be unclaimed, and deleted.
+        // Under a different number, the directory's segments would appear unreferenced and be deleted.
         return Err(Error::new(
             Kind::Invalid,
             format!(
@@ -174,8 +177,8 @@ fn claim(dir: &Path, number: usize, claimed: bool) -> Result<File> {
     Ok(lock)
 }
 
-/// Open the lock file; on a filesystem that turned read-only, as it is: what lies there can still
-/// be read.
+/// Opens the lock file. Falls back to read-only access, so that shards remain readable on a filesystem that
+/// has become read-only.
 fn open_lock(path: &Path) -> io::Result<File> {
     let writable = File::options().read(true).write(true).create(true).truncate(false).open(path);
     match writable {

@@ -1,4 +1,4 @@
-//! One segment file: its name and the system calls on it.
+//! The naming of segment files, and the system calls that access them.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -12,24 +12,25 @@ use crate::limits::WRITE_PARTS_MAX;
 const PREFIX: &str = "seg-";
 const SUFFIX: &str = ".kos";
 
-/// The file of a segment.
+/// Returns the path of segment `number` in `dir`.
 pub(crate) fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{PREFIX}{number:016x}{SUFFIX}"))
 }
 
-/// The number in a file name, when it is exactly the name of a segment.
+/// Parses a segment number from a file name. Returns `None` unless the name is exactly in the form that
+/// `path` produces.
 pub(crate) fn number(name: &str) -> Option<u64> {
     let digits = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?;
     let number = u64::from_str_radix(digits, 16).ok()?;
     (digits == format!("{number:016x}")).then_some(number)
 }
 
-/// A new, empty segment, to be written; one that exists already is an error.
+/// Creates an empty segment file for writing. Fails if it already exists.
 pub(crate) fn create(dir: &Path, number: u64) -> io::Result<File> {
     File::options().write(true).create_new(true).open(path(dir, number))
 }
 
-/// All bytes of all parts, one after the other, from `at` on.
+/// Writes the concatenation of `parts` at offset `at`, continuing after short writes.
 pub(crate) fn write(file: &File, parts: &[&[u8]], mut at: u64) -> io::Result<()> {
     let mut slices: Vec<_> = parts.iter().filter(|p| !p.is_empty()).map(|p| IoSlice::new(p)).collect();
     let mut left = &mut slices[..];
@@ -45,15 +46,15 @@ pub(crate) fn write(file: &File, parts: &[&[u8]], mut at: u64) -> io::Result<()>
     Ok(())
 }
 
-/// Bytes from `at` on that are in the page cache, at least one; none when the disk would have to be waited for,
-/// and where the filesystem cannot tell.
+/// Reads from the page cache without blocking, and returns the number of bytes read. Returns `None` if
+/// nothing is cached at `at`, or if the filesystem does not support `RWF_NOWAIT`.
 pub(crate) fn read_cached(file: &File, out: &mut [u8], at: u64) -> Option<usize> {
     let mut out = [IoSliceMut::new(out)];
     let read = retry_on_intr(|| preadv2(file, &mut out, at, ReadWriteFlags::NOWAIT));
     read.ok().filter(|&bytes| bytes > 0)
 }
 
-/// Give the blocks of a range back; where the filesystem cannot, they stay.
+/// Frees the blocks of a range by punching a hole. Does nothing if the filesystem does not support that.
 pub(crate) fn punch(file: &File, at: u64, len: u64) -> io::Result<()> {
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     match retry_on_intr(|| fallocate(file, hole, at, len)) {

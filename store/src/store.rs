@@ -1,4 +1,4 @@
-//! The store: all places of a node behind one handle.
+//! The public interface to a set of shard directories.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -20,28 +20,28 @@ use crate::log::{Log, SegmentUsage};
 use crate::place::{Medium, Opening, Place};
 use crate::times::DiskTimes;
 
-/// Shards at rest. Every method may be called from many threads at once.
+/// Stores shards in a set of numbered shard directories. All methods are safe to call concurrently.
 #[derive(Debug)]
 pub struct Store {
-    /// By their numbers.
+    /// The shard directories, by number.
     places: RwLock<BTreeMap<usize, Arc<Place>>>,
     medium: Medium,
     segment_bytes: u64,
-    /// For shards on their way to and from disks.
+    /// Reusable buffers for passing shard data to and from the I/O threads.
     buffers: BufferPool,
 }
 
-/// Space on the disks of all places that work, each disk counted once.
+/// The total and free space of one or more disks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Usage {
     /// Size of the filesystems.
     pub bytes_total: u64,
-    /// What can still be appended.
+    /// The bytes that are available for appends.
     pub bytes_free: u64,
 }
 
 impl Usage {
-    /// Of these disks together.
+    /// Sums the space of `disks`. A disk that accepts no appends contributes no free space.
     #[must_use]
     pub fn of(disks: &[Disk]) -> Self {
         disks.iter().fold(Self::default(), |all, disk| Self {
@@ -55,34 +55,35 @@ impl Usage {
     }
 }
 
-/// A disk that places are on.
+/// A filesystem that holds one or more shard directories.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Disk {
-    /// The number of its device.
+    /// The filesystem's device number.
     pub device: u64,
-    /// Their numbers, without those that could not be opened.
+    /// The numbers of the shard directories on this disk, excluding those that could not be opened.
     pub places: Vec<usize>,
-    /// Whether one of them takes appends.
+    /// Whether any shard directory on this disk accepts appends.
     pub takes_appends: bool,
-    /// Space on it, whether they do or not.
+    /// The disk's space, regardless of whether it accepts appends.
     pub usage: Usage,
 }
 
-/// How one place is.
+/// The health of one shard directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlaceStatus {
-    /// Its directory.
+    /// The shard directory's path.
     pub dir: PathBuf,
-    /// Why it takes no appends: it could not be opened, a sync has failed, or it is silent.
+    /// The reason why the directory accepts no appends: it could not be opened, a sync has failed, or its
+    /// disk is stalled.
     pub failed: Option<Error>,
-    /// Since when it is silent: questions to its disk were given up and are not answered yet.
+    /// When the disk stalled, if requests to it have timed out and are still outstanding.
     pub silent_since: Option<Instant>,
-    /// How often it has fallen silent.
+    /// The number of times that the disk has stalled.
     pub silences: u64,
 }
 
 impl Store {
-    /// Open the places in `dirs`, whose numbers are their positions there.
+    /// Opens the shard directories `dirs`, numbered by their position in the slice.
     ///
     /// # Errors
     /// As [`Self::open_numbered`].
@@ -105,17 +106,19 @@ impl Store {
         Self::open_all(&dirs, live, medium, segment_bytes)
     }
 
-    /// Open places, each with the number that it has for as long as anything in it is claimed. `live` is
-    /// everything the caller's index knows: what it does not name is deleted. A shard that it names
-    /// and that is gone is found when it is read.
+    /// Opens shard directories with explicit numbers. A directory must keep its number for as long as it
+    /// holds live data.
     ///
-    /// A place whose directory does not work, or whose disk has not answered within 30 s, is failed: it reads and appends
-    /// nothing. One whose disk does not answer later is silent: whatever is asked of it is `TimedOut`, until it has answered all that it was
-    /// asked. Then it goes on as before: what is in it was not touched meanwhile.
+    /// `live` must list every location in the caller's index, because all other data is deleted. A listed
+    /// shard that is missing causes an error only when it is read.
+    ///
+    /// A directory that is broken or does not respond within 30 s is *failed*, and serves no reads or
+    /// appends. A directory whose disk hangs later is *stalled*: its requests fail with `TimedOut` until the
+    /// outstanding I/O completes. It then resumes with its contents unchanged.
     ///
     /// # Errors
-    /// `Invalid` for 0 or more than 32 directories, for a live place that is none of them and for a
-    /// directory that was another place before; `Busy` when another store has one of them.
+    /// `Invalid` for 0 or more than 32 directories, for a live location in an unlisted directory, and for a
+    /// directory whose number has changed; `Busy` if another store has locked a directory.
     pub fn open_numbered(
         dirs: &[(usize, PathBuf)],
         live: impl IntoIterator<Item = (usize, Location)>,
@@ -136,7 +139,8 @@ impl Store {
                 format!("{} shard directories were given; expected 1 to {PLACES_MAX}", dirs.len()),
             ));
         }
-        // They are claimed all at once below, and either of two could be first.
+        // Check for duplicates first. The directories are locked in parallel below, so either number could
+        // win the lock.
         let is_twice = |nth: usize, dir: &PathBuf| dirs[..nth].iter().any(|(_, other)| other == dir);
         if let Some((_, (_, dir))) = dirs.iter().enumerate().find(|(nth, (_, dir))| is_twice(*nth, dir)) {
             return Err(Error::new(Kind::Busy, format!("shard directory {} is listed twice", dir.display())));
@@ -151,7 +155,8 @@ impl Store {
             claim.entry(location.segment).or_default().push((location.offset, location.len));
         }
         let fds_max = READ_FDS_MAX / dirs.len();
-        // All at once: those that hang are waited for together.
+        // Open all directories in parallel with one deadline, so that the timeouts of hung disks do not add
+        // up.
         let until = Instant::now() + patience(START_LIMIT);
         let begin = |(number, dir): &(usize, PathBuf)| {
             let live = claims.remove(number).unwrap_or_default();
@@ -165,10 +170,10 @@ impl Store {
         Ok(Self { places, medium, segment_bytes, buffers: BufferPool::new(BUFFERS, BUFFER_BYTES_MAX) })
     }
 
-    /// Open one more place, in which nobody claims anything: whatever is there is deleted.
+    /// Adds a shard directory that the index does not reference. Any segments in it are deleted.
     ///
     /// # Errors
-    /// `Invalid` for a number of another place, or above 31; and as [`Self::open_numbered`].
+    /// `Invalid` if `number` is in use or above 31; otherwise as [`Self::open_numbered`].
     pub fn add(&self, number: usize, dir: &Path) -> Result<()> {
         if number >= PLACES_MAX || self.place(number).is_ok() {
             return Err(Error::new(
@@ -183,8 +188,8 @@ impl Store {
         Ok(())
     }
 
-    /// Let go of a place that the caller's index does not name. Answers false, and does nothing, while anybody is at it, or has
-    /// something there that the index may name soon.
+    /// Closes a shard directory that the caller's index no longer references. Returns false, and does
+    /// nothing, while another thread is using it or it holds appends that the index may yet reference.
     pub fn remove(&self, number: usize) -> bool {
         let mut places = self.places.write().unwrap_or_else(PoisonError::into_inner);
         let is_idle = |place: &Arc<Place>| {
@@ -192,7 +197,8 @@ impl Store {
                 Ok(log) if log.check().is_ok() => {
                     place.asked().is_ok() && log.segments().iter().all(|segment| segment.bytes_live == 0)
                 }
-                // Of one that failed nothing is given back, and nothing new is there.
+                // A failed directory can always be removed: it takes no new appends, and its data may never
+                // be freed.
                 _ => true,
             };
             is_free && Arc::strong_count(place) == 1
@@ -211,12 +217,11 @@ impl Store {
         places.iter().map(|(number, place)| (*number, Arc::clone(place))).collect()
     }
 
-    /// Write `parts`, together whole blocks of 4 KiB, one after the other. Stable after
-    /// [`Self::sync`].
+    /// Appends the concatenation of `parts` to a shard directory. The data is durable after [`Self::sync`].
     ///
     /// # Errors
-    /// `Invalid` for a length that is not; `NoSpace`; `TimedOut` from a silent place; `Io` also from one that has
-    /// failed.
+    /// `Invalid` unless the total length is a positive multiple of 4 KiB; `NoSpace`; `TimedOut` if the disk
+    /// is stalled; `Io`, also if the directory has failed.
     pub fn append(&self, place: usize, parts: &[&[u8]]) -> Result<Location> {
         let place = self.place(place)?;
         let log = place.asked()?;
@@ -226,7 +231,7 @@ impl Store {
         parts.iter().for_each(|part| bytes.extend_from_slice(part));
         let asked = queues.writes.ask(
             move || (log.append(&[&bytes]), log, bytes),
-            // Nobody claims it any more.
+            // If the append completes after its timeout, nothing will reference it, so free it.
             |(appended, log, _)| drop(appended.map(|location| log.free(location))),
         );
         let (appended, log, bytes) = asked?.wait_for(WRITE_LIMIT)?;
@@ -235,22 +240,22 @@ impl Store {
         appended
     }
 
-    /// Return when everything appended to `place` so far is stable. Callers share one fdatasync.
+    /// Makes all appends to a shard directory durable. Concurrent callers share one fdatasync.
     ///
     /// # Errors
-    /// `TimedOut` from a silent place; `Io`, and then for every later append and sync there: what a failed fsync has
-    /// lost, a second one does not tell.
+    /// `TimedOut` if the disk is stalled. `Io` if the sync fails; all later appends and syncs in the
+    /// directory then fail too, because a second fsync would not report the lost data.
     pub fn sync(&self, place: usize) -> Result<()> {
         self.sync_all([place]).pop().map_or(Ok(()), |(_, synced)| synced)
     }
 
-    /// The same of several places at once; an answer for each.
+    /// Syncs several shard directories in parallel, and returns one result for each.
     pub fn sync_all(&self, places: impl IntoIterator<Item = usize>) -> Vec<(usize, Result<()>)> {
         let until = Instant::now() + patience(SYNC_LIMIT);
         let ask = |number: usize| {
             let place = self.place(number)?;
             let log = place.asked()?;
-            // Those that come after this call need not be waited for.
+            // Take the ticket now, so that the sync does not wait for appends that complete after this call.
             let ticket = log.ticket();
             let Some(queues) = &place.queues else { return log.sync_to(ticket).map(|()| None) };
             let log = Arc::clone(log);
@@ -268,17 +273,17 @@ impl Store {
         asked.into_iter().map(|(place, asked)| (place, wait(asked))).collect()
     }
 
-    /// Fill `out` from byte `at` of a location on.
+    /// Fills `out` from offset `at` of `location`.
     ///
     /// # Errors
-    /// `Invalid` beyond the location's end; `TimedOut` from a silent place; `NotFound` or `Io` when the bytes are
-    /// lost.
+    /// `Invalid` if the range exceeds the location; `TimedOut` if the disk is stalled; `NotFound` or `Io` if
+    /// the data is lost.
     pub fn read(&self, place: usize, location: Location, at: u64, out: &mut [u8]) -> Result<()> {
         let place = self.place(place)?;
         let log = place.asked()?;
         let Some(queues) = &place.queues else { return log.read(location, at, out) };
         Log::check_range(location, at, out.len())?;
-        // What is in the page cache needs no other thread.
+        // Read data that is in the page cache on this thread, which avoids the handoff to an I/O thread.
         let done = if queues.is_slow() { 0 } else { log.read_cached(location, at, out) };
         let (rest, at) = (&mut out[done..], at + done as u64);
         if rest.is_empty() {
@@ -297,11 +302,12 @@ impl Store {
         read
     }
 
-    /// Give a location's blocks back. Nobody may read it any more: its bytes become zeros at once.
-    /// On a place that failed or is silent nothing happens, and the next open that works deletes what is unclaimed.
+    /// Frees the blocks of `location`, which immediately reads as zeros. Does nothing in a failed or stalled
+    /// directory; the next successful open frees unreferenced data.
     ///
     /// # Errors
-    /// `Invalid` for more bytes than are live; `TimedOut`, and then it is freed late; `Io`, and then it is still live.
+    /// `Invalid` if the segment has fewer live bytes than the location; `TimedOut`, after which the free may
+    /// still complete; `Io`, after which the location is still live.
     pub fn free(&self, place: usize, location: Location) -> Result<()> {
         let place = self.place(place)?;
         let Ok(log) = place.asked() else { return Ok(()) };
@@ -313,45 +319,46 @@ impl Store {
         freed
     }
 
-    /// Whether a sync of `place` has failed.
+    /// Whether a sync of the shard directory has failed.
     #[must_use]
     pub fn poisoned(&self, place: usize) -> bool {
         self.log(place).is_ok_and(|log| log.check().is_err())
     }
 
-    /// Whether `place` takes appends.
+    /// Whether the shard directory accepts appends.
     #[must_use]
     pub fn works(&self, place: usize) -> bool {
         self.place(place).is_ok_and(|place| place.failed().is_none())
     }
 
-    /// The numbers of all places that do.
+    /// Returns the numbers of the shard directories that accept appends.
     #[must_use]
     pub fn working(&self) -> Vec<usize> {
         let places = self.places.read().unwrap_or_else(PoisonError::into_inner);
         places.iter().filter(|(_, place)| place.failed().is_none()).map(|(number, _)| *number).collect()
     }
 
-    /// Whether the file of a live location is there and long enough, on a place that answers; what its bytes are, only
-    /// reading them tells.
+    /// Whether the directory is usable, and the segment of `location` exists and is long enough. The data
+    /// itself is not verified.
     #[must_use]
     pub fn holds(&self, place: usize, location: Location) -> bool {
         self.place(place).is_ok_and(|place| place.asked().is_ok_and(|log| log.holds(location)))
     }
 
-    /// Whether the place answers, and has not all bytes of a live location: they were lost.
+    /// Whether `location` is definitely lost: its directory is usable, but its segment is missing or too
+    /// short.
     #[must_use]
     pub fn has_lost(&self, place: usize, location: Location) -> bool {
         self.place(place).is_ok_and(|place| place.asked().is_ok_and(|log| !log.holds(location)))
     }
 
-    /// How each place is, in the order of their numbers.
+    /// Returns the health of each shard directory, ordered by number.
     #[must_use]
     pub fn places(&self) -> Vec<PlaceStatus> {
         self.numbered().into_iter().map(|(_, status)| status).collect()
     }
 
-    /// The same with their numbers.
+    /// Returns the number and the health of each shard directory.
     #[must_use]
     pub fn numbered(&self) -> Vec<(usize, PlaceStatus)> {
         let status = |(number, place): (usize, Arc<Place>)| {
@@ -366,7 +373,8 @@ impl Store {
         self.all().into_iter().map(status).collect()
     }
 
-    /// How long the reads, the writes and the syncs of a place took that its disk was asked for.
+    /// Returns the latency statistics of a shard directory's reads, writes and syncs. Reads served directly
+    /// from the page cache are not included.
     #[must_use]
     pub fn times(&self, place: usize) -> [DiskTimes; 3] {
         self.place(place)
@@ -375,27 +383,29 @@ impl Store {
             .unwrap_or_default()
     }
 
-    /// The segments of a place, oldest first.
+    /// Returns the segments of a shard directory, oldest first.
     ///
     /// # Errors
-    /// `Io` from a place that could not be opened.
+    /// `Io` if the directory could not be opened.
     pub fn segments(&self, place: usize) -> Result<Vec<SegmentUsage>> {
         Ok(self.log(place)?.segments())
     }
 
-    /// Space on all disks. The disk of a poisoned or silent place has none free unless another place is on it; where all
-    /// are silent theirs count, as nothing is full.
+    /// Returns the space on all disks. A disk whose directories are all poisoned or stalled contributes no
+    /// free space. If every directory of the store is stalled, their space does count, so that a hang is not
+    /// reported as a full pool.
     ///
     /// # Errors
-    /// `Io` when no place can be asked.
+    /// `Io` if no shard directory can be queried.
     pub fn usage(&self) -> Result<Usage> {
         self.disks().map(|disks| Usage::of(&disks))
     }
 
-    /// The same of each disk. Not asked in a thread: disk filesystems answer this from memory.
+    /// Returns the space on each disk. This needs no I/O thread, because disk filesystems answer statvfs from
+    /// memory.
     ///
     /// # Errors
-    /// `Io` when no place can be asked.
+    /// `Io` if no shard directory can be queried.
     pub fn disks(&self) -> Result<Vec<Disk>> {
         let mut disks = BTreeMap::<u64, Disk>::new();
         let places = self.all();
@@ -425,7 +435,7 @@ impl Store {
         Ok(disks.into_values().collect())
     }
 
-    /// The segments of a place that works.
+    /// Returns the segments of a shard directory, or the error that prevented opening it.
     pub(crate) fn log(&self, place: usize) -> Result<Arc<Log>> {
         self.place(place)?.log.clone()
     }

@@ -1,28 +1,29 @@
-//! How long a disk took for one kind of questions.
+//! Latency statistics for one kind of disk request.
 
 use std::time::Duration;
 
 use kos_types::Histogram;
 
-/// What is recent is of this span of milliseconds, or of the one before.
+/// The length of a statistics window in milliseconds. The p99 covers the current and the previous window.
 const SPAN_MS: u64 = 5 * 60 * 1000;
 
-/// As people are told it.
+/// A summary of the latency of one kind of disk request, for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DiskTimes {
-    /// Questions since the start.
+    /// The number of requests since startup.
     pub count: u64,
-    /// What they took together.
+    /// The total duration of all requests since startup.
     pub sum: Duration,
-    /// Of those of the last five to ten minutes, if there were any.
+    /// The p99 latency over the last five to ten minutes, or `None` if there were no requests.
     pub p99: Option<Duration>,
 }
 
-/// As it is counted.
+/// Collects the latency histograms of one kind of disk request.
 #[derive(Default)]
 pub(crate) struct Times {
     all: Histogram,
-    /// Of the even and the odd span, each with its number.
+    /// The histograms of the two latest windows, each with its window number. Indexed by that number modulo
+    /// 2.
     recent: [(u64, Histogram); 2],
 }
 

@@ -133,9 +133,9 @@ mod tests {
         };
         let all = &mut [Seen::default(); 3];
         assert!(!lost(&[None, Some(GRACE / 2), None], all), "it may only be a reset");
-        assert!(!lost(&[Some(GRACE), Some(GRACE), None], all), "most of them");
+        assert!(!lost(&[Some(GRACE), Some(GRACE), None], all), "most are stalled");
         assert!(lost(&[None, Some(GRACE), None], all));
-        assert!(!lost(&[None, Some(2 * GRACE), None], all), "listed already");
+        assert!(!lost(&[None, Some(2 * GRACE), None], all), "already marked out");
         assert_eq!(all.map(|seen| seen.lost), [false, true, false]);
     }
 

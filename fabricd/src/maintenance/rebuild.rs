@@ -109,8 +109,8 @@ mod tests {
     fn what_cannot_be_put_right_is_told_once_and_what_is_always() {
         let (whole, lacking) =
             (Redundancy::default(), Redundancy { under_replicated: 3, ..Redundancy::default() });
-        assert!(is_news(whole, lacking, lacking), "the reason is in it");
+        assert!(is_news(whole, lacking, lacking), "the first failure is reported");
         assert!(!is_news(lacking, lacking, lacking), "the same again");
-        assert!(is_news(whole, lacking, whole) && is_news(lacking, lacking, whole), "put right");
+        assert!(is_news(whole, lacking, whole) && is_news(lacking, lacking, whole), "repaired");
     }
 }

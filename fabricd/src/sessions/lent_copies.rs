@@ -64,7 +64,7 @@ mod tests {
         assert_eq!(lent, LENT_TIMES_MAX as usize);
         let files = (0..2 * LENT_FILES_MAX as u64).filter(|&ino| loans.begin(2, Ino(ino))).count();
         assert_eq!(files, LENT_FILES_MAX);
-        assert!(loans.begin(3, Ino(2)), "each session for itself");
+        assert!(loans.begin(3, Ino(2)), "the limit is per session");
         (0..1000).for_each(|_| loans.end(1, Ino(2)));
         loans.closed(2, Ino(2));
         assert!(loans.any(Ino(2)) && loans.begin(1, Ino(2)));

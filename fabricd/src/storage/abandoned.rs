@@ -1,4 +1,6 @@
-//! Shards that only metadata abandoned by a recovery or by a rolled-back leader may reference. They are set aside instead of freed.
+//! Protects shards after the metadata has gone back in time, through a recovery or a leader restored from a
+//! disk image. The abandoned, newer metadata may reference shards that the current metadata does not. Such
+//! shards are set aside for `kos rescue` instead of being freed.
 
 use std::time::Duration;
 
@@ -14,25 +16,26 @@ use super::nodes::OtherNode;
 use super::stripes::Stripes;
 use crate::metadata::db::Db;
 
-/// The key of the last batch of stripe ids that the abandoned metadata may have used, followed by the time of the recovery and
-/// the id of the cluster that it began.
+/// The key of the recovery record. Its value holds the last batch of stripe ids that the abandoned metadata
+/// may have used, the time of the recovery, and the id of the recovered cluster.
 const LAST_BATCH: &[u8] = b"r";
-/// The key of what was noted when the current [`kos_copies::Lineage`] began: the last batch that was opened, the last batch that
-/// was skipped, the time, and the lineage's id.
+/// The key of the record written at the start of the current [`kos_copies::Lineage`]. Its value holds the
+/// last batch of stripe ids that was opened, the last batch that was skipped, the time, and the lineage's id.
 const LINEAGE: &[u8] = b"v";
-/// A recovery skips this many batches. A leader opens one when it starts, and one for each million stripes.
+/// The number of stripe id batches that a recovery skips, to avoid reusing ids. A leader opens one batch when
+/// it starts, and one per million stripes.
 const BATCHES_SKIPPED: u64 = 4096;
 /// For this many seconds after a recovery, surplus shards of known stripes are set aside too. A restored backup does not know
 /// where a rebuild has moved them.
 const PLACEMENT_DOUBT_SECS: u64 = 7 * 24 * 3600;
-/// The number of shards that a node copies for one request.
+/// Maximum number of shards in one set-aside request. The node has to copy each of them.
 const SHARDS_MAX: usize = 32;
 
 fn fields<const N: usize>(tables: &impl Tables, key: &[u8]) -> Result<Option<[u64; N]>> {
     Ok(tables.get(key)?.map(|value| std::array::from_fn(|nth| keys::field(&value, 8 * nth))))
 }
 
-/// The changes that skip all batches up to `batch` and store `note` under `key`.
+/// Returns the metadata changes that skip all stripe id batches up to `batch` and store `note` under `key`.
 fn skip_to(state: State, batch: u64, key: &[u8], note: &[u64]) -> Changes {
     let note = note.iter().flat_map(|field| field.to_be_bytes()).collect();
     Changes::from([
@@ -47,10 +50,11 @@ pub(crate) fn recovery(state: State, skipped: u64, cluster: u64) -> Changes {
     skip_to(state, batch, LAST_BATCH, &[batch, now(), cluster])
 }
 
-/// Records the recovery that began this cluster, unless a leader has done so already. Returns whether it recorded one.
+/// If this cluster was created by a recovery that no leader has recorded yet, records it and returns true.
 pub(crate) fn note_recovery(db: &Db) -> Result<bool> {
     let Some(record) = db.leadership().and_then(kos_copies::Lead::record) else { return Ok(false) };
-    // A recovery by release 0.1.0 skipped no terms, and has deleted what it abandoned.
+    // Ignore a recovery by release 0.1.0, recognizable because it skipped no terms. It has already deleted
+    // the abandoned shards.
     let is_recovered = !record.before.is_empty() && record.term(0) >= RECOVERY_TERMS;
     if !is_recovered || fields(db, LAST_BATCH)?.is_some_and(|[_, _, cluster]| cluster == record.id) {
         return Ok(false);
@@ -75,8 +79,9 @@ pub(crate) fn note_lineage(db: &Db) -> Result<()> {
 }
 
 impl Stripes {
-    /// Removes surplus shards from a node, and sets aside those that abandoned metadata may need. Adds the result to
-    /// `compared`. Shards that must stay until every machine has answered are undecided.
+    /// Removes unreferenced shards from a node: sets aside those that abandoned metadata may need, and frees
+    /// the others. Shards that cannot be classified until every machine has responded are reported as
+    /// undecided.
     pub(super) fn release(
         &self,
         node: &OtherNode,
@@ -117,7 +122,8 @@ impl Stripes {
         let mut failure = None;
         for shards in abandoned.chunks(SHARDS_MAX) {
             match node.client.set_aside(shards, limit) {
-                // The comparison must finish, or the shards that the node lacks are never rebuilt. The next one tries again.
+                // Reconciliation must finish despite this error, or the node's missing shards would never be
+                // rebuilt. The next reconciliation tries again.
                 Err(e) if !matches!(e.kind(), Kind::TimedOut | Kind::Stale) => failure = Some(e),
                 Err(e) => return Err(e),
                 Ok(()) => compared.freed += shards.len() as u64,

@@ -1,5 +1,5 @@
-//! Stripes that mounts on other machines code themselves: the node of each shard is decided here, and the shards of this
-//! node are taken in.
+//! The leader's side of direct writes, in which a remote mount encodes a stripe and sends the shards to the
+//! nodes itself. The leader assigns a node to each shard, and stores the shards that are assigned to itself.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -17,18 +17,18 @@ use super::safety::tolerates_a_loss;
 use super::stripes::Stripes;
 use super::writing::{Pending, first_place};
 
-/// As many are being written at once; mounts send what is more through this node.
+/// Maximum number of direct writes in progress. Beyond it, mounts send their stripes through the leader.
 const ASSIGNED_MAX: usize = 16 << 10;
 
-/// One of them.
+/// A stripe whose shards a mount is sending to the nodes.
 struct Stripe {
     since: Instant,
     policy: Policy,
-    /// Where the shards are to be; of this node's none before they have come.
+    /// The assigned location of each shard. A shard assigned to this node is `None` until it arrives.
     spots: Vec<Option<ShardLocation>>,
 }
 
-/// Those whose shards are on their way.
+/// The stripes whose shards mounts are currently sending to the nodes.
 #[derive(Default)]
 pub(crate) struct Assigned(Mutex<HashMap<StripeId, Stripe>>);
 
@@ -42,19 +42,19 @@ impl Stripes {
         if self.tiers().nodes.is_alone() { Err(alone()) } else { Ok(()) }
     }
 
-    /// Say which node is to have each shard of a new stripe.
+    /// Chooses the node for each shard of a new stripe that a mount will write directly.
     pub(crate) fn assign(&self, id: StripeId, policy: Policy) -> Result<Vec<NodeId>> {
         self.refuse_alone()?;
         let nodes = &self.tiers().nodes;
         let order = nodes.order((id, 0), &[]);
-        // Only the path through the leader can fall back to the degraded code.
+        // Only a write through the leader can fall back to the 2+2 erasure code.
         if tolerates_a_loss(policy.geometry, nodes.members())
             && !tolerates_a_loss(policy.geometry, order.len())
         {
             return Err(Error::new(Kind::Busy, "too few nodes take shards: stripes go through the leader"));
         }
         let order: Vec<_> = order.into_iter().cycle().take(policy.geometry.n()).collect();
-        // A mount would wait long for it, and then come here all the same.
+        // The mount would wait a long time for the slow node, and then fall back to the leader anyway.
         if order.iter().flatten().any(|node| nodes.find(*node).is_ok_and(OtherNode::is_behind)) {
             return Err(Error::new(
                 Kind::Busy,
@@ -73,7 +73,7 @@ impl Stripes {
         Ok(order.into_iter().map(|node| node.unwrap_or(NodeId::FIRST)).collect())
     }
 
-    /// Take in a shard that is to be on this node.
+    /// Stores a shard of a direct write that was assigned to this node.
     pub(crate) fn take_in(&self, (id, index): ShardName, bytes: &[u8]) -> Result<()> {
         let header = shard::decode_header(bytes)?;
         if (header.stripe, header.index) != (id, index) {
@@ -103,11 +103,12 @@ impl Stripes {
         Ok(())
     }
 
-    /// All shards are where they are to be, with `len` bytes of a file: a commit may name the stripe.
+    /// Completes a direct write of `len` user bytes after the mount has delivered all shards. A commit may
+    /// then reference the stripe.
     pub(crate) fn keep(&self, id: StripeId, len: u64) -> Result<()> {
         let mut pending = self.uncommitted.pending();
         let Some(own) = lock(&self.uncommitted.assigned.0).remove(&id) else {
-            // The answer to the same may have been lost.
+            // This may be a retry of a request whose response was lost.
             return if pending.get(&id).is_some_and(|before| before.len == len) {
                 Ok(())
             } else {
@@ -133,7 +134,7 @@ impl Stripes {
         Ok(())
     }
 
-    /// Drop one, with what is there of it.
+    /// Abandons a direct write and frees the shards that were already delivered.
     pub(super) fn give_up_assigned(&self, id: StripeId) {
         let own = lock(&self.uncommitted.assigned.0).remove(&id);
         if let Some(own) = own {
@@ -141,7 +142,7 @@ impl Stripes {
         }
     }
 
-    /// The same of those that have been on their way for longer.
+    /// Abandons the direct writes that have been in progress for longer than `age`.
     pub(super) fn drop_assigned_before(&self, age: Duration) {
         let is_over = |_: &StripeId, own: &mut Stripe| own.since.elapsed() > age;
         let over: Vec<_> = lock(&self.uncommitted.assigned.0).extract_if(is_over).collect();
@@ -153,7 +154,7 @@ impl Stripes {
         self.uncommitted.end(&self.tiers().nodes, id);
     }
 
-    /// What is known of a stripe, for who reads its shards itself.
+    /// Returns a stripe's record for a mount that reads the shards directly from the nodes.
     pub(crate) fn find(&self, id: StripeId) -> Result<record::Stripe> {
         self.refuse_alone()?;
         let record = self.record(id)?;

@@ -1,4 +1,5 @@
-//! Evens out how full disks are: where the spread of a stripe leaves a choice, shards go from the fullest disk to the emptiest.
+//! Rebalances disks by moving shards from the fullest disk to the emptiest, as long as each stripe stays
+//! evenly spread.
 
 use kos_core::read;
 use kos_rpc::ShardName;
@@ -11,19 +12,20 @@ use super::repair::{HEAL_BYTES, Move};
 use super::shards;
 use super::stripes::Stripes;
 
-/// Shards looked at between two syncs.
+/// Maximum number of index entries that one rebalancing step scans. Each step ends with a sync.
 const SHARDS_MAX: usize = 4096;
 
-/// How far one step came.
+/// The result of one rebalancing step.
 pub(crate) struct Evened {
     /// Bytes read and written.
     pub(crate) bytes: u64,
-    /// The last shard that was looked at; none at the end of the index.
+    /// The last shard that was scanned, or `None` at the end of the index.
     pub(crate) last: Option<ShardName>,
 }
 
 impl Stripes {
-    /// Move shards behind `after` from some places of the disk tier to others, where their stripes stay as well spread.
+    /// Runs one rebalancing step, scanning the index after the entry `after`. Moves shards from the shard
+    /// directories `from` to the directories `to` if their stripes stay evenly spread.
     pub(crate) fn even(
         &self,
         (from, to): (&[usize], &[usize]),
@@ -37,7 +39,7 @@ impl Stripes {
                 break;
             }
             evened.last = Some((id, index));
-            // One that is under repair is seen to in the next pass.
+            // A stripe that is being repaired is left for the next pass.
             if spot.tier == TierId::Disk && from.contains(&spot.place) && self.repairing().insert(id) {
                 mine.push(id);
                 if let Err(e) = self.prepare_move((id, index), (to, live), &mut moves, &mut evened.bytes) {
@@ -62,7 +64,7 @@ impl Stripes {
     ) -> Result<()> {
         let Some(record) = read::stripe(&*self.db, id)? else { return Ok(()) };
         let geometry = record.policy.geometry;
-        // Each disk has its full share: there is nothing to choose.
+        // If the shards divide evenly among the disks, any move would put too many of them on one disk.
         if geometry.n().is_multiple_of(live.disk) {
             return Ok(());
         }
@@ -71,7 +73,7 @@ impl Stripes {
         others[usize::from(index)] = None;
         let allowed =
             |at| to.iter().any(|&place| at == (TierId::Disk, place)) && has_room(geometry, &others, live, at);
-        // What lacks any is the rebuilder's.
+        // Leave stripes with missing shards to the rebuilder.
         if good.iter().any(Option::is_none) || !to.iter().any(|&place| allowed((TierId::Disk, place))) {
             return Ok(());
         }

@@ -1,5 +1,5 @@
-//! What a node has that was away, against what the tables say that it has: it frees the rest, and what it lacks is
-//! written anew.
+//! Reconciles the shards that a node stores with the metadata, for example after the node was down. Unneeded
+//! shards are freed, and missing shards are queued for rebuilding.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,27 +14,28 @@ use super::repair::Move;
 use super::safety::Surplus;
 use super::stripes::Stripes;
 
-/// Shards compared at once.
+/// Page size for listing a node's shards and for scanning stripe records.
 const SHARDS_MAX: usize = 8192;
-/// What the node may take for a list of them.
+/// Timeout for a request that lists or frees shards on a node.
 const LIST_LIMIT: Duration = Duration::from_secs(10);
 /// One batch verifies surplus shards for this long; the rest wait for the next batch.
 const VERIFY_LIMIT: Duration = Duration::from_secs(1);
 
-/// What came of it.
+/// The outcome of reconciling a node's shards with the metadata.
 #[derive(Debug, Default)]
 pub(crate) struct Compared {
-    /// Shards that nothing named any more.
+    /// The number of unreferenced shards that were freed or set aside.
     pub(crate) freed: u64,
-    /// Shards that nothing names yet, and that something may be about to name; and surplus shards that may be needed.
+    /// Unreferenced shards that cannot be freed yet: a commit or repair in progress may reference them, or
+    /// their stripe may need them for redundancy.
     pub(crate) undecided: Vec<ShardName>,
-    /// Shards that it should have.
+    /// The number of shards that the node should store but does not.
     pub(crate) lacking: u64,
 }
 
 impl Stripes {
-    /// Compare all of a node's shards; `newest` is the stripe whose number was given out last. Ends early when `go_on`
-    /// says so.
+    /// Reconciles all shards of a node with the metadata. `newest` is the most recently allocated stripe id.
+    /// Stops early if the callback returns false.
     pub(crate) fn compare(
         &self,
         node: &OtherNode,
@@ -43,7 +44,8 @@ impl Stripes {
         go_on: impl Fn() -> bool,
     ) -> Result<Compared> {
         let mut compared = Compared::default();
-        // Whether these get there in the end, their commits find out.
+        // Shards of stripes that are still being written do not count as missing. Their commit checks that
+        // they arrived.
         let under_way = self.uncommitted.under_way();
         let mut after: Option<ShardName> = None;
         while go_on() {
@@ -68,7 +70,7 @@ impl Stripes {
         }
         if go_on() {
             match node.client.list_unreadable(LIST_LIMIT) {
-                // Release 0.1.0 keeps no unreadable shards.
+                // Release 0.1.0 does not track unreadable shards, and rejects the request.
                 Err(e) if e.kind() == Kind::Invalid => {}
                 unreadable => self.free_extra(node, &unreadable?, log, &mut compared)?,
             }
@@ -76,7 +78,7 @@ impl Stripes {
         Ok(compared)
     }
 
-    /// Look again at what was undecided.
+    /// Reconsiders the shards that an earlier reconciliation left undecided.
     pub(crate) fn decide(
         &self,
         node: &OtherNode,
@@ -88,7 +90,7 @@ impl Stripes {
         Ok(compared)
     }
 
-    /// The shards that the tables give a node, of stripes from one to another.
+    /// Returns the shards that the metadata places on `node`, for the stripe ids `from..=last`.
     fn named(&self, node: &OtherNode, from: StripeId, last: StripeId) -> Result<BTreeSet<ShardName>> {
         let mut named = BTreeSet::new();
         let mut next = keys::stripe(from);
@@ -108,7 +110,7 @@ impl Stripes {
         }
     }
 
-    /// Has a node free the shards of dead stripes, and the surplus shards that live stripes do not need.
+    /// Frees a node's shards of dead stripes, and its surplus shards that live stripes do not need.
     fn free_extra(
         &self,
         node: &OtherNode,
@@ -125,7 +127,9 @@ impl Stripes {
         settled
     }
 
-    /// Frees, adopts or postpones each shard. `mine` collects the stripes that were locked against repairs.
+    /// Handles each unreferenced shard in `extra`: frees it, adopts it into its stripe's placement, or leaves
+    /// it undecided. The caller must unlock the stripes that this function locks against repairs and adds to
+    /// the set.
     fn settle(
         &self,
         node: &OtherNode,
@@ -133,13 +137,14 @@ impl Stripes {
         log: &dyn Log,
         (mine, compared): (&mut BTreeSet<StripeId>, &mut Compared),
     ) -> Result<()> {
-        // In this order: what is committed is named before it is no more under way.
+        // Read the in-flight set before the stripe records. A commit writes the record before it removes the
+        // stripe from that set, so the stripe is seen in at least one of them.
         let under_way = self.uncommitted.under_way();
         let (began, holder) = (Instant::now(), node.client.node());
         let (mut free, mut adopted) = (Vec::new(), Vec::<Move>::new());
         for &(id, index) in extra {
             let name = (id, index);
-            // A repair or a commit may be putting the shard there.
+            // A repair or a commit in progress may be about to reference this shard.
             if under_way.contains(&id) || !mine.contains(&id) && !self.repairing().insert(id) {
                 compared.undecided.push(name);
                 continue;
@@ -149,7 +154,8 @@ impl Stripes {
             match kos_core::read::stripe(&*self.db, id)? {
                 None => free.push(name),
                 Some(stripe) if stripe.placement.node(index) == holder => {}
-                // An adoption changes the placement that the next decision on its stripe depends on.
+                // Defer the shard if time has run out, or if a pending adoption will change the placement on
+                // which this decision depends.
                 Some(_)
                     if began.elapsed() > VERIFY_LIMIT || adopted.last().is_some_and(|last| last.id == id) =>
                 {
@@ -164,7 +170,7 @@ impl Stripes {
                     Surplus::Keep => compared.undecided.push(name),
                 },
             }
-            // A shard that stays must not delay its stripe's rebuild.
+            // If nothing changes for this shard, unlock its stripe now so that a rebuild is not delayed.
             if was_unlocked && free.len() + adopted.len() == changes {
                 mine.remove(&id);
                 self.repairing().remove(&id);
@@ -172,14 +178,16 @@ impl Stripes {
         }
         self.adopt(adopted, log)?;
         if !free.is_empty() {
-            // A power cut must not bring back what names them, nor may another machine's tables: these were there before it is asked.
+            // Sync, so that a power failure cannot restore references to these shards. Then confirm
+            // leadership: the shards were listed before this check, so they cannot belong to a newer leader.
             log.sync().and_then(|()| log.confirm_lead())?;
             self.release(node, &free, LIST_LIMIT, compared)?;
         }
         Ok(())
     }
 
-    /// Reassesses the stripes that `is_affected` selects, after a node has come or gone. Ends early when `go_on` says so.
+    /// Reassesses the redundancy of the stripes that `is_affected` selects, after a node or disk has changed
+    /// state. Stops early if the second callback returns false.
     pub(crate) fn rejudge_where(
         &self,
         is_affected: impl Fn(&record::Stripe) -> bool,

@@ -1,7 +1,9 @@
-//! New stripes while a member cannot take shards, because its disk is full or hung or its failure is not detected yet.
+//! Keeps new stripes fault-tolerant while a member cannot accept shards, because its disk is full or hung or
+//! its failure has not been detected yet.
 //!
-//! A 4+2 stripe on two nodes does not survive the loss of either. It is written again as 2+2, under a new id, so that shards of the
-//! two codes are never confused. The writer does not learn of this: the leader corrects the code in the writer's commit.
+//! A 4+2 stripe on two nodes does not survive the loss of either. It is written again as 2+2, under a new id,
+//! so that shards of the two erasure codes are never confused. The writer is not told: the leader corrects
+//! the erasure code in the writer's commit.
 
 use kos_types::{Error, Geometry, Kind, Op, Policy, Result, StripeId};
 
@@ -23,7 +25,8 @@ impl Stripes {
     ) -> StripeId {
         let Some(policy) = self.exposed_policy(id) else { return id };
         let recode = || {
-            // The space of acknowledged writes is reserved for the requested code only.
+            // 2+2 takes more space than was reserved for the write, so it must not use up the reservations of
+            // other writes.
             if !self.has_room()? {
                 return Err(Error::new(Kind::NoSpace, "less than 5% of the space is free"));
             }
@@ -45,7 +48,7 @@ impl Stripes {
         }
     }
 
-    /// The policy of an uncommitted stripe that needs the degraded code.
+    /// Returns the policy of an uncommitted stripe if the stripe must be rewritten as 2+2.
     fn exposed_policy(&self, id: StripeId) -> Option<Policy> {
         if self.tiers().nodes.is_alone() {
             return None;
@@ -68,7 +71,8 @@ impl Stripes {
                 .is_some_and(|written| written.policy == degraded(requested))
     }
 
-    /// Makes a command name the code that its stripes were written with.
+    /// Updates the policies in `op` for stripes that were written as 2+2 instead of the requested erasure
+    /// code.
     pub(crate) fn correct_codes(&self, op: &mut Op) {
         let stripes = match op {
             Op::Commit { stripes, .. } => stripes.as_mut_slice(),

@@ -1,4 +1,4 @@
-//! Room in memory: what was used least lately moves to disk.
+//! Moves stripes between the memory tier and disk. The least recently used stripes are spilled first.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -16,20 +16,21 @@ use super::sealed_copies::SealedCopies;
 use super::stripes::Stripes;
 use super::writing::first_place;
 
-/// Hundredths of the budget, and of each share: above this copies of sealed files make way, then stripes leave memory.
+/// The high watermark, in percent of the memory tier or of a share. Above it, cached copies of sealed files
+/// are evicted, and then stripes are spilled to disk.
 pub(crate) const HIGH: u64 = 90;
-/// They leave it until this mark.
+/// The low watermark, in percent. Eviction stops when usage has fallen to this level.
 pub(crate) const LOW: u64 = 80;
-/// Bytes moved between two syncs, and stripes.
+/// Limits on the bytes and the stripes that are moved between two syncs.
 pub(crate) const BYTES_MAX: u64 = 32 << 20;
 const STRIPES_MAX: usize = 256;
-/// While others move or repair all that could leave, until the next look.
+/// Pause before retrying when other threads are moving or repairing every stripe that could be spilled.
 const OTHERS: Duration = Duration::from_millis(5);
-/// How long a write waits for room.
+/// Maximum time that a write waits for space in the memory tier.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Move about `bytes` of what was used least lately to disk, of a share or of all; answers how much that was, or
-/// none when nothing is left to move.
+/// Spills about `bytes` of the least recently used stripes of a share (of the whole tier for `Share::NONE`).
+/// Returns the bytes moved, or `None` if there is nothing left to spill.
 pub(crate) fn spill(stripes: &Stripes, log: &dyn Log, share: Share, bytes: u64) -> Result<Option<u64>> {
     let of_share = (share != Share::NONE).then(|| stripes.tiers().shares.stripes(share));
     let ids = stripes.lru.oldest(STRIPES_MAX, of_share.as_deref());
@@ -41,7 +42,8 @@ pub(crate) fn spill(stripes: &Stripes, log: &dyn Log, share: Share, bytes: u64) 
     Ok((!ids.is_empty()).then_some(moved))
 }
 
-/// Move to disk what is not pinned until so many bytes of a share, or without one of the whole tier, are free, if they can be.
+/// Tries to make `bytes` available in a share (in the whole tier for `Share::NONE`) by spilling unpinned
+/// stripes. Returns `Ok` even if it could not free enough.
 pub(crate) fn make_room(
     stripes: &Stripes,
     copies: &SealedCopies,
@@ -69,8 +71,8 @@ pub(crate) fn make_room(
 }
 
 impl Stripes {
-    /// Move stripes to memory or to disk until `bytes_max` are moved; answers how many bytes and
-    /// stripes that were. Stripes that somebody else is moving or repairing are passed over.
+    /// Moves stripes to the tier `to` until `bytes_max` have been moved, skipping stripes that another thread
+    /// is moving or repairing. Returns the bytes moved and the number of stripes handled.
     pub(crate) fn relocate(
         &self,
         ids: &[StripeId],
@@ -78,7 +80,7 @@ impl Stripes {
         bytes_max: u64,
         log: &dyn Log,
     ) -> Result<(u64, usize)> {
-        // While the metadata takes no change, each try would leave its shards.
+        // While the metadata rejects writes, every attempt would leak the shards that it writes.
         self.db.take_changes_again()?;
         let (mut moves, mut mine, mut bytes) = (Vec::new(), Vec::new(), 0);
         let mut gathered = Ok(());
@@ -98,7 +100,7 @@ impl Stripes {
         }
         drop(repairing);
         put?;
-        // What failed is the last one, which stays listed.
+        // After an error, the last stripe is the one that failed. It stays in the LRU list for a retry.
         let done = if gathered.is_ok() { &mine[..] } else { &mine[..mine.len() - 1] };
         if to == Target::Disk {
             for &id in done {
@@ -108,14 +110,16 @@ impl Stripes {
         gathered.map(|()| (bytes, mine.len()))
     }
 
-    /// Write the shards of a stripe that are in the other tier to this one.
+    /// Copies the stripe's local shards that are not yet in the tier `to` into that tier, and adds them to
+    /// `moves`.
     fn gather(&self, id: StripeId, to: Target, moves: &mut Vec<Move>, bytes: &mut u64) -> Result<()> {
         let Some(record) = read::stripe(&*self.db, id)? else { return Ok(()) };
         let Policy { geometry, pin, share, .. } = record.policy;
         if record.policy.class == Class::Disk || (to == Target::Disk && pin == Pin::Ram) {
             return Ok(());
         }
-        // What is pinned was let in once; the rest comes back where its share stays below the low mark.
+        // Promote an unpinned stripe only if its share stays below the low watermark. A pinned stripe was
+        // already admitted when it was written.
         let (used, max) = self.tiers().shares.usage(share);
         if to == Target::Pinned
             && pin == Pin::None
@@ -124,7 +128,7 @@ impl Stripes {
             return Ok(());
         }
         if share != Share::NONE {
-            // A move that failed may not have been counted.
+            // Refresh the share's memory accounting, which an earlier failed move may have left stale.
             self.rejudge(id, |damaged| damaged)?;
         }
         let good = self.good(id, geometry, self.defects.damaged(id))?;
@@ -135,9 +139,9 @@ impl Stripes {
             };
             let (payload, layout) = match self.shards.read_whole(id, index) {
                 Ok(whole) => whole,
-                // It stays where it is until its place answers.
+                // The shard's disk is stalled, so the shard cannot be moved until the disk recovers.
                 Err(e) if e.kind() == Kind::TimedOut => return Err(e),
-                // The rebuilder writes it anew, and says what is wrong with it.
+                // Mark the shard as damaged. The rebuilder will recreate and report it.
                 Err(_) => {
                     self.rejudge(id, |damaged| damaged | 1 << index)?;
                     continue;

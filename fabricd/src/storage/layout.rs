@@ -1,24 +1,25 @@
-//! How the places of the disk tier lie: which are lost together, which are to be left, and which are fuller than others. Decides,
-//! and looks at no disk.
+//! The topology of the disk tier: which shard directories share a failure domain, which are draining, and
+//! which disks need rebalancing. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kos_rpc::Disks;
 use kos_store::Disk;
 
-/// How many thousandths of a disk one may be fuller than another: a new one is always emptier. Once it is worth moving
-/// anything, it is until they are more alike.
+/// Thresholds for the difference in utilization between two disks, in thousandths. Rebalancing starts at
+/// `UNEVEN`, and continues until the difference is below `EVEN`.
 const UNEVEN: u64 = 100;
 const EVEN: u64 = 30;
 
-/// Of one list of state directories.
+/// The failure domains and the draining shard directories that follow from one disk list.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Layout {
-    /// Where shards are spread over several directories: of each place the first one that is in the same.
+    /// Maps each shard directory to the first shard directory in the same data directory. Empty if only one
+    /// data directory is in use.
     units: BTreeMap<usize, usize>,
-    /// Places that are to have none.
+    /// The shard directories that are being drained.
     left: BTreeSet<usize>,
-    /// Directories that take shards.
+    /// The number of data directories that accept shards.
     dirs: usize,
 }
 
@@ -29,32 +30,35 @@ impl Layout {
         let unit =
             |&place| Some((place, *all.clone().find(|disk| disk.places.contains(&place))?.places.first()?));
         let places = disks.all().iter().flat_map(|disk| &disk.places);
-        // In a single one each place is for itself: damage is, too.
+        // With a single data directory, each shard directory is its own failure domain, which still protects
+        // against localized corruption.
         let units = if dirs > 1 { places.filter_map(unit).collect() } else { BTreeMap::new() };
         Self { units, left, dirs }
     }
 
-    /// The place that stands for those which are lost together.
+    /// Returns the failure domain of a shard directory, identified by the first shard directory in that
+    /// domain.
     pub(crate) fn unit(&self, place: usize) -> usize {
         self.units.get(&place).copied().unwrap_or(place)
     }
 
-    /// Whether it is to have no shards.
+    /// Whether the shard directory is being drained.
     pub(crate) fn is_left(&self, place: usize) -> bool {
         self.left.contains(&place)
     }
 
-    /// How many directories there are, each of which may be lost.
+    /// The number of data directories that accept shards. Each is assumed to fail independently.
     pub(crate) const fn dirs(&self) -> usize {
         self.dirs
     }
 }
 
-/// The fullest of these disks and the emptiest, where that makes a difference.
+/// Returns the fullest and the emptiest disk if they differ enough to rebalance. The threshold is lower while
+/// rebalancing is already in progress.
 pub(super) fn uneven(disks: &[Disk], goes_on: bool) -> Option<(&Disk, &Disk)> {
     let full = |disk: &&Disk| {
         let (free, total) = (u128::from(disk.usage.bytes_free), u128::from(disk.usage.bytes_total).max(1));
-        // At most all of it is free.
+        // The cast is safe: free space does not exceed the total, so the quotient is at most 1000.
         1000_u64.saturating_sub((free * 1000 / total) as u64)
     };
     let works = || disks.iter().filter(|disk| disk.takes_appends);
@@ -82,7 +86,8 @@ mod tests {
         WorkingPlaces { disk: units.len(), apart: layout.dirs() > 1, layout, ..WorkingPlaces::default() }
     }
 
-    /// Move shards as the rebuilder does until all lie well; answers how many each place has, and how many were moved.
+    /// Moves shards as the rebuilder would until the stripe is evenly spread. Returns each shard's final
+    /// directory and the number of moves.
     fn settle(disks: &Disks, from: [usize; 6]) -> ([usize; 6], usize) {
         let (live, geometry) = (live(disks), Geometry::DEFAULT);
         let location = Location { segment: 0, offset: 0, len: 4096 };

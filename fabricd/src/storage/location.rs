@@ -1,4 +1,4 @@
-//! Where shards are, and where new ones may go.
+//! Types that describe where a shard is stored and where a new shard may be placed.
 
 use std::sync::Arc;
 
@@ -8,26 +8,28 @@ use kos_types::{Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, Strip
 
 use super::layout::Layout;
 
-/// Bit of an encoded place that means the memory tier; a store has at most 32 places.
+/// Marks a shard in the memory tier in the first byte of an encoded location. The directory number needs only
+/// the low five bits.
 const MEMORY_BIT: u8 = 0x80;
 
-/// Another one that says to keep it there: only a node that has no tables needs it.
+/// Marks a shard that is pinned in memory. Only shard nodes need this bit, because they cannot look up the
+/// stripe's policy.
 const PINNED_BIT: u8 = 0x40;
 const PLACE_BITS: u8 = 0x1f;
 
-/// A tier that shards are in.
+/// The storage tier that holds a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TierId {
-    /// The state directories.
+    /// This node's data directories.
     Disk,
-    /// Named memory.
+    /// This node's memory tier, a tmpfs.
     Memory,
-    /// Whatever other nodes keep them in. A place is a node's number.
+    /// Another node, in any of its tiers. The node's id takes the role of the shard directory number.
     Nodes,
 }
 
 impl TierId {
-    /// Every one, in the order of their numbers, and what its count of bytes read is called.
+    /// All tiers in discriminant order, each with the name of its metric for bytes read.
     pub(crate) const ALL: [(Self, &str); 3] = [
         (Self::Disk, "kos_disk_bytes_read_total"),
         (Self::Memory, "kos_ram_bytes_read_total"),
@@ -35,16 +37,16 @@ impl TierId {
     ];
 }
 
-/// A place among those of all tiers.
+/// A destination for shards: a tier, with a shard directory number or, for a remote shard, a node id.
 pub(crate) type PlaceId = (TierId, usize);
 
-/// Where a new shard goes.
+/// The tier to which a new shard should be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Target {
     Disk,
-    /// To memory, and to disk when there is no room.
+    /// Memory, falling back to disk if the memory tier is full.
     Memory,
-    /// To memory or nowhere.
+    /// Memory only. The write fails if the memory tier is full.
     Pinned,
 }
 
@@ -74,55 +76,57 @@ impl From<Policy> for Target {
     }
 }
 
-/// Where a shard is.
+/// The location of a shard, in a local shard directory or on another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ShardLocation {
     pub(crate) tier: TierId,
     pub(crate) place: usize,
-    /// On another node a shard is found by its name, which stands here for a segment and an offset.
+    /// The shard's range in a segment file. For a remote shard, `segment` holds the stripe id and `offset`
+    /// the shard index instead.
     pub(crate) location: Location,
 }
 
 impl ShardLocation {
-    /// On another node.
+    /// Returns the location of a shard that another node stores.
     pub(crate) fn on(node: NodeId, (stripe, index): ShardName) -> Self {
         let location = Location { segment: stripe.0, offset: index.into(), len: 0 };
         Self { tier: TierId::Nodes, place: node.0.into(), location }
     }
 
-    /// Its place.
+    /// Returns the tier and the shard directory (or node) that hold the shard.
     pub(crate) const fn at(&self) -> PlaceId {
         (self.tier, self.place)
     }
 
-    /// The other node that it is on, and its name there.
+    /// Returns the node and the name of a remote shard, or `None` for a local shard.
     pub(crate) fn elsewhere(&self) -> Option<(NodeId, ShardName)> {
         let Location { segment, offset, .. } = self.location;
-        // Both were made of smaller numbers.
+        // The casts are lossless: a remote location is built from a `u16` node id and a `u8` shard index.
         (self.tier == TierId::Nodes).then_some((NodeId(self.place as u16), (StripeId(segment), offset as u8)))
     }
 
-    /// What the index of this node has; nothing of a shard on another one.
+    /// Encodes the location for the local shard index. Returns `None` for a remote shard, which has no index
+    /// entry.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         let tier = match self.tier {
             TierId::Disk => 0,
             TierId::Memory => MEMORY_BIT,
             TierId::Nodes => return None,
         };
-        // A store has at most 32 places.
+        // The cast is safe: a store has at most 32 shard directories.
         let mut value = vec![self.place as u8 | tier];
         value.extend_from_slice(&self.location.to_bytes());
         Some(value)
     }
 
-    /// The same, with a note that it stays in memory.
+    /// Encodes the location with the flag that pins the shard in memory.
     pub(crate) fn encode_pinned(&self) -> Option<Vec<u8>> {
         let mut value = self.encode()?;
         value[0] |= PINNED_BIT;
         Some(value)
     }
 
-    /// Whether an encoded one has that note.
+    /// Whether an encoded location has the flag that pins the shard in memory.
     pub(crate) fn is_pinned(value: &[u8]) -> bool {
         value.first().is_some_and(|place| place & PINNED_BIT != 0)
     }
@@ -138,25 +142,26 @@ impl ShardLocation {
     }
 }
 
-/// How many places of each tier take shards.
+/// A snapshot of the disks and nodes that currently accept shards. Placement decisions are based on it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct WorkingPlaces {
-    /// Of those that lie in one directory of several one counts.
+    /// The number of working failure domains on disk: data directories if there are several, and otherwise
+    /// shard directories.
     pub(crate) disk: usize,
     pub(crate) memory: usize,
-    /// Those of the disk tier are directories of their own, each of which may be lost.
+    /// Whether the node has several data directories, which can fail independently.
     pub(crate) apart: bool,
-    /// How those of the disk tier lie.
+    /// The failure domains and draining directories of the disk tier.
     pub(crate) layout: Arc<Layout>,
-    /// Other nodes.
+    /// The number of other nodes that accept shards.
     pub(crate) others: usize,
-    /// This one is to have none.
+    /// Whether all shards must be placed on other nodes, and none in the local tiers.
     pub(crate) only_others: bool,
-    /// Nodes that are to have none.
+    /// The nodes that are being drained, and must not receive shards.
     pub(crate) drained: Vec<NodeId>,
-    /// Nodes that do not answer.
+    /// The nodes that are currently unreachable.
     pub(crate) silent: Vec<NodeId>,
-    /// The number of nodes that are meant to hold shards, whether they answer or not.
+    /// The number of nodes that are meant to hold shards, whether they are reachable or not.
     pub(crate) members: usize,
 }
 
@@ -166,13 +171,13 @@ impl WorkingPlaces {
         if self.only_others { self.others } else { 1 + self.others }
     }
 
-    /// Whether a shard is on a node that does not answer.
+    /// Whether a shard is on an unreachable node.
     pub(crate) fn is_silent(&self, spot: &ShardLocation) -> bool {
         spot.elsewhere().is_some_and(|(node, _)| self.silent.contains(&node))
     }
 
-    /// Shards of one stripe that a place may hold, with those that are lost together with it, so that losing one loses as few
-    /// as can be.
+    /// Returns how many shards of one stripe the destination's failure domain may hold. The limit enforces an
+    /// even spread, so that one failure loses as few shards as possible.
     pub(crate) fn limit(&self, geometry: Geometry, (tier, place): PlaceId) -> usize {
         let places = match tier {
             TierId::Disk | TierId::Memory if self.only_others => return 0,
@@ -182,18 +187,18 @@ impl WorkingPlaces {
             TierId::Nodes if self.drained.iter().any(|node| usize::from(node.0) == place) => return 0,
             TierId::Nodes => return self.limit_of_node(geometry),
         };
-        // Where nothing takes shards there is nowhere to move one.
+        // If no directory accepts shards, there is nowhere to move them, so there is no limit.
         geometry.n().checked_div(places).map_or(usize::MAX, |_| geometry.n().div_ceil(places))
     }
 
-    /// Of a stripe's shards those on a place, or lost together with it.
+    /// Counts the shards of `good` that are in the same failure domain as the given destination.
     pub(crate) fn held(&self, good: &[Option<ShardLocation>], (tier, place): PlaceId) -> usize {
         let unit = |place| if tier == TierId::Disk { self.layout.unit(place) } else { place };
         let is_there = |spot: &&ShardLocation| spot.tier == tier && unit(spot.place) == unit(place);
         good.iter().flatten().filter(is_there).count()
     }
 
-    /// The same of a node, this one too where it has any.
+    /// Returns how many shards of one stripe a single node may hold when the stripe is spread evenly.
     pub(crate) const fn limit_of_node(&self, geometry: Geometry) -> usize {
         let nodes = self.nodes();
         geometry.n().div_ceil(if nodes == 0 { 1 } else { nodes })

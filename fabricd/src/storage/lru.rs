@@ -1,21 +1,22 @@
-//! Which stripes are in memory and when each was last used, and which are to come back there.
+//! Tracks when each stripe in the memory tier was last used, and which stripes on disk should be promoted
+//! back to memory.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard};
 
 use kos_types::{StripeId, lock};
 
-/// Stripes that were read from disk and are to come back: more are not noted.
+/// Maximum number of stripes that wait for promotion after being read from disk. Further reads are ignored.
 const HOT_MAX: usize = 4096;
 
 #[derive(Default)]
 struct State {
-    /// What is in memory and may leave it, with the tick of its last use.
+    /// The stripes in memory that may be spilled, each with the logical time of its last use.
     used: HashMap<StripeId, u64>,
     tick: u64,
-    /// What is pinned and on disk.
+    /// Pinned stripes that have shards on disk and are waiting for promotion to memory.
     pinned: BTreeSet<StripeId>,
-    /// What is not pinned, is on disk and was read there.
+    /// Unpinned stripes that were read from disk and are waiting for promotion to memory.
     hot: BTreeSet<StripeId>,
 }
 
@@ -26,8 +27,8 @@ impl State {
     }
 }
 
-/// About 40 bytes for each stripe in memory. A stripe of the default geometry takes at least 48 KiB
-/// there, so that this is bounded by the budget: less than a thousandth of it.
+/// The LRU list of the memory tier. It needs about 40 bytes per stripe. A stripe of the default geometry
+/// occupies at least 48 KiB, so the overhead is less than 0.1% of the tier.
 #[derive(Default)]
 pub(crate) struct Lru(Mutex<State>);
 
@@ -36,14 +37,15 @@ impl Lru {
         lock(&self.0)
     }
 
-    /// The stripe is in memory now.
+    /// Records that the stripe is now in memory, as the most recently used.
     pub(crate) fn insert(&self, id: StripeId) {
         let mut state = self.state();
         let tick = state.tick();
         state.used.insert(id, tick);
     }
 
-    /// It was read, in memory or on disk.
+    /// Records a read. A stripe in memory becomes the most recently used, and a stripe on disk is queued for
+    /// promotion.
     pub(crate) fn used(&self, id: StripeId) {
         let mut state = self.state();
         let tick = state.tick();
@@ -54,7 +56,8 @@ impl Lru {
         }
     }
 
-    /// The same of one that was read in memory, where nothing comes back by itself.
+    /// Records a read without ever queuing a promotion. Shard nodes use this, because they do not promote
+    /// shards.
     pub(crate) fn used_in_memory(&self, id: StripeId) {
         let mut state = self.state();
         let tick = state.tick();
@@ -63,12 +66,12 @@ impl Lru {
         }
     }
 
-    /// It is pinned, and not all of it is in memory.
+    /// Queues a pinned stripe that has shards on disk for promotion to memory.
     pub(crate) fn want(&self, id: StripeId) {
         self.state().pinned.insert(id);
     }
 
-    /// It has left memory, or is gone altogether.
+    /// Forgets a stripe that was spilled or deleted.
     pub(crate) fn remove(&self, id: StripeId) {
         let mut state = self.state();
         state.used.remove(&id);
@@ -76,7 +79,8 @@ impl Lru {
         state.hot.remove(&id);
     }
 
-    /// At most `max` stripes, those first that were not used for longest; of all, or of these.
+    /// Returns up to `max` stripes, least recently used first. If `of` is given, considers only those
+    /// stripes.
     pub(crate) fn oldest(&self, max: usize, of: Option<&[StripeId]>) -> Vec<StripeId> {
         let state = self.state();
         let mut all: Vec<(u64, StripeId)> = match of {
@@ -92,7 +96,7 @@ impl Lru {
         all.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Take out at most `max` stripes that are to come back, pinned ones first.
+    /// Dequeues up to `max` stripes to promote to memory, pinned stripes first.
     pub(crate) fn take_wanted(&self, max: usize) -> Vec<StripeId> {
         let mut state = self.state();
         let take = |state: &mut State| state.pinned.pop_first().or_else(|| state.hot.pop_first());

@@ -1,32 +1,32 @@
-//! What each share of memory has there, and may have. It only counts: who writes and who spills asks.
+//! Accounts for the usage and the limit of each share, a named portion of the memory tier. The write path and
+//! the spiller enforce the limits.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard};
 
 use kos_types::{Share, StripeId, lock};
 
-/// A share that the table has.
+/// The usage and the limit of a configured share of the memory tier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShareUsage {
-    /// Its name.
     pub name: String,
-    /// Bytes of the memory tier that it has, with those set aside for what is pinned.
+    /// The bytes of the memory tier that the share uses, including reservations for pinned files.
     pub bytes_used: u64,
-    /// Bytes that it may have.
+    /// The share's limit in bytes.
     pub bytes_max: u64,
 }
 
 #[derive(Default)]
 struct Account {
-    /// Stripes that are in memory, each with its bytes there: about 40 bytes for each.
+    /// The bytes that each of the share's stripes occupies in memory. An entry costs about 40 bytes.
     stripes: HashMap<StripeId, u64>,
-    /// Their bytes, and those set aside for what is pinned.
+    /// The total bytes of `stripes`, plus the reservations for pinned files.
     used: u64,
-    /// Its name and the bytes it may have, while the table has it.
+    /// The share's name and its limit in bytes, or `None` if the share is not configured.
     limit: Option<(String, u64)>,
 }
 
-/// An account for each number that was met.
+/// The memory accounts of all shares that have been configured or used.
 #[derive(Default)]
 pub(crate) struct MemoryShares(Mutex<BTreeMap<Share, Account>>);
 
@@ -35,7 +35,7 @@ impl MemoryShares {
         lock(&self.0)
     }
 
-    /// What the table says now: the shares, their names, and the bytes they may have.
+    /// Replaces the configured shares. Each entry holds a share's id, its name and its limit in bytes.
     pub(crate) fn limit(&self, table: Vec<(Share, String, u64)>) {
         let mut accounts = self.accounts();
         accounts.values_mut().for_each(|account| account.limit = None);
@@ -44,7 +44,7 @@ impl MemoryShares {
         }
     }
 
-    /// A stripe has so many bytes in memory now.
+    /// Sets the number of bytes that a stripe occupies in memory. Zero removes the stripe from its share.
     pub(crate) fn put(&self, share: Share, id: StripeId, bytes: u64) {
         if share == Share::NONE {
             return;
@@ -55,7 +55,7 @@ impl MemoryShares {
         account.used = account.used - before.unwrap_or(0) + bytes;
     }
 
-    /// So many bytes are set aside for a pinned file in place of those before.
+    /// Changes the reservation of a pinned file in `share` from `before` to `bytes`.
     pub(crate) fn keep(&self, share: Share, before: u64, bytes: u64) {
         if share != Share::NONE {
             let mut accounts = self.accounts();
@@ -64,7 +64,7 @@ impl MemoryShares {
         }
     }
 
-    /// Bytes used, and bytes there may be.
+    /// Returns the share's used bytes and its limit, which is `u64::MAX` if it has none.
     pub(crate) fn usage(&self, share: Share) -> (u64, u64) {
         let accounts = self.accounts();
         let account = accounts.get(&share);
@@ -72,7 +72,8 @@ impl MemoryShares {
         (account.map_or(0, |account| account.used), limit.map_or(u64::MAX, |(_, bytes_max)| *bytes_max))
     }
 
-    /// Whether it may have so many bytes more. Without a share only the tier says.
+    /// Whether `bytes` more fit within the share's limit. Always true for `Share::NONE`, which only the size
+    /// of the tier limits.
     pub(crate) fn has_room(&self, share: Share, bytes: u64) -> bool {
         share == Share::NONE || {
             let (used, max) = self.usage(share);
@@ -80,12 +81,12 @@ impl MemoryShares {
         }
     }
 
-    /// Its stripes that are in memory.
+    /// Returns the share's stripes that are in memory.
     pub(crate) fn stripes(&self, share: Share) -> Vec<StripeId> {
         self.accounts().get(&share).map_or_else(Vec::new, |account| account.stripes.keys().copied().collect())
     }
 
-    /// Those that the table has.
+    /// Returns the usage of every configured share.
     pub(crate) fn all(&self) -> Vec<(Share, ShareUsage)> {
         let usage = |(share, account): (&Share, &Account)| {
             let (name, bytes_max) = account.limit.clone()?;

@@ -1,32 +1,34 @@
-//! The filesystem in memory that the memory tier is in.
+//! Mounts and unmounts the tmpfs that holds the memory tier.
 
 use std::path::{Path, PathBuf};
 
 use kos_types::{Error, Kind, Result};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-/// Directories of the memory tier: one for each shard of the default geometry, as on disk.
+/// The number of shard directories in the memory tier: one per shard of the default geometry, as on disk.
 const RAM_PLACES: usize = 6;
-/// What mount(8) shows as the source of the memory tier; `kos down --wipe` goes by it.
+/// The mount source of the memory tier, by which `kos down --wipe` recognizes it.
 const RAM_SOURCE: &str = "kosfs-ram";
 
-/// Pages as large as an append fills: they are not cleared first, and go whole when a shard is freed. With `huge=always` an
-/// append clears what it does not fill (docs/design/storage.md).
+/// Uses huge pages only where an append fills them, so they need no zeroing and are released whole when the
+/// shard is freed. With `huge=always`, an append would zero the rest of its page (docs/design/storage.md).
 const HUGE: &str = ",huge=within_size";
-/// What not every kernel has, the best first. Memory that is swapped out is no memory tier.
+/// Mount options that not every kernel supports, in order of preference. `noswap` keeps the tier's data in
+/// RAM.
 const WISHES: [&str; 3] = [",huge=within_size,noswap", HUGE, ",noswap"];
 
-/// The filesystem in memory that holds the memory tier. It stays when the process is killed, and
-/// goes at a clean end, when its shards have moved to disk.
+/// The tmpfs that holds the memory tier. It survives a crash of the process. A clean shutdown unmounts it
+/// after moving its shards to disk.
 #[derive(Debug)]
 pub(crate) struct RamDir {
     dir: PathBuf,
-    /// It was not there before: whatever the index says is in it is gone.
+    /// The tmpfs was newly mounted, so any shards that the index places in memory are lost.
     pub(crate) fresh: bool,
 }
 
 impl RamDir {
-    /// Mount it, or find it mounted; none without a budget and without an old one.
+    /// Mounts a tmpfs of `budget` bytes at `dir`, or reuses the existing mount. Returns `None` if there is no
+    /// existing mount and either `budget` is zero or the process is not root.
     pub(crate) fn attach(dir: &Path, budget: u64) -> Result<Option<Self>> {
         std::fs::create_dir_all(dir).map_err(|e| Error::io("memory tier", &e))?;
         let mounted = is_mounted(dir)?;
@@ -57,14 +59,15 @@ impl RamDir {
         (0..RAM_PLACES).map(|i| self.dir.join(i.to_string())).collect()
     }
 
-    /// Where copies of sealed files are.
+    /// Returns the directory of the cached copies of sealed files.
     pub(super) fn copies(&self) -> PathBuf {
         self.dir.join("copies")
     }
 
     pub(super) fn detach(&self) -> Result<()> {
         let unmounted = match unmount(&self.dir, UnmountFlags::empty()) {
-            // Programs still read copies in place: their memory goes when they let go of it.
+            // Applications still have cached copies open. With a lazy unmount, the memory is released when
+            // they close them.
             Err(rustix::io::Errno::BUSY) => unmount(&self.dir, UnmountFlags::DETACH),
             other => other,
         };
@@ -79,7 +82,7 @@ fn attach(dir: &Path, options: &str) -> Result<()> {
         .map_err(|e| Error::io("memory tier: mount", &e.into()))
 }
 
-/// Whether a filesystem of its own is at `dir`.
+/// Whether `dir` is a mount point.
 fn is_mounted(dir: &Path) -> Result<bool> {
     use std::os::unix::fs::MetadataExt;
     let dev =

@@ -1,4 +1,21 @@
-//! Stripes in the node's tiers and on other nodes, and what keeps them whole. It knows the tables, but no session or job.
+//! The data path: stores erasure-coded stripes in the node's tiers and on other nodes, and maintains their
+//! redundancy. It uses the metadata store, but knows nothing about sessions or jobs.
+//!
+//! `Stripes` is the entry point. A stripe's metadata record says which node holds each shard, and each node's
+//! *shard index* says where the shard is in its segment files.
+//!
+//! Invariants:
+//! - Shards are as durable as their class requires before a commit references them.
+//! - An old shard is freed only after the change that replaces it is durable, unless it was damaged anyway.
+//! - Every read is verified against checksums, and repairs use only shards whose hash is correct.
+//!
+//! Main parts:
+//! - Writing: `reservations`, `writing`, `assigned` and `degraded`.
+//! - Reading and freeing: `stripes` and `shards`.
+//! - Placement: `tiers`, `nodes`, `layout` and `location`.
+//! - Redundancy: `redundancy` and `safety` decide; `repair`, `compare` and `surplus` act.
+//! - Memory: `memory_tier`, `memory_shares`, `lru` and `eviction`.
+//! - Caching of sealed files: `sealed_copies` on this node, and `near` on the others.
 
 use kos_types::{NodeId, Result, StripeId};
 
@@ -30,17 +47,19 @@ mod surplus;
 pub(crate) mod tiers;
 pub(crate) mod writing;
 
-/// Changes of the shards' index, to be written with the metadata they belong to.
+/// Changes to the shard index, to be written atomically with the related metadata change. A value of `None`
+/// deletes the key.
 pub(crate) type IndexChanges = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
-/// What the log of the metadata does for stripes.
+/// The operations that the storage layer needs from the metadata log.
 pub(crate) trait Log: Sync {
-    /// Everything written before is on stable storage.
+    /// Makes all earlier metadata changes durable.
     fn sync(&self) -> Result<()>;
 
-    /// No other machine leads: what the tables do not name, none names.
+    /// Confirms that this node is still the leader, so that no newer metadata can reference shards which are
+    /// unreferenced here.
     fn confirm_lead(&self) -> Result<()>;
 
-    /// Other nodes have these shards now, and the index of this one changes with that.
+    /// Commits the new node of each of `shards`, together with the changes to the local shard index.
     fn move_shards(&self, shards: Vec<(StripeId, u8, NodeId)>, index: IndexChanges) -> Result<()>;
 }

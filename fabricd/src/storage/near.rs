@@ -1,5 +1,5 @@
-//! Copies of sealed files in the memory of other nodes, as the leader has them made: what each is to have, what it has, and
-//! which seals are being taken off.
+//! The leader's coordination of the sealed-file caches on other nodes: which files each node should cache,
+//! how much it has fetched, and which files are being unsealed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
@@ -14,12 +14,13 @@ use kos_types::{Dirent, Error, FileKind, Ino, Kind, NodeId, Result, Seal, lock};
 use super::nodes::{Nodes, OtherNode};
 use super::sealed_copies::{BYTES_MIN, bytes_of};
 
-/// For a node to say what it has.
+/// Timeout for a node to report the status of its cache.
 const LIMIT: Duration = Duration::from_secs(2);
-/// For all nodes to drop a copy, before the seal is taken off.
+/// How long an unseal waits for all nodes to evict their copies of the file.
 const DROP_LIMIT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(5);
-/// Directories whose attribute has changed that wait to be looked at, entries that are looked at below one, and at once.
+/// Limits for applying a changed `user.kos.near` attribute: the number of queued inodes, the entries scanned
+/// below one directory, and the page size of that scan.
 const SPREADS_MAX: usize = 1024;
 const SPREAD_MAX: usize = 1 << 20;
 const LIST: usize = 256;
@@ -27,31 +28,33 @@ const LIST: usize = 256;
 #[derive(Default)]
 struct State {
     table: near::Near,
-    /// Counts what changes in it.
+    /// Incremented whenever the cache assignments in `table` change.
     version: u64,
-    /// The version by which each node was told last what it is to have, and has answered.
+    /// The latest version of the assignments that each node has acknowledged.
     told: BTreeMap<NodeId, u64>,
-    /// Files whose seal is being taken off.
+    /// Files that are being unsealed, and must not be cached.
     barred: BTreeSet<Ino>,
-    /// Files and directories whose attribute has changed: what is sealed there is to be looked at.
+    /// Files and directories whose sealed files have yet to be assigned according to their `user.kos.near`
+    /// attribute.
     to_spread: BTreeSet<Ino>,
 }
 
-/// All of them.
+/// Decides which nodes cache which sealed files, and tracks their progress.
 pub(crate) struct Near {
-    /// Other machines may belong to the cluster: else nobody reads a copy of theirs.
+    /// Whether the cluster can include other machines. If not, no mount would read the caches of other nodes.
     pub(crate) is_used: bool,
     state: Mutex<State>,
 }
 
-/// What one node was told last.
+/// The cache assignments that were last sent to one node.
 #[derive(Default)]
 pub(crate) struct Told {
     files: Option<Vec<NearFile>>,
     version: Option<u64>,
 }
 
-/// Opens of a file are of another kind while its seal is taken off.
+/// Marks a file as being unsealed. Until this guard is dropped, the file is not cached and new opens treat it
+/// as not sealed.
 pub(crate) struct Barred<'a>(&'a Near, Ino);
 
 impl Drop for Barred<'_> {
@@ -69,7 +72,7 @@ impl Near {
         lock(&self.state)
     }
 
-    /// The file that is sealed so now, if it is worth copies.
+    /// Returns the file's current seal and size, or `None` if it is not sealed or is too small to cache.
     fn find<T: Tables>(tables: &T, ino: Ino) -> Result<Option<File>> {
         let attr = read::inode(tables, ino)?.attr;
         if attr.size < BYTES_MIN {
@@ -78,7 +81,7 @@ impl Near {
         Ok(read::seal(tables, &attr)?.map(|seal| File { seal, size: attr.size, bytes: bytes_of(&attr).0 }))
     }
 
-    /// A program has opened a sealed file, which is open on the machines of these nodes now.
+    /// Records an open of a sealed file. `at` lists the nodes on whose machines the file is now open.
     pub(crate) fn opened<T: Tables>(&self, tables: &T, ino: Ino, at: &[NodeId]) -> Result<()> {
         let Some(file) = Self::find(tables, ino)? else { return Ok(()) };
         let mut state = self.state();
@@ -88,7 +91,7 @@ impl Near {
         Ok(())
     }
 
-    /// Have a node draw copies of those files that are sealed, as far as there is room.
+    /// Assigns the sealed files among `files` to the cache of `node`, as far as they fit.
     pub(crate) fn want<T: Tables>(
         &self,
         tables: &T,
@@ -97,7 +100,7 @@ impl Near {
         why: Why,
     ) -> Result<()> {
         let found = files.filter_map(|ino| match Self::find(tables, ino) {
-            // It is gone.
+            // The file was deleted.
             Err(e) if e.kind() == Kind::Stale => None,
             found => found.transpose(),
         });
@@ -110,7 +113,8 @@ impl Near {
         Ok(())
     }
 
-    /// The attribute of a file or directory has changed. What one was forgotten by is drawn when it is read.
+    /// Queues a file or directory whose `user.kos.near` attribute has changed. If the queue is full, its
+    /// files are cached only when they are read.
     pub(crate) fn spread_later(&self, ino: Ino) {
         let mut state = self.state();
         if state.to_spread.len() < SPREADS_MAX {
@@ -118,12 +122,12 @@ impl Near {
         }
     }
 
-    /// The next one to look at.
+    /// Dequeues the next inode whose `user.kos.near` attribute must be applied.
     pub(crate) fn next_spread(&self) -> Option<Ino> {
         self.state().to_spread.pop_first()
     }
 
-    /// Have the nodes that a file's attribute names draw copies of it, or of all that is sealed in a directory.
+    /// Assigns each sealed file at or below `top` to the nodes that its `user.kos.near` attribute selects.
     pub(crate) fn spread<T: Tables>(
         &self,
         tables: &T,
@@ -151,7 +155,7 @@ impl Near {
         Ok(())
     }
 
-    /// Have the nodes draw a copy of a file that its attribute, or that of a directory above, names.
+    /// Assigns one file to the nodes that its own or its inherited `user.kos.near` attribute selects.
     pub(crate) fn want_at<T: Tables>(&self, tables: &T, nodes: &Nodes, ino: Ino) -> Result<()> {
         if Self::find(tables, ino)?.is_none() {
             return Ok(());
@@ -163,34 +167,36 @@ impl Near {
             .try_for_each(|node| self.want(tables, std::iter::once(ino), node, Why::Named))
     }
 
-    /// Which nodes have how many bytes of a file.
+    /// Returns the nodes that have a cache entry for the file, each with the bytes fetched so far.
     pub(crate) fn holders(&self, ino: Ino) -> Vec<(NodeId, u64)> {
         self.state().table.holders(ino)
     }
 
-    /// The files of which other nodes are to have copies.
+    /// Returns the files that are assigned to the cache of any node.
     pub(crate) fn files(&self) -> Vec<Ino> {
         self.state().table.files()
     }
 
-    /// Which nodes are to have a copy of a file, and how many bytes are there.
+    /// Returns the nodes that are assigned to cache the file, each with the bytes fetched so far.
     pub(crate) fn copies(&self, ino: Ino) -> Vec<(NodeId, u64)> {
         self.state().table.copies(ino).collect()
     }
 
-    /// Bytes for which a node has room beside the copies that it is to have.
+    /// Returns the bytes of a node's cache capacity that are not assigned to any file.
     pub(crate) fn free(&self, node: NodeId) -> u64 {
         self.state().table.free(node)
     }
 
-    /// Whether something is to be told since then.
+    /// Whether the node should be polled now, because the assignments have changed since they were sent or an
+    /// unseal is in progress.
     pub(crate) fn has_news(&self, told: &Told) -> bool {
         let state = self.state();
-        // Who takes a seal off waits for what nodes say.
+        // An unseal waits for the nodes' reports, so poll without delay while one is in progress.
         told.version != Some(state.version) || !state.barred.is_empty()
     }
 
-    /// Tell a node what it is to have, if it does not know, and hear what it has.
+    /// Polls a node: sends its list of files to cache if that has changed, and records the status that it
+    /// returns.
     pub(crate) fn exchange<T: Tables>(
         &self,
         tables: &T,
@@ -214,7 +220,7 @@ impl Near {
         let is_new = told.files.as_ref() != Some(&files);
         let asked = node.client.near(is_new.then(|| files.clone()), LIMIT).and_then(|asked| asked.near());
         let status = match asked {
-            // It has no memory for any, or is of an earlier version.
+            // The node has no memory tier, or its version does not support the cache.
             Err(e) if matches!(e.kind(), Kind::Unsupported | Kind::Invalid) => NearStatus::default(),
             other => other.inspect_err(|_| *told = Told::default())?,
         };
@@ -222,7 +228,7 @@ impl Near {
         let unknown = {
             let mut state = self.state();
             if state.told.insert(id, version).is_none() {
-                // It may be new, and named by attributes.
+                // The node may be new, so check whether the attributes of known files select it.
                 let known = state.table.files();
                 state.to_spread.extend(known);
             }
@@ -234,9 +240,10 @@ impl Near {
         Ok(())
     }
 
-    /// A node has a copy of which nobody knows here: an earlier leader had it made.
+    /// Takes over a cache entry that `node` reports but this leader does not know, because an earlier leader
+    /// assigned it.
     fn adopt<T: Tables>(&self, tables: &T, seal: Seal, node: NodeId) -> Result<()> {
-        // A file that is gone has none that counts.
+        // Ignore the cache entry of a deleted file.
         let found = match Self::find(tables, seal.ino) {
             Err(e) if e.kind() == Kind::Stale => None,
             other => other?,
@@ -252,7 +259,7 @@ impl Near {
         Ok(())
     }
 
-    /// A node does not answer.
+    /// Removes an unreachable node from the cache plan.
     pub(crate) fn lost(&self, node: NodeId) {
         let mut state = self.state();
         if state.told.remove(&node).is_some() {
@@ -261,12 +268,13 @@ impl Near {
         }
     }
 
-    /// Hear of which files this node has copies itself.
+    /// Records which files are in the leader's own cache, as reported by `has`.
     pub(crate) fn note_first(&self, has: impl Fn(Ino) -> bool) {
         self.state().table.note_first(has);
     }
 
-    /// Some seconds have passed: see who holds others up.
+    /// Checks for slow nodes that delay the nodes fetching from them, and reorders those chains. Called every
+    /// few seconds.
     pub(crate) fn judge(&self) {
         let mut state = self.state();
         if state.table.judge() {
@@ -274,12 +282,12 @@ impl Near {
         }
     }
 
-    /// An hour has passed.
+    /// Halves the usage counts of the cached files, so that old opens lose weight. Called once an hour.
     pub(crate) fn halve(&self) {
         self.state().table.halve();
     }
 
-    /// The file is gone.
+    /// Removes a deleted file from all cache assignments.
     pub(crate) fn forget(&self, ino: Ino) {
         let mut state = self.state();
         if state.table.forget(ino) {
@@ -287,15 +295,17 @@ impl Near {
         }
     }
 
-    /// Whether the seal of a file is being taken off: who opens it takes it for one without.
+    /// Whether the file is being unsealed. New opens must then treat it as not sealed.
     pub(crate) fn is_barred(&self, ino: Ino) -> bool {
         self.state().barred.contains(&ino)
     }
 
-    /// Have all nodes drop their copies of a file, and none make one while the answer lives.
+    /// Makes all nodes evict their copies of a file, and prevents new copies until the returned guard is
+    /// dropped.
     ///
     /// # Errors
-    /// `InUse` when a program still reads one, or a node does not say.
+    /// `InUse` if an application is still reading a copy, a node does not confirm the eviction, or the file
+    /// is already being unsealed.
     pub(crate) fn bar(&self, ino: Ino, nodes: &Nodes) -> Result<Barred<'_>> {
         let version = {
             let mut state = self.state();
@@ -311,7 +321,8 @@ impl Near {
         let until = Instant::now() + DROP_LIMIT;
         loop {
             let state = self.state();
-            // One that is silent for long is not waited for: nobody opens its copy, which is of an earlier seal then.
+            // Do not wait for an unreachable node. Its copy belongs to the old seal, so no mount will open it
+            // again.
             let knows = |node: &OtherNode| {
                 !node.answers() || state.told.get(&node.client.node()).is_some_and(|told| *told >= version)
             };

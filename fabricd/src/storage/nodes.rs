@@ -1,5 +1,8 @@
-//! The other nodes that keep shards: what goes to them, and whether each answers. A node that does not is gone past at
-//! once; what it has counts as there until it was away for long.
+//! The leader's view of the other nodes that store shards: their health, the placement of shards on them, and
+//! the requests sent to them.
+//!
+//! Reads and writes bypass an unreachable node immediately. Its shards still count as present until the
+//! rebuild delay has passed and the node is marked *out*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,82 +23,89 @@ use super::rebuild_delay;
 use super::stragglers::{SYNC_LIMIT, Stragglers};
 use crate::status::Away;
 
-/// What a node may take for a shard that it is to keep. Its copy of the metadata may be waited for after that, and a write takes
-/// no longer than 5 s.
+/// Timeout for storing a shard on a node. It leaves time to wait for the node's metadata replica too, within
+/// the 5 s that a write may take.
 const PUT_LIMIT: Duration = Duration::from_secs(4);
-/// The same for one that does not keep up with the metadata: its disk may hang, and programs have waited for that already.
+/// The shorter timeout for storing a shard on a node whose metadata replica is lagging. Its disk may be
+/// stalled, and applications have already waited for it once.
 const BEHIND_LIMIT: Duration = Duration::from_secs(1);
-/// One that has been at a shard for so long takes no more: a mount that gives up on it finds a leader that knows.
+/// A node whose oldest shard write has taken this long is stalled, and gets no new shards. The leader thus
+/// knows of the stall by the time a mount's direct write times out.
 const HANGS: Duration = Duration::from_secs(3);
-/// Until it has none that is older than this.
+/// A stalled node has recovered once none of its shard writes in progress is older than this.
 const HANGS_ON: Duration = Duration::from_millis(500);
-/// One that a sync has gone on without is not waited for, where the others are enough, for so long.
+/// After a sync has given up on a node, later syncs skip waiting for it for this long, provided that the
+/// other nodes hold enough shards.
 const STALLED: Duration = Duration::from_secs(10);
-/// For what is small.
+/// Timeout for small requests, such as status polls.
 const SHORT_LIMIT: Duration = Duration::from_secs(2);
-/// And for the first one, which a start waits for.
+/// Timeout for the first status poll of each node. It is short because the leader's startup waits for it.
 const FIRST_LIMIT: Duration = Duration::from_millis(500);
-/// The same of one that has just said nothing for as long.
+/// Timeout for the first status poll of a node that is already known to be unreachable.
 const SILENT_LIMIT: Duration = Duration::from_millis(10);
-/// Between two looks whether a node that is slow still answers others.
+/// While a response is pending, the interval between checks of whether the node is still reachable.
 const LOOK: Duration = Duration::from_millis(100);
-/// A read is made elsewhere after so many times what one takes lately, within these bounds.
+/// A read falls back to other shards after this multiple of the node's average read latency, clamped to
+/// `SLOW_MIN..=SLOW_MAX`.
 const SLOW_TIMES: u32 = 32;
 const SLOW_MIN: Duration = Duration::from_millis(100);
 const SLOW_MAX: Duration = Duration::from_secs(2);
 
-/// Reads of `scratch` data wait for a node that has been unreachable for at most this long: a restart of its process.
+/// How long reads of `scratch` data wait for an unreachable node. This is enough for the node's process to
+/// restart.
 const SCRATCH_GRACE: Duration = Duration::from_secs(12);
 
-/// One of them.
+/// The connection to another node that stores shards, and the leader's view of its health.
 pub(crate) struct OtherNode {
     pub(crate) client: ShardClient,
-    /// The device of this machine that its state is on, as others' may be.
+    /// The device number of the node's data directory, if the node is on this machine. It prevents counting a
+    /// shared disk twice.
     pub(crate) device: Option<u64>,
-    /// It is on this machine.
+    /// Whether the node runs on the leader's machine.
     pub(crate) is_here: bool,
     answers: AtomicBool,
-    /// Since it came back nobody has looked at what it lacks, and what is to be spread again.
+    /// The node has returned, and its shards have not yet been reconciled or its stripes reassessed.
     is_new: AtomicBool,
-    /// It may have shards that it was to free.
+    /// The node may store shards that it should have freed, so it must be reconciled.
     has_more: AtomicBool,
-    /// When a sync last went on without it.
+    /// When a sync last gave up waiting for the node.
     stalled: Mutex<Option<Instant>>,
-    /// Its copy of the metadata is not in sync.
+    /// Whether the node's metadata replica is lagging behind the leader.
     is_behind: AtomicBool,
-    /// It has not taken a shard in time, and may still be at it.
+    /// A shard write on the node has timed out, and may still be blocked on its disk.
     hangs: AtomicBool,
-    /// What it has is to be written anew.
+    /// The node has been unreachable for longer than the rebuild delay, so its shards count as missing.
     is_lost: AtomicBool,
-    /// That is known of every stripe: nobody waits for it any more.
+    /// The node is out and all stripes have been reassessed accordingly, so nothing waits for it any more.
     pub(crate) is_written_off: AtomicBool,
-    /// What it has is to go to others.
+    /// The node is being drained: its shards move to other nodes, and it gets no new ones.
     is_drained: AtomicBool,
-    /// It has none any more.
+    /// The draining node has reported that it stores no shards.
     is_empty: AtomicBool,
-    /// No stripe's placement names the node. Only set while the node takes no shards.
+    /// No stripe's placement references the node. Only set while the node accepts no shards.
     is_unreferenced: AtomicBool,
-    /// When it answered last, or the start.
+    /// When the node last responded to a status poll, or when this leader started.
     heard: Mutex<Instant>,
     /// The node's shards are rebuilt elsewhere after it has been unreachable for this long.
     rebuild_delay: Duration,
     away: Mutex<Option<Away>>,
-    /// Microseconds that a read takes lately.
+    /// The moving average of the node's read latency, in microseconds.
     usual: AtomicU64,
     status: Mutex<ShardStatus>,
-    /// What its machine is called; empty until it says so.
+    /// The host name of the node's machine. Empty until the node has reported it.
     host: Mutex<String>,
-    /// Which others may fail together with it.
+    /// The node's rack. Nodes in the same rack may fail together.
     rack: Mutex<Rack>,
-    /// Bytes that were sent since.
+    /// The shard bytes sent to the node since its last status report.
     sent: AtomicU64,
 }
 
-/// What a rack is called.
+/// The name of a node's rack, if one is configured.
 type Rack = Option<Arc<str>>;
 
-/// These nodes, first those that have the fewest of a stripe's shards, which are on `have`; and of those one of each rack after the
-/// other, so that as few shards as can be are lost with one.
+/// Sorts `nodes` by preference for a stripe's next shards, given that its existing shards are on `have`.
+/// Nodes with the fewest of those shards come first. Ties alternate between racks, so that a rack failure
+/// loses as few shards as possible.
 fn spread(nodes: Vec<(Option<NodeId>, Rack)>, have: &[Option<NodeId>]) -> Vec<Option<NodeId>> {
     let on = |node| have.iter().filter(|other| **other == node).count();
     let mut in_rack: BTreeMap<Arc<str>, usize> = BTreeMap::new();
@@ -116,16 +126,16 @@ fn spread(nodes: Vec<(Option<NodeId>, Rack)>, have: &[Option<NodeId>]) -> Vec<Op
     ranked.into_iter().map(|(_, node)| node).collect()
 }
 
-/// What was found of a node that was asked how it is.
+/// The change in a node's health that a status poll has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum News {
-    /// As before.
+    /// The node's health has not changed.
     None,
-    /// It answers or takes shards again, or has begun anew.
+    /// The node is reachable again, has recovered from a stalled disk, or has restarted.
     Back,
-    /// It does not answer any more.
+    /// The node has become unreachable.
     Silent,
-    /// It was away for so long that what it has is written anew.
+    /// The node has been unreachable for so long that its shards must be rebuilt.
     Lost,
 }
 
@@ -161,12 +171,12 @@ impl OtherNode {
         self.answers.load(Ordering::Relaxed)
     }
 
-    /// Whether it could not be told to free something since this was asked last.
+    /// Returns and clears the flag that requests a reconciliation of the node's shards.
     pub(crate) fn take_has_more(&self) -> bool {
         self.has_more.swap(false, Ordering::Relaxed)
     }
 
-    /// Have what it has moved to others, and give it no more; or give it some again.
+    /// Starts draining the node, or cancels the drain if `drains` is false.
     pub(crate) fn drain(&self, drains: bool) {
         self.is_drained.store(drains, Ordering::Relaxed);
         self.is_empty.store(false, Ordering::Relaxed);
@@ -177,17 +187,18 @@ impl OtherNode {
         self.is_drained.load(Ordering::Relaxed)
     }
 
-    /// Whether nobody misses it: it is drained, and has nothing that is not elsewhere too.
+    /// Whether the node's drain is complete, so that it can be removed without losing any shard.
     pub(crate) fn may_go(&self) -> bool {
         self.is_drained() && self.seems_empty() && self.is_unreferenced.load(Ordering::Relaxed)
     }
 
-    /// Whether the node lists no shards or is written off. Stripes may still need it: it lists nothing of a hung or unmounted disk.
+    /// Whether the node lists no shards or is written off. This does not prove that no stripe needs it,
+    /// because a node does not list the shards on a hung or unmounted disk.
     pub(crate) fn seems_empty(&self) -> bool {
         self.is_empty.load(Ordering::Relaxed) || self.is_written_off.load(Ordering::Relaxed)
     }
 
-    /// Records that no stripe's placement names the node.
+    /// Records that no stripe's placement references the node.
     pub(crate) fn set_unreferenced(&self) {
         self.is_unreferenced.store(true, Ordering::Relaxed);
     }
@@ -196,49 +207,49 @@ impl OtherNode {
     pub(crate) fn look_for_shards(&self) -> Result<()> {
         let is_empty = self.client.list(None, 1, SHORT_LIMIT)?.is_empty();
         self.is_empty.store(is_empty, Ordering::Relaxed);
-        // A comparison may adopt the shards that the node has.
+        // While the node has shards, reconciliation may adopt them and so reference the node again.
         self.is_unreferenced.fetch_and(is_empty, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Whether it is to have a copy of the metadata, and that is not in sync.
+    /// Whether the node has a metadata replica that is lagging behind the leader.
     pub(crate) fn is_behind(&self) -> bool {
         self.is_behind.load(Ordering::Relaxed)
     }
 
-    /// So it is from now on.
+    /// Records whether the node's metadata replica is lagging behind the leader.
     pub(crate) fn set_behind(&self, is_behind: bool) {
         self.is_behind.store(is_behind, Ordering::Relaxed);
     }
 
-    /// Whether new shards go there.
+    /// Whether new shards may be placed on the node.
     pub(crate) fn takes_shards(&self) -> bool {
         self.answers() && !self.is_drained() && !self.hangs()
     }
 
-    /// Whether it answers, and its disk does not.
+    /// Whether the node's disk is stalled, although the node itself responds.
     pub(crate) fn hangs(&self) -> bool {
         self.hangs.load(Ordering::Relaxed)
     }
 
-    /// How it was when it was asked last, and what may be free since.
+    /// Returns the node's last reported status, with its free space reduced by the bytes sent since then.
     pub(crate) fn status(&self) -> ShardStatus {
         let status = *lock(&self.status);
         let bytes_free = status.bytes_free.saturating_sub(self.sent.load(Ordering::Relaxed));
         ShardStatus { bytes_free, ..status }
     }
 
-    /// What its machine is called, as far as it has said.
+    /// Returns the node's host name, or an empty string if it has not reported one.
     pub(crate) fn host(&self) -> String {
         lock(&self.host).clone()
     }
 
-    /// The rack that it is in, as far as it has said.
+    /// Returns the node's rack, if it has reported one.
     pub(crate) fn rack(&self) -> Rack {
         lock(&self.rack).clone()
     }
 
-    /// Ask it how it is.
+    /// Polls the node's status and disk, and returns how its health has changed.
     pub(crate) fn look(&self) -> News {
         match self.look_for(SHORT_LIMIT) {
             News::None if self.answers() => self.look_at_disk(),
@@ -249,11 +260,13 @@ impl OtherNode {
     fn look_at_disk(&self) -> News {
         let hung = self.hangs();
         let limit = if hung { HANGS_ON } else { HANGS };
-        // One of an earlier build does not say, and is tried again.
+        // An older version does not support this request. Such a node is assumed to have recovered, and gets
+        // shards again.
         if self.client.owed(SHORT_LIMIT).is_ok_and(|owed| owed >= limit) {
             self.hangs.store(true, Ordering::SeqCst);
         } else if hung {
-            // First: who sees that it takes shards is not to believe that all is well.
+            // Set this flag first, so that a thread that sees the node as recovered also sees that it is not
+            // yet reconciled.
             self.is_new.store(true, Ordering::SeqCst);
             self.hangs.store(false, Ordering::SeqCst);
             return News::Back;
@@ -274,7 +287,7 @@ impl OtherNode {
                 if self.answers() && !was_lost && before.start == status.start {
                     return News::None;
                 }
-                // One of an earlier build does not say.
+                // Older versions do not report their host name or rack.
                 if let Ok(host) = self.client.host(SHORT_LIMIT) {
                     *lock(&self.host) = host;
                 }
@@ -282,7 +295,8 @@ impl OtherNode {
                     *lock(&self.rack) = Some(rack).filter(|rack| is_rack(rack)).map(Arc::from);
                 }
                 self.is_unreferenced.store(false, Ordering::Relaxed);
-                // First: who sees that it answers is not to believe that all is well.
+                // Set this flag first, so that a thread that sees the node as reachable also sees that it is
+                // not yet reconciled.
                 self.is_new.store(true, Ordering::SeqCst);
                 self.answers.store(true, Ordering::SeqCst);
                 News::Back
@@ -303,27 +317,29 @@ impl OtherNode {
         let mut away = lock(&self.away);
         let now = || SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let since = away.as_ref().map_or_else(now, |away| away.since);
-        // Behind the node's number, and the step at which it failed.
+        // Strip the node number and the failed step from the message, leaving only the cause.
         let why = e.step().splitn(3, ": ").last().unwrap_or_default().to_owned();
         *away = Some(Away { since, why });
     }
 
-    /// Since when it does not answer, and why.
+    /// Returns since when and why the node is down, or `None` if it is reachable.
     pub(crate) fn away(&self) -> Option<Away> {
         lock(&self.away).clone()
     }
 
-    /// It has been looked at.
+    /// Records that the node's shards have been reconciled since it returned.
     pub(crate) fn is_known(&self) {
         self.is_new.store(false, Ordering::SeqCst);
     }
 
-    /// All stripes were judged by what is known of it.
+    /// Records that all stripes have been reassessed for the node's current state. A node that is out is
+    /// thereby written off.
     pub(crate) fn is_judged(&self) {
         self.is_written_off.store(self.is_lost.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    /// Wait until an answer begins, unless the node falls silent or takes longer than `limit`.
+    /// Waits for a response to start arriving. Fails with `TimedOut` if the node becomes unreachable or
+    /// `limit` passes.
     fn expect(&self, asked: &Asked<'_>, limit: impl Fn() -> Duration) -> Result<()> {
         let begun = Instant::now();
         while !asked.wait(LOOK.min(limit())) {
@@ -338,13 +354,13 @@ impl OtherNode {
         self.hangs() || lock(&self.stalled).is_some_and(|since| since.elapsed() < STALLED)
     }
 
-    /// How long a read may take before it is made elsewhere.
+    /// Returns how long a read from this node may take before it falls back to other shards.
     fn slow(&self) -> Duration {
         (Duration::from_micros(self.usual.load(Ordering::Relaxed)) * SLOW_TIMES).clamp(SLOW_MIN, SLOW_MAX)
     }
 }
 
-/// A shard on its way to a node.
+/// A shard write that has been sent to a node but not yet acknowledged.
 pub(crate) struct Putting<'a> {
     node: &'a OtherNode,
     asked: Asked<'a>,
@@ -353,9 +369,10 @@ pub(crate) struct Putting<'a> {
 }
 
 impl Putting<'_> {
-    /// Where it is, once it is there.
+    /// Waits for the node's acknowledgement, and returns the shard's location.
     pub(crate) fn done(self) -> Result<ShardLocation> {
-        // A node may owe several: their time is over at once.
+        // Measure the timeout from the send, so that the timeouts of several writes to one node do not add
+        // up.
         let waited = self.sent.elapsed();
         let limit = || match (self.node.hangs(), self.node.is_behind()) {
             (true, _) => Duration::ZERO,
@@ -369,22 +386,25 @@ impl Putting<'_> {
     }
 }
 
-/// All of them, in the order of their numbers; none where this node is alone.
+/// All other nodes that store shards, ordered by id. Empty on a standalone node.
 #[derive(Default)]
 pub(crate) struct Nodes {
     all: Vec<OtherNode>,
-    /// This one lies in the state of another one: what is here would be lost with what is there.
+    /// The leader's directory is inside the data directory of a shard node. The leader then stores no shards
+    /// itself, because they would share that node's failure domain.
     is_beside: bool,
-    /// One of them has the number that shards of this one have otherwise.
+    /// Whether a shard node has the id `NodeId::FIRST`. Otherwise that id in a placement means the leader's
+    /// own tiers.
     have_first: bool,
-    /// What is here is to go to others.
+    /// Whether the leader's own shards are being drained to other nodes.
     is_drained: AtomicBool,
-    /// That of this machine.
+    /// The rack of this machine.
     rack: Rack,
 }
 
 impl Nodes {
-    /// The members of a cluster beside this one, whose state directory is `own`. One may be known to be `silent`.
+    /// Creates a client for each of `members` and polls it once. `own` is the leader's data directory. A node
+    /// that is already known to be unreachable is given almost no time to respond.
     pub(crate) fn new(
         members: &[Member],
         own: &Path,
@@ -396,7 +416,7 @@ impl Nodes {
             .iter()
             .map(|member| OtherNode::new(member, identity, leadership))
             .collect::<Result<Vec<_>>>()?;
-        // All at once, as some may be gone: those that are slow are looked at again soon.
+        // Poll in parallel, because some nodes may be down. The monitors soon poll slow nodes again.
         thread::scope(|scope| {
             for node in &nodes {
                 scope.spawn(|| {
@@ -405,7 +425,7 @@ impl Nodes {
                     } else {
                         FIRST_LIMIT
                     });
-                    // The start looks at all stripes.
+                    // Startup assesses all stripes anyway, so the node does not count as newly returned.
                     node.is_known();
                 });
             }
@@ -418,12 +438,13 @@ impl Nodes {
         Ok(Self { all: nodes, is_beside, have_first, is_drained: AtomicBool::new(false), rack })
     }
 
-    /// Those that do not answer.
+    /// Returns the nodes that are currently unreachable.
     pub(crate) fn silent(&self) -> BTreeSet<NodeId> {
         self.all.iter().filter(|node| !node.answers()).map(|node| node.client.node()).collect()
     }
 
-    /// Have nobody wait for these: they have nothing, as one that was drained and left.
+    /// Marks nodes that hold no shards as out immediately, so that nothing waits for them. An example is a
+    /// node that was drained and then switched off.
     pub(crate) fn write_off(&self, empty: &BTreeSet<NodeId>) {
         for node in self.all.iter().filter(|node| empty.contains(&node.client.node())) {
             node.is_lost.store(true, Ordering::Relaxed);
@@ -445,71 +466,74 @@ impl Nodes {
         found.ok_or_else(|| Error::new(Kind::TimedOut, format!("node {}: not a member", node.0)))
     }
 
-    /// The same, only while it answers.
+    /// Returns the node with this id, or `TimedOut` if it is unreachable.
     fn answering(&self, node: NodeId) -> Result<&OtherNode> {
         let silent = || Error::new(Kind::TimedOut, format!("node {}: it does not answer", node.0));
         Some(self.find(node)?).filter(|node| node.answers()).ok_or_else(silent)
     }
 
-    /// What the machine of a node is like, as it says itself.
+    /// Asks a node to describe one part of its machine, such as its CPUs or disks.
     pub(crate) fn describe(&self, node: NodeId, part: MachinePart) -> Result<String> {
         self.answering(node)?.client.describe(part, SHORT_LIMIT)
     }
 
-    /// Have the machine of a node let a GPU go, or take something there again.
+    /// Asks a node to drain one of its GPUs, or to return the GPU to service.
     pub(crate) fn drain_gpu(&self, node: NodeId, minor: u32, drains: bool) -> Result<()> {
         self.answering(node)?.client.drain_gpu(minor, drains, SHORT_LIMIT)
     }
 
-    /// Whether one came back that was not looked at yet.
+    /// Whether any node has returned and has not been reconciled yet.
     pub(crate) fn has_new(&self) -> bool {
         self.all.iter().any(|node| node.is_new.load(Ordering::SeqCst))
     }
 
-    /// How many have shards that count, whether they answer or not.
+    /// The number of other nodes that are neither written off nor fully drained, whether they are reachable
+    /// or not.
     pub(crate) fn counted(&self) -> usize {
         self.all.iter().filter(|node| !node.is_written_off.load(Ordering::Relaxed) && !node.may_go()).count()
     }
 
-    /// How many take shards.
+    /// The number of other nodes that currently accept shards.
     pub(crate) fn working(&self) -> usize {
         self.all.iter().filter(|node| node.takes_shards()).count()
     }
 
-    /// The other node that this number means; none where it is this one, or nobody.
+    /// Interprets a node id from a stripe's placement. Returns `None` if it means the local tiers or a
+    /// missing shard, and the id itself for a remote node.
     pub(crate) fn other(&self, node: NodeId) -> Option<NodeId> {
         (node != NodeId::NOBODY && (node != NodeId::FIRST || self.have_first)).then_some(node)
     }
 
-    /// Whether this one lies in the state of another one, which has the shards.
+    /// Whether the leader runs inside the data directory of a shard node, which stores this machine's shards.
     pub(crate) const fn is_beside(&self) -> bool {
         self.is_beside
     }
 
-    /// Have what is here moved to others, and keep no more; or keep some again.
+    /// Starts draining the leader's own shards to other nodes, or cancels the drain if `drains` is false.
     pub(crate) fn drain_own(&self, drains: bool) {
         self.is_drained.store(drains, Ordering::Relaxed);
     }
 
-    /// Whether what is here is to go to others.
+    /// Whether the leader's own shards are being drained to other nodes.
     pub(crate) fn is_drained(&self) -> bool {
         self.is_drained.load(Ordering::Relaxed)
     }
 
-    /// The number of nodes that are meant to hold shards, whether they answer or not.
+    /// The number of nodes that are meant to hold shards, whether they are reachable or not.
     pub(crate) fn members(&self) -> usize {
         let own = usize::from(!self.is_beside && !self.is_drained());
         own + self.all.iter().filter(|node| !node.is_drained()).count()
     }
 
-    /// Has the shards of a node compared with the metadata again.
+    /// Schedules a reconciliation of the node's shards with the metadata.
     pub(crate) fn request_comparison(&self, node: NodeId) {
         if let Ok(node) = self.find(node) {
             node.has_more.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Whether a read of data of this class should wait for a node: it answers, or may still be restarting.
+    /// Whether a read of data of this class should wait for `node`, because it is reachable or may still be
+    /// restarting.
     pub(crate) fn is_awaited(&self, node: NodeId, class: Class) -> bool {
         self.find(node).is_ok_and(|node| {
             let may_return = class != Class::Scratch || lock(&node.heard).elapsed() < SCRATCH_GRACE;
@@ -517,23 +541,24 @@ impl Nodes {
         })
     }
 
-    /// Whether shards go to others alone.
+    /// Whether new shards must go only to other nodes, and not to the leader's own tiers.
     pub(crate) fn only_others(&self) -> bool {
         (self.is_beside || self.is_drained()) && self.working() > 0
     }
 
-    /// How many there are that a stripe's shards are spread over.
+    /// The number of nodes across which stripes are spread, including the leader if it stores shards itself.
     pub(crate) const fn places(&self) -> usize {
         self.all.len() + if self.is_beside { 0 } else { 1 }
     }
 
-    /// Those that are to have none.
+    /// Returns the nodes that are being drained.
     pub(crate) fn drained(&self) -> Vec<NodeId> {
         self.all.iter().filter(|node| node.is_drained()).map(|node| node.client.node()).collect()
     }
 
-    /// Where a shard may go, this node among them as none: first where the fewest of its stripe are, then in which rack, and of
-    /// these from another one on for each shard.
+    /// Returns the candidate nodes for a shard, best first; `None` stands for the local node. Prefers the
+    /// nodes, and then the racks, with the fewest shards of the stripe. Ties rotate with the stripe id and
+    /// the shard index.
     pub(crate) fn order(&self, (stripe, index): ShardName, beside: &[ShardLocation]) -> Vec<Option<NodeId>> {
         let others = self.all.iter().filter(|node| node.takes_shards());
         let others = others.map(|node| (Some(node.client.node()), node.rack()));
@@ -546,7 +571,7 @@ impl Nodes {
         spread(nodes, &have)
     }
 
-    /// Send a shard to a node, which is heard later.
+    /// Sends a shard to a node without waiting for the acknowledgement.
     pub(crate) fn put(
         &self,
         node: NodeId,
@@ -561,20 +586,20 @@ impl Nodes {
         Ok(Putting { node, asked, name, sent: Instant::now() })
     }
 
-    /// Somebody else has sent a shard to a node.
+    /// Accounts for a shard that a mount has sent directly to `node`.
     pub(crate) fn was_sent(&self, node: NodeId, bytes: u64) {
         if let Ok(node) = self.find(node) {
             node.sent.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
-    /// Whether a shard is still there, as far as is known.
+    /// Whether a remote shard is presumed to exist, which is the case until its node is marked out.
     pub(crate) fn holds(&self, spot: &ShardLocation) -> bool {
         let node = spot.elsewhere().and_then(|(node, _)| self.find(node).ok());
         node.is_some_and(|node| !node.is_lost.load(Ordering::Relaxed))
     }
 
-    /// Fill `out` from byte `at` of a shard on.
+    /// Fills `out` from offset `at` of a remote shard.
     pub(crate) fn read(&self, spot: &ShardLocation, at: u64, out: &mut [u8]) -> Result<()> {
         let Some((node, name)) = spot.elsewhere() else {
             return Err(Error::new(Kind::Invalid, "read: the shard is local, not on another node"));
@@ -583,13 +608,15 @@ impl Nodes {
         let begun = Instant::now();
         let asked = node.client.read(name, at, out.len(), SLOW_MAX)?;
         let read = node.expect(&asked, || node.slow()).and_then(|()| asked.bytes(out));
-        // One of 8 parts is the latest, which may be off by one where two write at once.
+        // Update the moving average with a weight of 1/8. Concurrent reads may lose a sample, which is
+        // harmless.
         let (usual, now) = (node.usual.load(Ordering::Relaxed), begun.elapsed().as_micros() as u64);
         node.usual.store(usual - usual / 8 + now / 8, Ordering::Relaxed);
         read
     }
 
-    /// Give up what these name of other nodes. One that does not answer is told when it is back.
+    /// Frees the remote shards among the given locations. An unreachable node frees its shards when it
+    /// returns and is reconciled.
     pub(crate) fn free(&self, spots: &[ShardLocation]) {
         let mut shards: BTreeMap<NodeId, Vec<ShardName>> = BTreeMap::new();
         for (node, name) in spots.iter().filter_map(ShardLocation::elsewhere) {
@@ -611,8 +638,11 @@ impl Nodes {
         nodes.into_iter().try_for_each(|node| self.answering(node)?.client.fence(PUT_LIMIT))
     }
 
-    /// Have shards survive a power cut where they are. `meanwhile` runs while the nodes do so. Answers what it does, and
-    /// the shards that may not, with the reason for one. Those that one `can_lack` are not waited for long.
+    /// Makes remote shards durable, and runs `meanwhile` while the nodes are syncing. Slow nodes are
+    /// abandoned early if `can_lack` says that their shards are dispensable.
+    ///
+    /// Returns the result of `meanwhile`, the shards that may not be durable, and the error for one of those
+    /// shards.
     pub(crate) fn sync<T>(
         &self,
         shards: BTreeMap<NodeId, Vec<ShardName>>,
@@ -662,7 +692,7 @@ impl Nodes {
         (done, missing, error)
     }
 
-    /// The place that stands for a node.
+    /// Returns the placement destination that represents `node`.
     pub(crate) const fn place(node: NodeId) -> PlaceId {
         (TierId::Nodes, node.0 as usize)
     }
@@ -685,13 +715,13 @@ mod tests {
                 let is_in = |id: &Option<NodeId>| nodes.contains(&(*id, Some(Arc::from(rack))));
                 assert_eq!(chosen[..6].iter().filter(|id| is_in(id)).count(), 2, "{rack} of {chosen:?}");
             }
-            // One is lost, and written anew: beside it there is another one of its rack.
+            // When one shard is lost, its replacement goes to a node that holds no other shard of the stripe.
             let rest = &chosen[1..6];
             assert!(!rest.contains(&spread(nodes, rest)[0]));
         }
         let alone = [node(2, None), node(3, Some("a")), node(4, None), node(5, Some("a"))];
         let ids = |ids: [u16; 4]| ids.map(|id| Some(NodeId(id))).to_vec();
-        assert_eq!(spread(alone.to_vec(), &[]), ids([2, 3, 4, 5]), "who has no rack fails alone");
+        assert_eq!(spread(alone.to_vec(), &[]), ids([2, 3, 4, 5]), "each has its own domain");
         assert_eq!(spread(alone.to_vec(), &[Some(NodeId(3))]), ids([2, 4, 5, 3]));
     }
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use kos_types::{Error, Kind, Result, patience};
 
-/// Long enough for a reboot.
+/// The default rebuild delay, which is long enough for a node to reboot.
 const DEFAULT: Duration = Duration::from_mins(1);
 /// Tests set this environment variable to a shorter delay, in seconds.
 const VARIABLE: &str = "KOS_TEST_REBUILD_DELAY";
 
-/// The delay for this process.
+/// Returns the rebuild delay: the default, unless the test variable overrides it.
 pub(super) fn configured() -> Result<Duration> {
     parse(std::env::var_os(VARIABLE).as_deref())
 }

@@ -1,5 +1,5 @@
-//! How stripes stand: which lack shards or have too many on one place. Decides, and keeps the
-//! list of those that are not whole; it reads and writes nothing.
+//! Assesses the health of stripes, which may be missing shards or have too many in one failure domain, and
+//! maintains the repair queue. This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,47 +11,51 @@ use kos_types::{Geometry, Placement, StripeId, lock};
 use super::location::{PlaceId, ShardLocation, TierId, WorkingPlaces};
 use super::safety;
 
-/// The state of a stripe that is not whole.
+/// Describes how a stripe falls short of full redundancy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Defect {
-    /// Shards that are missing or damaged.
+    /// The number of shards that are missing or damaged.
     pub(crate) lacking: u8,
-    /// Further shards that are on nodes which do not answer, and that are not rebuilt yet.
+    /// The number of additional shards on unreachable nodes. They are not rebuilt until their node is marked
+    /// out.
     pub(crate) unreachable: u8,
     /// The missing shards are not rebuilt, because that would add no fault tolerance.
     pub(crate) is_postponed: bool,
-    /// Shards that may still be lost; below 0 the stripe is lost.
+    /// How many more shards the stripe can lose. A negative value means that the stripe is lost.
     pub(crate) spare: i8,
-    /// Other nodes that may still fail, whichever they are.
+    /// How many more remote nodes can fail, in the worst case, without losing the stripe.
     pub(crate) nodes_spare: u8,
-    /// A place holds more than its share.
+    /// A disk or node holds more of the stripe's shards than an even spread allows.
     pub(crate) crowded: bool,
-    /// With one directory more shards would go than may be lost.
+    /// The failure of a single data directory or node would lose more shards than the parity covers.
     pub(crate) exposed: bool,
-    /// Shards that reading showed to be damaged, as bits.
+    /// A bit mask of the shards that reads have found to be damaged.
     pub(crate) damaged: u32,
 }
 
 impl Defect {
-    /// Whether anything can be done about it: how a stripe is coded stays.
+    /// Whether the rebuilder can improve the stripe. It can recreate and move shards, but cannot change the
+    /// erasure code.
     const fn is_mendable(&self) -> bool {
         self.lacking > 0 && !self.is_postponed || self.crowded
     }
 
-    /// What is to be done first: the next loss away from lost before the rest; what is lost last.
+    /// The sort key of the repair queue. Stripes that are closest to being lost come first, and stripes that
+    /// are already lost come last.
     fn urgency(&self) -> (bool, bool, i8) {
         (self.spare < 0, self.lacking == 0, self.spare)
     }
 }
 
-/// The state of a stripe with these good shards, each at its index; none when it is whole.
+/// Assesses a stripe from `good`, the locations of its intact shards by index. Returns `None` if the stripe
+/// is healthy.
 pub(crate) fn judge(
     geometry: Geometry,
     good: &[Option<ShardLocation>],
     damaged: u32,
     live: &WorkingPlaces,
 ) -> Option<Defect> {
-    // A geometry holds at most 20 shards.
+    // The cast is safe: a stripe has at most 20 shards.
     let count = good.iter().flatten().count() as u8;
     let lacking = geometry.n() as u8 - count;
     let crowded = excess(geometry, good, live).is_some();
@@ -64,7 +68,8 @@ pub(crate) fn judge(
     })
 }
 
-/// As [`judge`], for a committed stripe whose placement says which nodes have the missing shards.
+/// Assesses a committed stripe like [`judge`]. Also decides whether to postpone its rebuild, based on the
+/// nodes that hold the missing shards.
 pub(crate) fn judge_placed(
     geometry: Geometry,
     placement: &Placement,
@@ -76,7 +81,8 @@ pub(crate) fn judge_placed(
     Some(Defect { is_postponed: safety::is_rebuild_useless(geometry, placement, good, live), ..defect })
 }
 
-/// How many other nodes may fail where so many shards may: those first that have the most.
+/// Returns how many remote nodes can fail if the stripe can lose `spare` shards, assuming that the nodes with
+/// the most shards fail first.
 fn nodes_spare(good: &[Option<ShardLocation>], spare: i8) -> u8 {
     let elsewhere = good.iter().flatten().filter(|spot| spot.tier == TierId::Nodes);
     let nodes: BTreeSet<_> = elsewhere.clone().map(|spot| spot.place).collect();
@@ -88,11 +94,11 @@ fn nodes_spare(good: &[Option<ShardLocation>], spare: i8) -> u8 {
         let Some(left) = spare.checked_sub(held) else { return nodes };
         spare = left;
     }
-    // It would do without all of them.
+    // The stripe would survive the failure of all remote nodes.
     u8::MAX
 }
 
-/// Whether losing one place of the disk tier, or a node, loses the stripe.
+/// Whether a single data directory or node holds more shards than the parity covers.
 fn is_exposed(geometry: Geometry, good: &[Option<ShardLocation>], live: &WorkingPlaces) -> bool {
     let may_go = |spot: &ShardLocation| match spot.tier {
         TierId::Disk => live.apart,
@@ -103,7 +109,8 @@ fn is_exposed(geometry: Geometry, good: &[Option<ShardLocation>], live: &Working
     is_here || good.iter().flatten().any(|spot| may_go(spot) && live.held(good, spot.at()) > geometry.m())
 }
 
-/// A shard on the place or the node that is furthest above its share.
+/// Returns the index of a shard to move off the most overloaded disk or node, or `None` if the stripe is
+/// evenly spread.
 pub(crate) fn excess(geometry: Geometry, good: &[Option<ShardLocation>], live: &WorkingPlaces) -> Option<u8> {
     let here = held_here(good).saturating_sub(live.limit_of_node(geometry));
     let over = |spot: &ShardLocation| {
@@ -114,7 +121,8 @@ pub(crate) fn excess(geometry: Geometry, good: &[Option<ShardLocation>], live: &
     all.filter(|(over, _)| *over > 0).max().map(|(_, index)| index)
 }
 
-/// Whether a place may take one more shard of the stripe beside these.
+/// Whether the destination `at` can take one more shard, in addition to `good`, without making the spread
+/// uneven.
 pub(crate) fn has_room(
     geometry: Geometry,
     good: &[Option<ShardLocation>],
@@ -125,26 +133,27 @@ pub(crate) fn has_room(
         && (live.others == 0 || at.0 == TierId::Nodes || held_here(good) < live.limit_of_node(geometry))
 }
 
-/// Shards on this node.
+/// Counts the shards that are in this node's own tiers.
 fn held_here(good: &[Option<ShardLocation>]) -> usize {
     good.iter().flatten().filter(|spot| spot.tier != TierId::Nodes).count()
 }
 
-/// How many stripes are not as they should be.
+/// The numbers of stripes with each kind of redundancy problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Redundancy {
     /// Stripes with fewer good shards on reachable nodes than their geometry says.
     pub under_replicated: u64,
-    /// Of these, stripes with fewer good shards than reading them takes.
+    /// The under-replicated stripes that have too few intact shards to be read.
     pub lost: u64,
-    /// Stripes with more shards on one place than an even spread puts there.
+    /// Stripes with more shards on one disk or node than an even spread allows.
     pub under_spread: u64,
-    /// Stripes that are lost with one state directory, because they are coded so.
+    /// Stripes that would be lost with a single data directory or node, because it holds more shards than
+    /// their parity covers.
     pub exposed: u64,
 }
 
 impl Redundancy {
-    /// Nothing is lacking that could be put right.
+    /// Whether every stripe has all its shards and is evenly spread.
     #[must_use]
     pub const fn is_full(&self) -> bool {
         self.under_replicated == 0 && self.under_spread == 0
@@ -164,12 +173,12 @@ impl fmt::Display for Redundancy {
 #[derive(Default)]
 struct State {
     defects: BTreeMap<StripeId, Defect>,
-    /// What is to be put right, most urgent first.
+    /// The stripes to repair, most urgent first.
     queue: BTreeSet<((bool, bool, i8), StripeId)>,
-    /// What could not be put right lately.
+    /// Stripes whose repair recently failed. They stay out of the queue until the next retry.
     parked: BTreeSet<StripeId>,
     counts: Redundancy,
-    /// Those that lack shards and are not lost, by how many more they may lose.
+    /// Element `n` counts the under-replicated stripes that can lose exactly `n` more shards.
     by_spare: Vec<u64>,
     /// Lost stripes that only automatic snapshots reference. They are not counted.
     uncounted: BTreeSet<StripeId>,
@@ -207,7 +216,7 @@ impl State {
     }
 }
 
-/// The stripes that are not whole, about 100 bytes for each.
+/// The unhealthy stripes and their repair queue. Each entry takes about 100 bytes.
 #[derive(Default)]
 pub(crate) struct Defects(Mutex<State>);
 
@@ -220,7 +229,8 @@ impl Defects {
         self.state().counts
     }
 
-    /// Stripes that lack shards, by how many more they may lose: none, one and maybe more. And those that are to be put right now.
+    /// Returns a histogram of the under-replicated stripes by how many more shards they can lose (at least
+    /// two buckets), and the length of the repair queue.
     pub(crate) fn standing(&self) -> (Vec<u64>, u64) {
         let state = self.state();
         let mut by_spare = state.by_spare.clone();
@@ -228,18 +238,20 @@ impl Defects {
         (by_spare, state.queue.len() as u64)
     }
 
-    /// Other nodes that may fail before the most endangered stripe is lost; none where all are whole. What is lost counts
-    /// no more.
+    /// Returns how many remote nodes can fail without losing the weakest stripe, or `None` if all stripes are
+    /// healthy. Stripes that are already lost are ignored.
     pub(crate) fn nodes_spare(&self) -> Option<u8> {
         let state = self.state();
-        // The caller accounts for nodes that do not answer.
+        // Ignore stripes whose only problem is an unreachable node, because the caller accounts for such
+        // nodes.
         let counts =
             |defect: &&Defect| defect.spare >= 0 && (defect.lacking > 0 || defect.crowded || defect.exposed);
         state.defects.values().filter(counts).map(|defect| defect.nodes_spare).min()
     }
 
-    /// Put a stripe's state down. `judge` is told which shards were known to be damaged, and runs
-    /// under the lock, so that the last one to look is the last one to write.
+    /// Replaces a stripe's state with the result of the callback, which receives the bit mask of known
+    /// damaged shards. The callback runs under the lock, so that an older assessment cannot overwrite a newer
+    /// one.
     pub(crate) fn update<E>(
         &self,
         id: StripeId,
@@ -252,13 +264,14 @@ impl Defects {
         Ok(())
     }
 
-    /// Whether any stripe is lost, counted or not.
+    /// Whether any stripe is lost, including stripes that are excluded from the reported counts.
     pub(crate) fn has_lost(&self) -> bool {
         let state = self.state();
         state.counts.lost > 0 || !state.uncounted.is_empty()
     }
 
-    /// Leaves the lost ones of these stripes out of the counts, and counts all other stripes again.
+    /// Excludes the lost stripes among `ids` from the reported counts. This replaces the previous set of
+    /// excluded stripes.
     pub(crate) fn set_uncounted(&self, ids: impl Iterator<Item = StripeId>) {
         let mut state = self.state();
         let new: BTreeSet<_> =
@@ -270,22 +283,22 @@ impl Defects {
         changed.iter().for_each(|(id, defect)| state.count(*id, defect, |count, by| *count += by));
     }
 
-    /// The stripe is gone.
+    /// Removes the entry of a deleted stripe.
     pub(crate) fn forget(&self, id: StripeId) {
         self.state().set(id, None);
     }
 
-    /// The shards of a stripe that reading showed to be damaged.
+    /// Returns a bit mask of the stripe's shards that reads have found to be damaged.
     pub(crate) fn damaged(&self, id: StripeId) -> u32 {
         self.state().defects.get(&id).map_or(0, |defect| defect.damaged)
     }
 
-    /// At most `max` stripes to put right, most urgent first.
+    /// Returns up to `max` stripes to repair, most urgent first.
     pub(crate) fn next(&self, max: usize) -> Vec<StripeId> {
         self.state().queue.iter().take(max).map(|&(_, id)| id).collect()
     }
 
-    /// It could not be put right: leave it until [`Self::unpark`].
+    /// Takes a stripe that could not be repaired out of the queue until [`Self::unpark`].
     pub(crate) fn park(&self, id: StripeId) {
         let mut state = self.state();
         if let Some(defect) = state.defects.get(&id).copied() {
@@ -294,7 +307,7 @@ impl Defects {
         }
     }
 
-    /// Try again what could not be put right.
+    /// Puts the stripes whose repair failed back into the queue.
     pub(crate) fn unpark(&self) {
         let mut state = self.state();
         for id in std::mem::take(&mut state.parked) {
@@ -344,7 +357,7 @@ mod tests {
         let two = |k, m| (Geometry::new(k, m).expect("geometry"), spots(&[Some(0), Some(1)].repeat(3)));
         let judge = |(geometry, good): (Geometry, Vec<_>)| judge(geometry, &good[..geometry.n()], 0, &live);
         assert_eq!(judge(two(2, 2)), None);
-        assert_eq!(judge(two(4, 0)), None, "without parity nobody expects it");
+        assert_eq!(judge(two(4, 0)), None, "not exposed without parity");
         let exposed = judge(two(4, 2)).expect("three of six are on each");
         assert!(exposed.exposed && !exposed.is_mendable());
         let standings = Defects::default();
@@ -395,7 +408,7 @@ mod tests {
         assert_eq!(judge(Geometry::DEFAULT, &good, 0, live), None);
     }
 
-    /// As that of a machine whose other node has shards, too.
+    /// This is the situation of a leader that shares its machine with a shard node.
     #[test]
     fn a_first_node_that_is_to_have_none_is_left_by_all_shards() {
         let live = &WorkingPlaces { disk: 1, others: 3, only_others: true, ..WorkingPlaces::default() };

@@ -1,4 +1,5 @@
-//! Putting stripes right: reads around damage, lost shards written anew, crowded ones moved.
+//! Repairs stripes: reconstructs data during degraded reads, rebuilds missing or damaged shards, and moves
+//! shards off overloaded disks and nodes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -18,24 +19,24 @@ use super::{IndexChanges, Log};
 /// Bytes of shards that one [`Stripes::heal`] reads and writes before it syncs.
 pub(super) const HEAL_BYTES: u64 = 64 << 20;
 
-/// A shard in a new spot that the index does not name yet.
+/// A shard that has been written to a new location, to which the index does not point yet.
 pub(crate) struct Move {
     pub(crate) id: StripeId,
     pub(crate) index: u8,
     pub(crate) old: Option<ShardLocation>,
     pub(crate) new: ShardLocation,
-    /// The old one was lost or damaged.
+    /// True if the old shard was missing or damaged, and false if it is only being relocated.
     pub(crate) repairs: bool,
 }
 
-/// All bytes of a stripe.
+/// The complete contents of a stripe, decoded from shards whose hashes were verified.
 pub(crate) struct Whole {
     geometry: Geometry,
     decoded: Decoded,
 }
 
 impl Whole {
-    /// Bytes of its data shards.
+    /// The total size of the stripe's data shards in bytes.
     pub(crate) fn len(&self) -> u64 {
         self.decoded
             .payloads
@@ -46,20 +47,20 @@ impl Whole {
             .sum()
     }
 
-    /// Fill `out` with the user bytes from `at` on.
+    /// Fills `out` with the stripe's user data, starting at offset `at`.
     pub(crate) fn read(&self, at: usize, out: &mut [u8]) -> Result<()> {
         self.decoded.read(self.geometry, at, out)
     }
 }
 
-/// All shards of a stripe.
+/// The payloads of a stripe's shards, by index. Parity shards may be absent if no repair was needed.
 struct Decoded {
     payloads: Vec<Option<Vec<u8>>>,
     layout: Layout,
 }
 
 impl Decoded {
-    /// Fill `out` with the user bytes from `at` on.
+    /// Fills `out` with the stripe's user data, starting at offset `at`.
     fn read(&self, geometry: Geometry, at: usize, out: &mut [u8]) -> Result<()> {
         self.layout.read(at, out, |from, mut rest| {
             for piece in stripe::locate(geometry, self.layout.coded_len(), from, rest.len()) {
@@ -74,27 +75,29 @@ impl Decoded {
     }
 }
 
-/// What a try to put stripes right came to.
+/// The outcome of repairing a batch of stripes.
 #[derive(Default)]
 pub(crate) struct Healed {
     /// Bytes read and written.
     pub(crate) bytes: u64,
-    /// What could not be put right.
+    /// The stripes that could not be repaired, each with its error.
     pub(crate) failed: Vec<(StripeId, Error)>,
 }
 
-/// The shards of a list as bits.
+/// Returns a bit mask of the listed shard indexes.
 fn bits(shards: &[(u8, Error)]) -> u32 {
     shards.iter().fold(0, |bits, (index, _)| bits | 1 << index)
 }
 
-/// Of these, the shards that are damaged or gone. One on a place that does not answer is neither, as far as is known.
+/// Returns a bit mask of the listed shards that are damaged or missing. A shard that only timed out may be
+/// intact, and is excluded.
 fn damaged(shards: &[(u8, Error)]) -> u32 {
     let known = shards.iter().filter(|(_, e)| e.kind() != Kind::TimedOut);
     known.fold(0, |bits, (index, _)| bits | 1 << index)
 }
 
-/// For what is put right while it is read: it stays on its node, and what it replaces is damaged.
+/// A no-op log for repairs during a read. They need neither a commit nor a sync, because the shard stays on
+/// this node and the old copy is damaged anyway.
 struct NoLog;
 
 impl Log for NoLog {
@@ -112,7 +115,8 @@ impl Log for NoLog {
 }
 
 impl Stripes {
-    /// Judge every stripe by the index, which is in the order of their ids.
+    /// Assesses every stripe at startup, and initializes the LRU list and the memory accounting. `index` is
+    /// the shard index, sorted by stripe id.
     pub(crate) fn survey(&self, index: &[Indexed]) -> Result<()> {
         let live = &self.tiers().live();
         let mut rest = index;
@@ -120,7 +124,7 @@ impl Stripes {
             let id = StripeId(keys::field(key, 1));
             let record::Stripe { policy, placement, .. } = record::Stripe::decode(value)?;
             let geometry = policy.geometry;
-            // Shards of stripes that are dead but not yet collected come between.
+            // Skip the index entries of dead stripes that have not been collected yet.
             rest = &rest[rest.partition_point(|shard| shard.0 < id)..];
             let mut good = vec![None; geometry.n()];
             for &(_, index, spot) in rest.iter().take_while(|shard| shard.0 == id) {
@@ -145,7 +149,8 @@ impl Stripes {
         })
     }
 
-    /// Judge a stripe anew; `damage` changes what is known of damaged shards.
+    /// Reassesses a stripe's redundancy and updates the repair queue. `damage` maps the old bit mask of
+    /// damaged shards to the new one.
     pub(crate) fn rejudge(&self, id: StripeId, damage: impl FnOnce(u32) -> u32) -> Result<()> {
         self.defects.update(id, |damaged| {
             let Some(record) = read::stripe(&*self.db, id)? else { return Ok(None) };
@@ -156,7 +161,8 @@ impl Stripes {
         })
     }
 
-    /// Have the stripe's share of memory know where its shards are.
+    /// Charges the stripe's shards that are in memory to its share of the memory tier, replacing the previous
+    /// charge.
     pub(crate) fn count<'a>(
         &self,
         id: StripeId,
@@ -167,7 +173,8 @@ impl Stripes {
         self.tiers().shares.put(policy.share, id, in_memory.map(|spot| spot.location.len).sum());
     }
 
-    /// Where the shards are that are there and not known to be damaged.
+    /// Returns the location of each shard by index, or `None` for a shard that is missing or is in the bit
+    /// mask `damaged`.
     pub(crate) fn good(
         &self,
         id: StripeId,
@@ -179,22 +186,21 @@ impl Stripes {
         (0..).take(geometry.n()).map(spot).collect()
     }
 
-    /// Check every shard of a stripe; those that are damaged are left to the rebuilder. Answers the
-    /// bytes that were read.
+    /// Verifies every shard of a stripe, and queues damaged shards for rebuilding. Returns the bytes read.
     pub(crate) fn scrub(&self, id: StripeId, geometry: Geometry) -> Result<u64> {
         let (mut bytes, mut checked) = (0, 0);
         let mut bad = Vec::new();
         for index in (0..).take(geometry.n()) {
             match self.shards.check(id, index) {
                 Ok(len) => (bytes, checked) = (bytes + len, checked + 1),
-                // Read in the next pass.
+                // The disk or node is not responding. The next scrub pass checks this shard.
                 Err(e) if e.kind() == Kind::TimedOut => {}
                 Err(e) => bad.push((index, e)),
             }
         }
         self.counters.scrub_shards.fetch_add(checked + bad.len() as u64, Ordering::Relaxed);
         self.counters.scrub_bytes.fetch_add(bytes, Ordering::Relaxed);
-        // Its shards go when it is collected.
+        // If the stripe was deleted during the scrub, missing shards are not damage.
         if bad.is_empty() || read::stripe(&*self.db, id)?.is_none() {
             return Ok(bytes);
         }
@@ -208,8 +214,8 @@ impl Stripes {
         Ok(bytes)
     }
 
-    /// Every shard of the stripe, decoded without those of `bad`, which grows by what turns out
-    /// to be damaged too.
+    /// Decodes a stripe without using the shards in `bad`. Any other shard that cannot be read is added to
+    /// `bad`.
     fn decode(&self, id: StripeId, geometry: Geometry, bad: &mut Vec<(u8, Error)>) -> Result<Decoded> {
         let mut layout = None;
         let mut payloads = vec![None; geometry.n()];
@@ -227,7 +233,7 @@ impl Stripes {
                 Err(e) => bad.push((index, e)),
             }
         }
-        // With all data shards and nothing to repair, the parity is of no use.
+        // Reconstruction is unnecessary if all data shards were read and no shard needs repair.
         if !bad.is_empty() || payloads.iter().take(geometry.k()).any(Option::is_none) {
             stripe::reconstruct(geometry, &mut payloads)?;
         }
@@ -235,7 +241,7 @@ impl Stripes {
         Ok(Decoded { payloads, layout })
     }
 
-    /// All of a stripe, every shard that it takes checked by its hash.
+    /// Reads a whole stripe, and verifies the hash of every shard that it uses.
     pub(crate) fn read_verified(&self, id: StripeId) -> Result<Whole> {
         let geometry = self.alive(id)?.policy.geometry;
         let mut bad = Vec::new();
@@ -247,7 +253,8 @@ impl Stripes {
         Ok(Whole { geometry, decoded: decoded? })
     }
 
-    /// Decode the stripe without the shard that failed, and put that one right again.
+    /// Serves a read by reconstructing the stripe without the shard that failed. Damaged shards are repaired
+    /// immediately on a standalone node, and queued for rebuilding in a cluster.
     pub(crate) fn read_around(
         &self,
         id: StripeId,
@@ -263,7 +270,8 @@ impl Stripes {
             Err(e) => {
                 self.alive(id)?;
                 if damaged(&bad) != bits(&bad) {
-                    // Not lost: it is read again once its places answer.
+                    // Some shards only timed out, so the stripe may become readable again and is not reported
+                    // as lost.
                     return Err(Error::new(
                         Kind::TimedOut,
                         format!("read: too few disks or nodes answer: {e}"),
@@ -282,7 +290,8 @@ impl Stripes {
             return Ok(());
         }
         if !self.tiers().nodes.is_alone() {
-            // Where it is to be then takes the log, and is the rebuilder's to say.
+            // In a cluster, the repaired shard may go to another node, which needs a commit. Leave that to
+            // the rebuilder.
             return self.rejudge(id, |known| known | damaged(&bad));
         }
         let fresh = self.repairing().insert(id);
@@ -301,7 +310,7 @@ impl Stripes {
         Ok(())
     }
 
-    /// Write decoded shards anew, at once.
+    /// Immediately replaces the shards in `bad` with their reconstructed contents.
     fn repair(
         &self,
         id: StripeId,
@@ -312,12 +321,13 @@ impl Stripes {
         self.rejudge(id, |known| known | damaged(bad))?;
         let mut moves = Vec::new();
         let written = self.rewrite(id, record, bad, decoded, &mut moves);
-        // What they replace is damaged: nothing is lost when a power cut brings it back.
+        // The index needs no sync: a power failure could only bring back entries for shards that were already
+        // damaged.
         self.put(moves, &NoLog)?;
         written
     }
 
-    /// Write the shards of `bad` to new spots.
+    /// Writes the reconstructed contents of the shards in `bad` to new locations, and adds them to `moves`.
     fn rewrite(
         &self,
         id: StripeId,
@@ -333,7 +343,7 @@ impl Stripes {
                 continue;
             };
             let old = self.shards.spot(id, index)?;
-            // Without room in memory a pinned one is better on disk than lost.
+            // Ignore the pin: if memory is full, a shard on disk is better than a missing shard.
             let policy = Policy { pin: Pin::None, ..record.policy };
             let new = self.append((id, index), policy, &decoded.layout, &beside, payload)?;
             beside.push(new);
@@ -342,18 +352,18 @@ impl Stripes {
         Ok(())
     }
 
-    /// Put moved shards in force: they are stable before the index names them, and the log makes
-    /// the index stable before the old bytes go. What has died meanwhile is dropped.
+    /// Commits shard moves in a crash-safe order: syncs the new shards, updates and syncs the index, and only
+    /// then frees the old shards. New shards of stripes that were deleted in the meantime are freed.
     pub(crate) fn put(&self, moves: Vec<Move>, log: &dyn Log) -> Result<()> {
         let new: Vec<ShardLocation> = moves.iter().map(|m| m.new).collect();
         if let Err(e) = self.tiers().nodes.fence(&new).and_then(|()| self.sync_all(&new)) {
             new.into_iter().try_for_each(|spot| self.retire(spot))?;
             return Err(e);
         }
-        // When this fails the index may name the new bytes or the old ones, and a restart shows
-        // which: both stay until then.
+        // If this fails, only a restart shows whether the index points to the old or the new shards, so both
+        // stay.
         let dead = self.put_in_index(&moves, log)?;
-        // Without it the old bytes stay, until the next start finds nobody claiming them.
+        // If the sync fails, the old shards stay until the next start finds them unreferenced.
         log.sync()?;
         let mut replaced = Vec::new();
         for Move { id, index, old, new, repairs } in moves {
@@ -361,7 +371,8 @@ impl Stripes {
                 self.free(&[new]);
                 continue;
             }
-            // Another node puts a shard in the place of the old one by itself.
+            // A shard that was rewritten on the same remote node must not be freed: that node has already
+            // replaced the old copy.
             if old != Some(new) {
                 replaced.extend(old);
             }
@@ -372,7 +383,8 @@ impl Stripes {
         replaced.into_iter().try_for_each(|spot| self.retire(spot))
     }
 
-    /// Answers which of the stripes are dead.
+    /// Points the shard index and the placements to the new locations. Returns the stripes that were skipped
+    /// because they have been deleted.
     fn put_in_index(&self, moves: &[Move], log: &dyn Log) -> Result<BTreeSet<StripeId>> {
         let _collecting_waits = self.repairing();
         let mut dead = BTreeSet::new();
@@ -403,7 +415,7 @@ impl Stripes {
         Ok(dead)
     }
 
-    /// Have the log say which nodes have shards now.
+    /// Commits the placement changes for shards that have moved to a different node.
     fn move_to_nodes(
         &self,
         shards: Vec<(StripeId, u8, NodeId)>,
@@ -414,7 +426,8 @@ impl Stripes {
         let mut orphans = Vec::new();
         for (id, index, node) in shards {
             self.forget(id);
-            // Where it died before, its garbage names the old node. A shard of this one is in the index.
+            // If the stripe was deleted before the move committed, garbage collection knows only the old
+            // node, so free the new remote shard here. It finds local shards through the index.
             if self.tiers().nodes.other(node).is_some() && read::stripe(&*self.db, id)?.is_none() {
                 orphans.push(ShardLocation::on(node, (id, index)));
             }
@@ -423,8 +436,8 @@ impl Stripes {
         Ok(())
     }
 
-    /// Write what these stripes lack, or move a shard of each to a place that has room. One that
-    /// cannot be helped is parked.
+    /// Rebuilds the missing shards of each stripe, or moves one shard if the stripe is only unevenly spread.
+    /// A stripe that cannot be improved is parked for a later retry.
     pub(crate) fn heal(&self, ids: &[StripeId], log: &dyn Log) -> Healed {
         let mut healed = Healed::default();
         let mut moves = Vec::new();
@@ -434,7 +447,7 @@ impl Stripes {
                 break;
             }
             if !self.repairing().insert(id) {
-                // A reader is at it.
+                // Another thread, such as a reader, is already repairing this stripe.
                 self.defects.park(id);
                 continue;
             }
@@ -474,7 +487,7 @@ impl Stripes {
             return Err(Error::new(Kind::Io, format!("lost: {} of {geometry} shards", bad.len())));
         }
         let decoded = self.decode(id, geometry, &mut bad)?;
-        // Readers have counted what they found.
+        // Count only newly found damage, because readers have already counted the rest.
         let new = damaged(&bad) & !self.defects.damaged(id);
         self.counters.shards_bad.fetch_add(u64::from(new.count_ones()), Ordering::Relaxed);
         let one = shard::stored_len(stripe::shard_len(geometry, decoded.layout.coded_len()));
@@ -482,8 +495,8 @@ impl Stripes {
         self.rewrite(id, record, &bad, &decoded, moves)
     }
 
-    /// Shards that are missing or damaged. One that a read found damaged is read again: the disk
-    /// may only have failed for a moment.
+    /// Returns the stripe's missing and damaged shards. A shard that is marked as damaged is read again,
+    /// because the error may have been transient.
     fn bad(&self, id: StripeId, geometry: Geometry) -> Result<Vec<(u8, Error)>> {
         let damaged = self.defects.damaged(id);
         let mut bad = Vec::new();
@@ -502,7 +515,7 @@ impl Stripes {
         Ok(bad)
     }
 
-    /// Write one shard of a crowded place to one that has room.
+    /// Copies one shard from an overloaded disk or node to one that can take it, and adds it to `moves`.
     fn spread(&self, id: StripeId, geometry: Geometry, moves: &mut Vec<Move>, bytes: &mut u64) -> Result<()> {
         let live = &self.tiers().live();
         let good = self.good(id, geometry, 0)?;
@@ -512,7 +525,8 @@ impl Stripes {
         self.move_shard((id, index), &good, |at| has_room(geometry, &others, live, at), moves, bytes)
     }
 
-    /// Write a shard of a stripe whose shards are `good` to one of the places that are `allowed`.
+    /// Copies a shard to a destination that `allowed` accepts, and adds it to `moves`. `good` holds the
+    /// locations of the stripe's intact shards.
     pub(super) fn move_shard(
         &self,
         (id, index): ShardName,
@@ -526,7 +540,7 @@ impl Stripes {
         let (payload, layout) = match self.shards.read_whole(id, index) {
             Ok(whole) => whole,
             Err(e) => {
-                // Next time it is one that lacks a shard.
+                // Record the damage, so that the next attempt rebuilds the shard instead of moving it.
                 let found = [(index, e)];
                 self.rejudge(id, |known| known | damaged(&found))?;
                 let [(_, e)] = found;

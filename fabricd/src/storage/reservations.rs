@@ -1,5 +1,5 @@
-//! Room set aside for what mounts have buffered, so that write(2) is refused and not the flush.
-//! It is soft: a crash takes the buffers and their room together.
+//! Reserves space and quota for the writes that mounts have buffered, so that a shortage fails write(2)
+//! rather than the later flush. Reservations exist only in memory, and do not survive a restart.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard};
@@ -13,50 +13,52 @@ use super::location::Target;
 use super::tiers::Tiers;
 use crate::metadata::policy_cache::PolicyCache;
 
-/// How old the figures of free space may be: a write would rather not ask every disk.
+/// How long a measurement of free space is reused, so that not every write has to query all disks.
 const FREE_AGE_MAX: Duration = Duration::from_millis(20);
-/// Bytes of headers, checksums and rounding of one shard.
+/// The estimated overhead of one shard: its header, checksums and padding.
 const SHARD_BYTES: u64 = 8 << 10;
 
-/// How old what is known of a file may be that is being written.
+/// How long a reservation uses its cached policy and quota accounts before it looks them up again.
 const ROOM_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// What one file has in a buffer.
+/// The reservation for the buffered writes of one file.
 struct Room {
-    /// When its policy and its accounts were looked up.
+    /// When the file's policy and quota accounts were looked up.
     made: Instant,
     bytes: u64,
-    /// Of them, those that its file will grow by.
+    /// The part of `bytes` by which the file will grow. Only this part counts against quotas.
     grows: u64,
-    /// Bytes set aside for them once they are coded.
+    /// The space that `bytes` will take after erasure coding.
     coded: u64,
     policy: Policy,
-    /// The accounts with a limit that it will be charged to.
+    /// The quota accounts to which the file is charged, excluding those without a limit.
     accounts: Vec<Account>,
 }
 
 #[derive(Default)]
 struct State {
     files: HashMap<Ino, Room>,
-    /// Coded bytes for the disk tier, and for the memory tier or the disk behind it.
+    /// The total reserved bytes after erasure coding, for files on disk and for unpinned files in memory,
+    /// which may overflow to disk.
     disk: u64,
     memory: u64,
-    /// The same for the memory tier alone.
+    /// The total reserved bytes after erasure coding for pinned files, which must fit in memory.
     pinned: u64,
     accounts: BTreeMap<Account, u64>,
-    /// Files that may be charged to other accounts since these were looked up.
+    /// Files whose quota accounts may have changed since they were looked up.
     outdated: BTreeSet<Ino>,
-    /// Bytes free on disk and in memory, and when that was.
+    /// The last measurement of free space: its time, the free bytes on disk and the free bytes in memory.
     free: Option<(Instant, u64, u64)>,
 }
 
-/// All room set aside.
+/// The space reservations of all files with buffered writes.
 #[derive(Default)]
 pub(crate) struct Reservations {
     state: Mutex<State>,
 }
 
-/// Bytes that so many take once they are coded, in as few stripes as hold them.
+/// Estimates the space that `bytes` of user data take after erasure coding, assuming stripes of the maximum
+/// size.
 pub(crate) fn coded(policy: Policy, bytes: u64) -> u64 {
     let (n, k) = (policy.geometry.n() as u64, policy.geometry.k() as u64);
     bytes.saturating_mul(n) / k + bytes.div_ceil(limits::STRIPE_BYTES_MAX as u64) * n * SHARD_BYTES
@@ -67,7 +69,7 @@ impl Reservations {
         lock(&self.state)
     }
 
-    /// Set `bytes` more aside for a file, which will grow by `grows` of them.
+    /// Reserves space for `bytes` more buffered data of a file, of which `grows` bytes enlarge the file.
     pub(crate) fn reserve<T: Tables>(
         &self,
         tables: &T,
@@ -79,7 +81,8 @@ impl Reservations {
         let state = &mut *self.state();
         state.renew_outdated(tables, tiers, policies);
         if state.files.get(&ino).is_some_and(|room| room.made.elapsed() > ROOM_AGE_MAX) {
-            // Its owner, its policy or a quota may have changed under a writer that never stops.
+            // The file's owner, policy or quota may change while a continuous writer keeps the reservation
+            // alive.
             let new = Room::new(tables, policies, ino)?;
             state.renew(tiers, ino, new);
         }
@@ -102,7 +105,8 @@ impl Reservations {
         result
     }
 
-    /// Bytes by which an account with a limit will grow at most, once all that is buffered is there.
+    /// Returns an upper bound on how much a quota account's usage will grow when all buffered writes are
+    /// committed.
     pub(crate) fn growth<T: Tables>(
         &self,
         tables: &T,
@@ -115,7 +119,7 @@ impl Reservations {
         state.accounts.get(&account).copied().unwrap_or(0)
     }
 
-    /// Bytes that are set aside for files that are meant for memory, of each share.
+    /// Returns the bytes that are reserved in the memory tier, by share.
     pub(crate) fn for_memory(&self) -> BTreeMap<Share, u64> {
         let mut all = BTreeMap::new();
         for room in self.state().files.values().filter(|room| Target::from(room.policy) != Target::Disk) {
@@ -124,7 +128,8 @@ impl Reservations {
         all
     }
 
-    /// A command was applied: what is buffered may count against other limits from now on.
+    /// Called after each applied command. If it changed a quota, an owner or a parent directory, marks the
+    /// affected reservations so that their quota accounts are looked up again.
     pub(crate) fn applied(&self, op: &Op, reply: &Reply) {
         let one = match (op, reply) {
             (Op::SetXattr { name, .. } | Op::RemoveXattr { name, .. }, _) if xattr::is_quota(name) => None,
@@ -138,9 +143,10 @@ impl Reservations {
         outdated.extend(files.keys().filter(|&&ino| one.is_none_or(|one| one == ino)));
     }
 
-    /// `bytes` of a file are in the fabric now, or nowhere any more.
+    /// Releases `bytes` of a file's reservation, because the data has been stored or discarded.
     pub(crate) fn release(&self, tiers: &Tiers, ino: Ino, bytes: u64) {
-        // Each write(2) gives back what it did not need, mostly nothing.
+        // This is the common case: each write(2) releases the unused part of its reservation, which is
+        // usually zero.
         if bytes == 0 {
             return;
         }
@@ -224,17 +230,18 @@ impl State {
             }
         };
         let (wanted_disk, wanted_memory) = match tier {
-            // What is pinned comes first: others are moved or go to disk for it.
+            // Pinned data has priority in memory, so ignore unpinned reservations, which can overflow to
+            // disk.
             Target::Pinned => return Ok(self.pinned + needed <= memory),
             Target::Disk => (self.disk + needed, self.memory),
             Target::Memory => (self.disk, self.memory + needed),
         };
-        // What memory cannot take goes to disk.
+        // Data that does not fit in memory needs space on disk.
         Ok(wanted_disk + (wanted_memory + self.pinned).saturating_sub(memory) <= disk)
     }
 
-    /// So many bytes at most went to the stores, which is not in the last figures. Asking each disk again
-    /// took longer than the rest of a small write.
+    /// Subtracts up to `coded` newly stored bytes from the cached free space. Measuring every disk again
+    /// would take longer than the rest of a small write.
     fn took(&mut self, tier: Target, coded: u64) {
         let Some((_, disk, memory)) = &mut self.free else { return };
         let in_memory = if tier == Target::Disk { 0 } else { coded.min(*memory) };
@@ -242,17 +249,17 @@ impl State {
         *disk = disk.saturating_sub(coded - in_memory);
     }
 
-    /// Look again at the files that may be charged to other accounts.
+    /// Looks up the quota accounts of the files in `outdated` again.
     fn renew_outdated<T: Tables>(&mut self, tables: &T, tiers: &Tiers, policies: &PolicyCache) {
         for ino in std::mem::take(&mut self.outdated) {
-            // What is gone takes no room for long.
+            // Ignore a failed lookup: the reservation of a deleted file is released soon.
             if let Ok(new) = Room::new(tables, policies, ino) {
                 self.renew(tiers, ino, new);
             }
         }
     }
 
-    /// What a file has counts by `new` from now on.
+    /// Transfers a file's reserved bytes to `new`, which has the file's current policy and quota accounts.
     fn renew(&mut self, tiers: &Tiers, ino: Ino, new: Room) {
         let Some(old) = self.files.remove(&ino) else { return };
         let (bytes, grows) = (old.bytes, old.grows);
@@ -261,7 +268,7 @@ impl State {
         self.files.insert(ino, room);
     }
 
-    /// Change a file's room and the sums with it.
+    /// Applies `change` to a reservation, and updates the totals of its tier, share and quota accounts.
     fn change(&mut self, tiers: &Tiers, mut room: Room, change: impl FnOnce(&mut Room)) -> Room {
         let (coded_before, grows_before) = (room.coded, room.grows);
         change(&mut room);

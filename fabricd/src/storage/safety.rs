@@ -1,6 +1,7 @@
 //! Decisions that keep automatic actions from reducing a stripe's fault tolerance. This module does no I/O.
 //!
-//! A *surplus* shard is a shard of a live stripe on a node that the stripe's placement does not name for it.
+//! A *surplus* shard is an extra copy of a live stripe's shard, on a different node from the one that the
+//! stripe's placement records.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +13,11 @@ use super::redundancy::{excess, has_room};
 /// What to do with a surplus shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Surplus {
-    /// The stripe has full redundancy without the shard.
+    /// Free the shard: the stripe has full redundancy without it.
     Free,
-    /// The placement must name this copy instead of the current one.
+    /// Change the stripe's placement to use this copy instead of the current one.
     Adopt,
-    /// Adoption would not help now, but the shard may be needed after another fault.
+    /// Leave the shard in place: using it would not help now, but it may be needed after another fault.
     Keep,
 }
 
@@ -56,7 +57,7 @@ pub(super) fn needs_degraded_code(
     shards: &[Option<ShardLocation>],
     live: &WorkingPlaces,
 ) -> bool {
-    // Memory for pinned data is reserved for the requested code only.
+    // Pinned data is excluded, because 2+2 would take more memory than was reserved for it.
     (policy.geometry, policy.pin) == (Geometry::DEFAULT, Pin::None)
         && is_needlessly_exposed(policy.geometry, shards, live)
         && per_node(shards).len() > 1
@@ -94,7 +95,8 @@ pub(super) fn is_rebuild_useless(
             *after += 1;
         }
     }
-    // most[n]: the most shards that are lost today with a set of nodes that will hold at most n.
+    // A knapsack over sets of failed nodes. Among the sets that will hold at most n shards after the rebuild,
+    // `most[n]` is the largest number of shards that one set holds now.
     let mut most = vec![0; geometry.m() + 1];
     for (before, after) in targets.into_iter().chain(others) {
         for lost in (after..most.len()).rev() {

@@ -1,5 +1,6 @@
-//! Whole copies of sealed files in the memory tier, for programs to read in place. They are a cache:
-//! the copier makes them, whoever needs memory drops those that nobody reads.
+//! The cache of sealed files in the metadata server's own memory tier. Applications read the cached copies
+//! directly. A background worker fills the cache, and entries that are not open are evicted when memory is
+//! needed.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fs::{self, File};
@@ -11,22 +12,23 @@ use kos_types::{Attr, Error, Ino, Kind, Reply, Result, lock};
 
 use super::mapped_file;
 
-/// Copies at once: with each in use goes an open file of the kernel.
+/// Maximum number of cache entries. Each entry in use holds an open file in the kernel.
 const COPIES_MAX: usize = 4096;
-/// Files that wait for a copy, and files that were opened once.
+/// Limits on the queue of files to cache, and on the list of files that have been opened once.
 const WANTED_MAX: usize = 4096;
 const SEEN_MAX: usize = 4096;
 
-/// What a copy takes. Where most of a file is data, holes may cost memory: huge pages are read twice as fast.
+/// Returns the memory that a cached copy of the file needs, and whether the file is dense (at least 7/8
+/// data). A dense file uses huge pages, which are read twice as fast but allocate its holes too.
 pub(crate) const fn bytes_of(attr: &Attr) -> (u64, bool) {
     let dense = attr.bytes >= attr.size / 8 * 7;
     (if dense { attr.size } else { attr.bytes }, dense)
 }
 
-/// One whole copy.
+/// A complete cached copy of a sealed file.
 struct Copy {
     bytes: u64,
-    /// The tick of its last use.
+    /// The logical time of the entry's last use, for LRU eviction.
     used: u64,
 }
 
@@ -34,28 +36,31 @@ struct Copy {
 struct State {
     whole: HashMap<Ino, Copy>,
     tick: u64,
-    /// Files of which a copy is wanted, each with whether others may make way for it.
+    /// The queue of files to cache, each with whether other entries may be evicted for it.
     wanted: VecDeque<(Ino, bool)>,
-    /// Files that were opened without a copy, oldest first.
+    /// Uncached files that have been opened once, oldest first. A second open queues them for caching.
     seen: VecDeque<Ino>,
-    /// What the copier works at; taken away when it is not to be finished.
+    /// The file that is being copied into the cache. Clearing this field cancels the copy.
     making: Option<Ino>,
-    /// Files that are gone, whose copies the kernel had not let go of when they went.
+    /// Deleted files whose entries could not be evicted yet, because the kernel still had them open.
     gone: BTreeSet<Ino>,
-    /// Files whose seal is being taken off.
+    /// Files that are being unsealed, and must not be cached or lent.
     barred: BTreeSet<Ino>,
 }
 
-/// All copies of a node.
+/// The cache of sealed files in the metadata server's own memory tier.
 pub(crate) struct SealedCopies {
-    /// Where they are; none without a memory tier.
+    /// The cache directory, or `None` if the node has no memory tier.
     dir: Option<PathBuf>,
     state: Mutex<State>,
 }
 
 impl SealedCopies {
-    /// Copies of an earlier process are dropped: who reads one goes on with it. But those are kept that `keeps` answers the
-    /// bytes of, asked with the file and the copy's size: the kernel reads them for a mount that goes on.
+    /// Opens the cache, and deletes the entries of an earlier process; existing readers of those are
+    /// unaffected.
+    ///
+    /// `keeps` is called with each entry's inode and size, and retains the entry by returning its memory
+    /// usage. That is needed for entries that the kernel still reads for a mount which survived the restart.
     pub(crate) fn open(dir: Option<PathBuf>, keeps: impl Fn(Ino, u64) -> Option<u64>) -> Result<Self> {
         let mut state = State::default();
         if let Some(dir) = &dir {
@@ -82,12 +87,13 @@ impl SealedCopies {
         self.dir.as_ref().map(|dir| dir.join(ino.0.to_string()))
     }
 
-    /// Where the copier fills the next copy.
+    /// Returns the temporary path at which the next entry is filled.
     pub(crate) fn unfinished(&self) -> Option<PathBuf> {
         self.dir.as_ref().map(|dir| dir.join("new"))
     }
 
-    /// A copy to read in place; without one the file may get one. The kernel knows for how long it is in use.
+    /// Opens a file's cached copy for direct reading. On a miss, records the open so that the file may be
+    /// cached later. The kernel tracks how long the returned file stays in use.
     pub(crate) fn lend(&self, ino: Ino) -> Option<File> {
         let path = self.path(ino)?;
         let mut state = self.state();
@@ -106,17 +112,18 @@ impl SealedCopies {
         file.ok()
     }
 
-    /// A copy of a file is wanted if there is room.
+    /// Queues a file to be cached if it fits without evicting other entries.
     pub(crate) fn want(&self, ino: Ino) {
         if self.dir.is_some() {
             self.state().want(ino, false);
         }
     }
 
-    /// Take the seal off a file by `change`: nobody reads a copy of it, and none is made meanwhile.
+    /// Evicts a file's cached copy, then calls `change` to unseal the file. No new copy is made or lent in
+    /// the meantime.
     ///
     /// # Errors
-    /// `InUse` when one is read; what `change` answers.
+    /// `InUse` if the cached copy is open; any error of `change`.
     pub(crate) fn unseal(&self, ino: Ino, change: impl FnOnce() -> Result<Reply>) -> Result<Reply> {
         {
             let mut state = self.state();
@@ -130,7 +137,8 @@ impl SealedCopies {
         reply
     }
 
-    /// The file is gone, and with it whoever read it; the kernel may be a little behind.
+    /// Evicts the entry of a deleted file. If the kernel has not closed it yet, the eviction is retried
+    /// later.
     pub(crate) fn forget(&self, ino: Ino) {
         let mut state = self.state();
         if !self.drop_idle(&mut state, ino) {
@@ -138,7 +146,7 @@ impl SealedCopies {
         }
     }
 
-    /// Drop the copies of files that are gone.
+    /// Retries evicting the entries of deleted files.
     pub(crate) fn tidy(&self) {
         let mut state = self.state();
         let gone = std::mem::take(&mut state.gone);
@@ -146,11 +154,13 @@ impl SealedCopies {
         state.gone = kept;
     }
 
-    /// Drop a copy that nobody reads; false when somebody does.
+    /// Evicts a file's entry and cancels any pending copy. Returns false, and does nothing, if the entry is
+    /// open.
     fn drop_idle(&self, state: &mut State, ino: Ino) -> bool {
         let Some(path) = self.path(ino) else { return true };
         if state.whole.contains_key(&ino) {
-            // Mappings outlive the descriptors that a mount knows of, and both outlive the mount.
+            // Ask the kernel instead of the mounts: a mapping can outlive its descriptor, and both can
+            // outlive the mount.
             if mapped_file::is_open_elsewhere(&path) {
                 return false;
             }
@@ -167,8 +177,8 @@ impl SealedCopies {
         true
     }
 
-    /// Drop copies that nobody reads, those first that were not used for longest, until `bytes` are free. Answers
-    /// how many that were.
+    /// Evicts entries that are not open, least recently used first, until `bytes` have been freed. Returns
+    /// the bytes freed.
     pub(crate) fn shrink(&self, bytes: u64) -> u64 {
         let mut state = self.state();
         let mut all: Vec<_> = state.whole.iter().map(|(&ino, copy)| (copy.used, ino)).collect();
@@ -186,22 +196,22 @@ impl SealedCopies {
         freed
     }
 
-    /// Whether there is a whole copy of a file.
+    /// Whether the cache has a complete copy of the file.
     pub(crate) fn has(&self, ino: Ino) -> bool {
         self.state().whole.contains_key(&ino)
     }
 
-    /// Bytes of all copies.
+    /// The total memory used by complete entries, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.state().whole.values().map(|copy| copy.bytes).sum()
     }
 
-    /// The files that have one.
+    /// Returns the files that are completely cached.
     pub(crate) fn files(&self) -> Vec<Ino> {
         self.state().whole.keys().copied().collect()
     }
 
-    /// The next file to copy, and whether others may make way for it.
+    /// Dequeues the next file to cache. Also returns whether other entries may be evicted for it.
     pub(crate) fn begin(&self) -> Option<(Ino, bool)> {
         let mut state = self.state();
         if state.whole.len() >= COPIES_MAX {
@@ -215,15 +225,15 @@ impl SealedCopies {
         Some((ino, pushes))
     }
 
-    /// Whether what was begun is still to be finished.
+    /// Whether `ino` is being copied into the cache and the copy has not been cancelled.
     pub(crate) fn is_making(&self, ino: Ino) -> bool {
         self.state().making == Some(ino)
     }
 
-    /// What was begun is whole, in the file [`Self::unfinished`]: from now on it is lent.
+    /// Publishes the completed file at [`Self::unfinished`] as the cache entry for `ino`.
     ///
     /// # Errors
-    /// `Stale` when it was not to be finished; `Io`.
+    /// `Stale` if the copy was cancelled; `Io`.
     pub(crate) fn finish(&self, ino: Ino, bytes: u64) -> Result<()> {
         let mut state = self.state();
         let (Some(from), Some(to)) = (self.unfinished(), self.path(ino)) else { return Ok(()) };
@@ -237,12 +247,12 @@ impl SealedCopies {
         Ok(())
     }
 
-    /// What was begun is not finished.
+    /// Abandons the copy that is in progress.
     pub(crate) fn give_up(&self) {
         self.state().making = None;
     }
 
-    /// Drop all, also those that are read: the node ends.
+    /// Deletes all entries at shutdown, including those that are in use.
     pub(crate) fn end(&self) -> Result<()> {
         let mut state = self.state();
         state.whole.clear();
@@ -261,7 +271,8 @@ impl State {
         }
     }
 
-    /// Who reads a file once may never come again; the second time it is worth other copies' room.
+    /// Records a cache miss. A file that is opened once may never be read again, so only the second open
+    /// queues it and allows evictions for it.
     fn opened(&mut self, ino: Ino) {
         if let Some(at) = self.seen.iter().position(|seen| *seen == ino) {
             self.seen.remove(at);

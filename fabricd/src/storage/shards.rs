@@ -1,4 +1,5 @@
-//! Shards: where each is, on this node or another one, and reading them only when they are intact.
+//! The shard index, which records where each local shard is stored, and verified reads of local and remote
+//! shards.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -20,20 +21,21 @@ use super::writing::first_place;
 use crate::events::Events;
 use crate::metadata::db::Db;
 
-/// Shards whose header and checksums are kept: at most twice this, of 1 KiB for the largest.
+/// Capacity of the cache of shard headers and checksum tables. It holds up to twice this many entries, of
+/// about 1 KiB for a full-size shard.
 const CACHED: usize = 16 << 10;
-/// Key of a shard's record: the table, the stripe, the index. The state machine's tables have
-/// capital letters.
+/// The prefix of the shard index's keys, which is followed by the stripe id and the shard's index. It cannot
+/// collide with the keys of `kos_core`, which start with capital letters.
 const TABLE: u8 = b's';
-/// Shards of the index forgotten with one write.
+/// The number of index entries deleted per database write.
 const FORGOTTEN_AT_ONCE: usize = 8192;
-/// Records of stripes that are read at once, where the first few may do.
+/// Page size for a scan of stripe records that often ends after the first few.
 const READ_AT_ONCE: usize = 256;
 
 /// Bytes moved to disk between two syncs.
 const MOVE_BYTES: u64 = 64 << 20;
 
-/// How often a read follows a shard that moves away under it.
+/// Maximum number of retries for a read whose shard is moved concurrently.
 const MOVES_MAX: u32 = 3;
 
 /// A shard whose header and checksum table are intact.
@@ -43,7 +45,7 @@ struct Shard {
     table: Vec<u32>,
 }
 
-/// All shards of this node.
+/// Locates and reads shards, and caches their headers and checksum tables.
 pub(crate) struct Shards {
     pub(crate) tiers: Tiers,
     db: Arc<Db>,
@@ -58,10 +60,10 @@ pub(crate) fn key(id: StripeId, index: u8) -> Vec<u8> {
     key
 }
 
-/// A shard of the index: its stripe, its number there, and where it is.
+/// An entry of the shard index: the stripe id, the shard's index within the stripe, and its location.
 pub(crate) type Indexed = (StripeId, u8, ShardLocation);
 
-/// Where every shard of the index is, in the order of their stripes.
+/// Returns all entries of the shard index, sorted by stripe id.
 pub(crate) fn all(db: &Db) -> Result<Vec<Indexed>> {
     let mut live = Vec::new();
     db.each(&[TABLE], |key, value| {
@@ -71,7 +73,7 @@ pub(crate) fn all(db: &Db) -> Result<Vec<Indexed>> {
     Ok(live)
 }
 
-/// Forget where these are.
+/// Durably deletes the given entries from the shard index.
 pub(crate) fn forget_all(db: &Db, index: &[Indexed]) -> Result<()> {
     for some in index.chunks(FORGOTTEN_AT_ONCE) {
         db.write(some.iter().map(|&(id, index, _)| (key(id, index), None)))?;
@@ -79,13 +81,13 @@ pub(crate) fn forget_all(db: &Db, index: &[Indexed]) -> Result<()> {
     db.sync_alone()
 }
 
-/// Those of one stripe that are on this node.
+/// Returns the index entries of the stripe's local shards.
 pub(crate) fn of_stripe(db: &Db, id: StripeId) -> Result<Vec<Indexed>> {
     let pairs = db.scan(&key(id, 0), &key(id, u8::MAX), usize::from(u8::MAX))?;
     pairs.iter().map(|(key, value)| indexed(key, value)).collect()
 }
 
-/// Stripes with shards in memory that may leave it.
+/// Returns the stripes that have unpinned shards in memory, which may be spilled to disk.
 pub(crate) fn leaving(db: &Db) -> Result<BTreeSet<StripeId>> {
     let mut ids = BTreeSet::new();
     db.each(&[TABLE], |key, value| {
@@ -97,7 +99,7 @@ pub(crate) fn leaving(db: &Db) -> Result<BTreeSet<StripeId>> {
     Ok(ids)
 }
 
-/// Whether any is in one of these places of the disk tier.
+/// Whether the index has any shard in the given shard directories of the disk tier.
 pub(crate) fn any_in(db: &Db, places: &[usize]) -> Result<bool> {
     let mut found = false;
     db.each(&[TABLE], |_, value| {
@@ -108,7 +110,7 @@ pub(crate) fn any_in(db: &Db, places: &[usize]) -> Result<bool> {
     Ok(found)
 }
 
-/// Those of these nodes that no stripe has a shard on.
+/// Returns the members of `nodes` that no stripe's placement references.
 pub(crate) fn without_any(db: &Db, mut nodes: BTreeSet<NodeId>) -> Result<BTreeSet<NodeId>> {
     let (mut next, end) = (keys::STRIPES.to_vec(), keys::end_of(keys::STRIPES));
     while !nodes.is_empty() {
@@ -123,14 +125,15 @@ pub(crate) fn without_any(db: &Db, mut nodes: BTreeSet<NodeId>) -> Result<BTreeS
     Ok(nodes)
 }
 
-/// At most `max` after one.
+/// Returns up to `max` index entries that follow the shard `after`, or the first entries for `None`.
 pub(crate) fn after(db: &Db, after: Option<ShardName>, max: usize) -> Result<Vec<Indexed>> {
     let from = after.map_or_else(|| vec![TABLE], |(id, index)| [key(id, index).as_slice(), &[0]].concat());
     let pairs = db.scan(&from, &[TABLE + 1], max)?;
     pairs.iter().map(|(key, value)| indexed(key, value)).collect()
 }
 
-/// The index without what was in memory, where a reboot took that.
+/// Deletes the index entries of shards that were in memory and did not survive a reboot. Returns the
+/// remaining entries.
 pub(crate) fn without_lost(
     db: &Db,
     mut index: Vec<Indexed>,
@@ -159,12 +162,13 @@ impl Shards {
         Self { tiers, db, cache: Cache::new(CACHED) }
     }
 
-    /// Where a shard is, or none when there is no record of it.
+    /// Returns the location of a local or remote shard, or `None` if none is recorded.
     pub(crate) fn spot(&self, id: StripeId, index: u8) -> Result<Option<ShardLocation>> {
         self.spot_of(id, index, || read::stripe(&*self.db, id))
     }
 
-    /// The same of a stripe whose record the caller has: it says which shards are on other nodes.
+    /// Returns a shard's location. If the shard is not in the local index, calls `record` for the stripe's
+    /// record, which says which node has it.
     pub(crate) fn spot_of(
         &self,
         id: StripeId,
@@ -182,7 +186,8 @@ impl Shards {
         Ok(other.map(|node| ShardLocation::on(node, (id, index))))
     }
 
-    /// Do something with a shard, and again when it was moved meanwhile: its old bytes are zeros.
+    /// Opens a shard and calls `act` on it. Retries if the shard was moved concurrently, because its old
+    /// location then reads as zeros.
     fn with<T>(&self, id: StripeId, index: u8, mut act: impl FnMut(&Shard) -> Result<T>) -> Result<T> {
         let mut moves = 0;
         loop {
@@ -204,7 +209,7 @@ impl Shards {
         }
     }
 
-    /// The header and checksums of the shard in a spot, checked.
+    /// Reads, verifies and caches a shard's header and checksum table.
     fn open(&self, id: StripeId, index: u8, spot: ShardLocation) -> Result<Arc<Shard>> {
         let mut block = [0; HEADER_BYTES];
         self.tiers.read(&spot, 0, &mut block)?;
@@ -218,7 +223,7 @@ impl Shards {
         self.know(spot, header, &bytes)
     }
 
-    /// Keep the header and checksums of a shard for those who read it: of one on another node each would be a question.
+    /// Caches a shard's header and checksum table. For a remote shard, this saves two requests on each read.
     fn know(&self, spot: ShardLocation, header: ShardHeader, table: &[u8]) -> Result<Arc<Shard>> {
         let (name, table) = ((header.stripe, header.index), shard::decode_table(&header, table)?);
         let shard = Arc::new(Shard { spot, header, table });
@@ -226,13 +231,13 @@ impl Shards {
         Ok(shard)
     }
 
-    /// The same of one that was just written.
+    /// Caches the header and checksum table of a shard that was just written.
     pub(crate) fn wrote(&self, spot: ShardLocation, sealed: &Sealed<'_>) -> Result<()> {
         self.know(spot, shard::decode_header(&sealed.header)?, &sealed.table).map(drop)
     }
 
-    /// Fill `out` from byte `at` on with what is at rest of a shard of this node, header and all, unchecked. `meet` is shown
-    /// where it is.
+    /// Fills `out` with the raw bytes of a local shard, without verifying them. The offset `at` counts from
+    /// the start of the header. The callback receives the shard's location.
     pub(crate) fn read_stored(
         &self,
         name: ShardName,
@@ -246,7 +251,7 @@ impl Shards {
             let found = spot()?.ok_or_else(|| Error::new(Kind::NotFound, "read: no such shard"))?;
             meet(&found);
             let read = self.tiers.read(&found, at, out);
-            // The bytes of one that moved meanwhile are zeros.
+            // If the shard moved during the read, the data may be zeros, so read it again.
             if spot()? == Some(found) {
                 return read;
             }
@@ -254,13 +259,13 @@ impl Shards {
         Err(Error::new(Kind::TimedOut, "read: the shard keeps moving between disks"))
     }
 
-    /// Fill `out` from byte `at` of the payload, every block of it checked.
+    /// Fills `out` from offset `at` of the shard's payload, and verifies the checksum of every block.
     pub(crate) fn read(&self, id: StripeId, index: u8, at: usize, out: &mut [u8]) -> Result<()> {
         self.with(id, index, |shard| self.read_range(shard, at, out))
     }
 
-    /// Fill `out` with what programs wrote into the stripe from byte `at` on, every block checked. False where this shard does
-    /// not have all of it.
+    /// Fills `out` with verified user data from offset `at` of the stripe, using only this shard. Returns
+    /// false if the range is not entirely within the shard.
     pub(crate) fn read_alone(&self, id: StripeId, index: u8, at: usize, out: &mut [u8]) -> Result<bool> {
         self.with(id, index, |shard| {
             let len = shard.header.payload_len as usize;
@@ -277,7 +282,7 @@ impl Shards {
         })
     }
 
-    /// What the shard says of how the stripe's bytes were coded.
+    /// Returns the stripe's compression layout from the header of one of its shards.
     pub(crate) fn layout(&self, id: StripeId, index: u8) -> Result<Layout> {
         self.with(id, index, |shard| Ok(shard.header.layout.clone()))
     }
@@ -294,7 +299,7 @@ impl Shards {
         self.read_part(shard, at + head.len() + body.len(), tail)
     }
 
-    /// A range within one block.
+    /// Reads a range that is within one block. The whole block has to be read to verify it.
     fn read_part(&self, shard: &Shard, at: usize, out: &mut [u8]) -> Result<()> {
         if out.is_empty() {
             return Ok(());
@@ -315,7 +320,7 @@ impl Shards {
         }
     }
 
-    /// The whole payload, checked by its hash.
+    /// Reads a shard's whole payload and verifies its hash. Also returns the stripe's compression layout.
     pub(crate) fn read_whole(&self, id: StripeId, index: u8) -> Result<(Vec<u8>, Layout)> {
         self.with(id, index, |shard| {
             let mut payload = vec![0; shard.header.payload_len as usize];
@@ -328,7 +333,8 @@ impl Shards {
         })
     }
 
-    /// Whether a copy of a shard, which the placement need not name, can be read whole and belongs to this stripe.
+    /// Whether the shard at the given location is intact and belongs to `stripe`. This also works for a
+    /// surplus copy that the placement does not reference.
     pub(crate) fn is_intact_at(&self, name: ShardName, spot: ShardLocation, stripe: &record::Stripe) -> bool {
         let mut block = [0; HEADER_BYTES];
         let header = self.tiers.read(&spot, 0, &mut block).and_then(|()| shard::decode_header(&block));
@@ -341,9 +347,10 @@ impl Shards {
         })
     }
 
-    /// Read all of a shard from its place, and check each part; answers its bytes.
+    /// Reads a whole shard and verifies its header, block checksums and hash. Returns its stored size, which
+    /// is 0 for a remote shard.
     pub(crate) fn check(&self, id: StripeId, index: u8) -> Result<u64> {
-        // The header and the table as they are now.
+        // Bypass the cache, so that the stored header and checksum table are verified too.
         self.forget(id, index);
         self.with(id, index, |shard| {
             let mut payload = vec![0; shard.header.payload_len as usize];
@@ -356,13 +363,14 @@ impl Shards {
         })
     }
 
-    /// Move what is in memory of these shards to disk, and put that in the index; they are in the order of their stripes.
-    /// Answers where they were.
+    /// Moves the in-memory shards among `shards`, which must be sorted by stripe, to disk and updates the
+    /// index. Returns their old locations for the caller to free.
     pub(crate) fn to_disk(&self, shards: &[Indexed]) -> Result<Vec<ShardLocation>> {
         self.move_to_disks(shards, |spot| spot.tier == TierId::Memory, |_| true)
     }
 
-    /// The same with those that are to be `moved`, to places that are `allowed`.
+    /// Moves the shards that `moved` selects to disk directories that `allowed` accepts, and updates the
+    /// index. Returns their old locations for the caller to free.
     pub(crate) fn move_to_disks(
         &self,
         shards: &[Indexed],
@@ -376,7 +384,7 @@ impl Shards {
                 stripe.iter().copied().partition(|shard| moved(&shard.2));
             for (id, index, spot) in moving {
                 let len = spot.location.len;
-                // A shard is at most 4 MiB and its header and table.
+                // The buffer is bounded: a shard has at most 4 MiB plus its header and checksum table.
                 let mut data = vec![0; len as usize];
                 self.tiers.read(&spot, 0, &mut data)?;
                 let others: Vec<ShardLocation> = beside.iter().map(|shard| shard.2).collect();
@@ -403,8 +411,8 @@ impl Shards {
         self.tiers.sync(places).into_iter().try_for_each(|(_, synced)| synced)
     }
 
-    /// Move every shard of the memory tier to disk and give the memory back: a clean end leaves
-    /// nothing that a reboot could take.
+    /// Moves all shards from the memory tier to disk and releases the tier, so that a reboot after a clean
+    /// shutdown loses nothing.
     pub(crate) fn leave_memory(&mut self) -> Result<()> {
         fault::at(fault::MOVE).map_err(|e| Error::io("move to disk", &e))?;
         self.to_disk(&all(&self.db)?)?;
@@ -412,7 +420,7 @@ impl Shards {
         self.tiers.close_ram()
     }
 
-    /// The shard moved or went.
+    /// Invalidates the cached header and location of a shard that was moved or freed.
     pub(crate) fn forget(&self, id: StripeId, index: u8) {
         self.cache.remove((id, index));
     }

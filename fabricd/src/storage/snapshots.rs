@@ -1,22 +1,23 @@
-//! What the node knows of snapshots that are taken by themselves: how much only they hold, and who writes out what is buffered
-//! before one is taken.
+//! The node's shared state for automatic snapshots: the space that only they use, and the callback that
+//! flushes the mounts before a snapshot.
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, OnceLock};
 
 use kos_types::{Result, Seq};
 
-/// Has all mounts commit what they have buffered.
+/// A callback that makes all mounts commit their buffered writes.
 pub(crate) type Flush = Box<dyn Fn() -> Result<()> + Send + Sync>;
 
 #[derive(Default)]
 pub(crate) struct Snapshots {
-    /// Without mounts there is nothing to do.
+    /// Flushes the mounts before a snapshot or backup. Unset if the node serves no mounts.
     pub(crate) flush: OnceLock<Flush>,
-    /// The rules have changed.
+    /// Set when the snapshot schedule has changed, to notify the snapshot worker.
     pub(crate) asked: AtomicBool,
-    /// Bytes of shards that are free once they are dropped.
+    /// The bytes that deleting all automatic snapshots would free.
     pub(crate) held: AtomicU64,
-    /// Held by whoever drops some, so that those who wait find room. The last commit by which there was nothing to gain.
+    /// Locked while snapshots are deleted to free space, so that other writers wait for that space. Holds the
+    /// last commit at which nothing could be freed, to avoid repeating the scan.
     pub(crate) dropping: Mutex<Option<Seq>>,
 }

@@ -1,33 +1,36 @@
-//! How long a sync waits for nodes that have not answered it: their disks may hang, and all changes wait behind a commit.
+//! Decides how long a shard sync waits for slow nodes. Their disks may be hung, and a waiting commit delays
+//! all later changes.
 
 use std::time::Duration;
 
-/// For a node that answers others, and that the stripes cannot do without.
+/// Timeout for syncing a reachable node whose shards are indispensable.
 pub(super) const SYNC_LIMIT: Duration = Duration::from_secs(30);
-/// From when the others have done enough.
+/// How much longer a sync waits for slow nodes once enough shards are durable on the other nodes.
 const SPARE_LIMIT: Duration = Duration::from_secs(2);
 
-/// The nodes that one sync still waits for.
+/// Tracks how long one sync has waited for its remaining nodes.
 #[derive(Default)]
 pub(super) struct Stragglers {
     waited: Duration,
-    /// How long it had waited when it could first do without all of them.
+    /// The elapsed time at which the remaining nodes became dispensable, or `None` while they are needed.
     needless: Option<Duration>,
 }
 
 impl Stragglers {
-    /// It has waited so long, and could do without them or not.
+    /// Records the elapsed time, and whether the sync could succeed without the remaining nodes.
     pub(super) fn look(&mut self, waited: Duration, can_lack: bool) {
         self.waited = waited;
         self.needless = can_lack.then(|| self.needless.unwrap_or(waited));
     }
 
-    /// Whether they have held it up without need for so long that the next ones are not to wait.
+    /// Whether dispensable nodes have delayed this sync for so long that later syncs should not wait for
+    /// them.
     pub(super) fn have_stalled(&self) -> bool {
         self.needless.is_some_and(|since| self.waited >= since + SPARE_LIMIT)
     }
 
-    /// Whether it goes on waiting for one, which may have stalled an earlier sync.
+    /// Whether the sync should keep waiting for a node. `has_stalled` says that the node has recently delayed
+    /// another sync.
     pub(super) fn is_awaited(&self, has_stalled: bool) -> bool {
         let is_spared = self.have_stalled() || self.needless.is_some() && has_stalled;
         !is_spared && self.waited < SYNC_LIMIT
@@ -38,7 +41,8 @@ impl Stragglers {
 mod tests {
     use super::*;
 
-    /// After these looks, in seconds: whether one is awaited that has not stalled before, and one that has.
+    /// Applies `(elapsed seconds, dispensable)` updates. Returns whether the sync still waits for a node that
+    /// has not stalled before, and for one that has.
     fn awaited(looks: &[(u64, bool)]) -> [bool; 2] {
         let mut stragglers = Stragglers::default();
         looks.iter().for_each(|&(secs, can_lack)| stragglers.look(Duration::from_secs(secs), can_lack));

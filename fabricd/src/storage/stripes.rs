@@ -1,4 +1,5 @@
-//! Stripes: read, also without the shards that are away, and freed.
+//! Reads stripes, reconstructing unavailable shards from parity. Also frees dead stripes and allocates stripe
+//! ids.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
@@ -24,14 +25,14 @@ use crate::counters::Counters;
 use crate::events::Events;
 use crate::metadata::db::Db;
 
-/// Stripe records kept: at most twice this, of 72 bytes.
+/// Capacity of the cache of stripe records. It holds up to twice this many entries of 72 bytes.
 const CACHED: usize = 64 << 10;
-/// Buffers kept for parity, as many as stripes are coded at once on a common machine, and bytes of one: a full stripe's of
-/// 4+2. Larger ones are of rare geometries.
+/// The number and maximum size of pooled parity buffers. They cover the concurrent encodes of a typical
+/// machine, and the parity of a full 4+2 stripe. Only rare geometries need larger buffers.
 const BUFFERS: usize = 8;
 const BUFFER_BYTES_MAX: usize = 2 << 20;
 
-/// A read waits so long for nodes that are slow or away, where the others are too few.
+/// How long a read keeps retrying slow or unreachable nodes when the other nodes have too few shards.
 const LATE_MAX: Duration = Duration::from_secs(20);
 const LATE_PAUSE: Duration = Duration::from_millis(50);
 
@@ -39,11 +40,12 @@ pub(crate) struct Stripes {
     pub(crate) shards: Shards,
     pub(crate) db: Arc<Db>,
     cache: Cache<StripeId, record::Stripe>,
-    /// For the shards of stripes that are being coded.
+    /// Reusable buffers for encoding stripes.
     pub(crate) buffers: BufferPool,
     pub(crate) uncommitted: Uncommitted,
-    /// Stripes under repair, so that a second reader only decodes. Collecting holds it too: a
-    /// shard must not be put back while its stripe goes.
+    /// The stripes that are being repaired or moved, so that only one thread does so per stripe. Garbage
+    /// collection also holds this mutex, so that a repair cannot index a shard of a stripe that is being
+    /// freed.
     repairing: Mutex<HashSet<StripeId>>,
     pub(crate) defects: Defects,
     /// Which stripes are in memory, and when they were last used.
@@ -72,24 +74,25 @@ impl Stripes {
         &self.shards.tiers
     }
 
-    /// Bytes of user data as they are coded by default: the size of the pool, and what is free.
+    /// Returns the pool's total and free space, in user bytes under the default erasure code.
     pub(crate) fn space(&self) -> Result<(u64, u64)> {
         let usage = self.tiers().usage()?;
         Ok((self.user_bytes(usage.bytes_total), self.user_bytes(usage.bytes_free)))
     }
 
-    /// Bytes of user data that are coded by default as so many.
+    /// Converts raw bytes to user bytes under the default erasure code.
     pub(crate) fn user_bytes(&self, coded: u64) -> u64 {
         let geometry = self.tiers().geometry();
         coded / geometry.n() as u64 * geometry.k() as u64
     }
 
-    /// Whether data may be moved: what is written and not committed yet counts on the last twentieth.
+    /// Whether there is enough free space for optional rewrites such as compaction. The last 5% is left for
+    /// writes that have been accepted but not yet committed.
     pub(crate) fn has_room(&self) -> Result<bool> {
         self.space().map(|(total, free)| free >= total / 20)
     }
 
-    /// Shards that nothing names any more.
+    /// Frees local and remote shards that are no longer referenced. Failures are only logged.
     pub(crate) fn free(&self, spots: &[ShardLocation]) {
         for spot in spots.iter().filter(|spot| spot.elsewhere().is_none()) {
             if let Err(e) = self.tiers().free(spot) {
@@ -99,7 +102,7 @@ impl Stripes {
         self.tiers().nodes.free(spots);
     }
 
-    /// What was known of where a stripe is has changed.
+    /// Invalidates a stripe's cached record after its placement has changed.
     pub(crate) fn forget(&self, id: StripeId) {
         self.cache.remove(id);
     }
@@ -117,7 +120,7 @@ impl Stripes {
         read::stripe(&*self.db, id)?.ok_or_else(|| Error::new(Kind::NotFound, "the stripe no longer exists"))
     }
 
-    /// Fill `out` from byte `at` of the stripe on.
+    /// Fills `out` with the stripe's user data, starting at offset `at`.
     pub(crate) fn read(&self, id: StripeId, at: u64, out: &mut [u8]) -> Result<()> {
         let record = self.record(id)?;
         if record.policy.class != Class::Disk && record.policy.pin == Pin::None {
@@ -133,7 +136,8 @@ impl Stripes {
                     let why = format!("read: stripe {:#x} needs shards of nodes that stay unreachable", id.0);
                     return Err(Error::new(Kind::Io, why));
                 }
-                // Each node was given up as soon as others could do without it; together they are too many.
+                // Each node gets only a short timeout, on the assumption that the others can replace it. Too
+                // many have timed out at once, so try again.
                 Err(e) if e.kind() == Kind::TimedOut && self.may_wait(begun) => thread::sleep(LATE_PAUSE),
                 read => return read,
             }
@@ -142,7 +146,8 @@ impl Stripes {
         Ok(())
     }
 
-    /// Whether neither a shard nor enough others to decode it are on nodes that are worth waiting for.
+    /// Whether waiting is pointless, because neither `shard` nor enough other shards to decode it are on
+    /// nodes that are reachable or expected back.
     fn is_out_of_reach(&self, id: StripeId, shard: u8) -> Result<bool> {
         let (record::Stripe { policy, placement, .. }, nodes) = (self.alive(id)?, &self.tiers().nodes);
         let is_awaited = |index: &u8| match placement.node(*index) {
@@ -155,12 +160,13 @@ impl Stripes {
         Ok(!is_awaited(&shard) && awaited < policy.geometry.k())
     }
 
-    /// Whether nodes that are slow, or being started again, are to be asked once more.
+    /// Whether a read that started at `begun` should retry nodes that are slow or restarting.
     fn may_wait(&self, begun: Instant) -> bool {
         !self.tiers().nodes.is_alone() && begun.elapsed() < LATE_MAX
     }
 
-    /// Fill `out` from the data shards alone; the error names the one that failed.
+    /// Fills `out` from the data shards, without decoding the whole stripe. An error includes the index of
+    /// the shard that failed.
     fn read_shards(
         &self,
         id: StripeId,
@@ -169,7 +175,8 @@ impl Stripes {
         out: &mut [u8],
     ) -> std::result::Result<(), (u8, Error)> {
         let (geometry, user_len) = (record.policy.geometry, record.len as usize);
-        // Every shard knows the layout. The first one that is needed, if nothing is compressed.
+        // Every shard's header has the compression layout. Use the shard that the read needs first if the
+        // stripe is uncompressed.
         let mut at_fault =
             stripe::locate(geometry, user_len, at, 1).next().map_or(0, |piece| piece.shard as u8);
         let layout = self.layout(id, geometry, at_fault).map_err(|e| (at_fault, e))?;
@@ -177,7 +184,7 @@ impl Stripes {
             let mut rest = part;
             for piece in stripe::locate(geometry, layout.coded_len(), from, rest.len()) {
                 let (part, after) = rest.split_at_mut(piece.len);
-                // Geometry holds at most 20 shards.
+                // The cast is safe: a stripe has at most 20 shards.
                 at_fault = piece.shard as u8;
                 if let Err(e) = self.shards.read(id, at_fault, piece.at, part) {
                     self.derive(id, geometry, (at_fault, e), piece.at, part)?;
@@ -189,7 +196,8 @@ impl Stripes {
         layout.read(at, out, fetch).map_err(|e| (at_fault, e))
     }
 
-    /// How the stripe's bytes were coded, as one shard says, or where its node is away another one.
+    /// Returns the stripe's compression layout from the header of `shard`. In a cluster, falls back to the
+    /// other shards.
     fn layout(&self, id: StripeId, geometry: Geometry, shard: u8) -> Result<Layout> {
         let known = self.shards.layout(id, shard);
         if known.is_ok() || self.tiers().nodes.is_alone() {
@@ -198,8 +206,8 @@ impl Stripes {
         (0..).take(geometry.n()).find_map(|other| self.shards.layout(id, other).ok()).map_or(known, Ok)
     }
 
-    /// Fill `out` with a range of a shard that could not be read, from the same range of others. Where this node is alone
-    /// what fails is damaged, and is put right at once instead.
+    /// Reconstructs a range of an unreadable shard from the same range of other shards. On a standalone node,
+    /// returns the error instead, so that the caller repairs the shard immediately.
     fn derive(
         &self,
         id: StripeId,
@@ -241,7 +249,8 @@ impl Stripes {
         lock(&self.repairing)
     }
 
-    /// Free dead stripes. `write` puts their deletion in force, index records included.
+    /// Frees the shards of dead stripes. `write` must commit the deletion of the stripes together with the
+    /// given index changes.
     pub(crate) fn collect(
         &self,
         dead: &[(u64, StripeId, record::Stripe)],
@@ -262,7 +271,8 @@ impl Stripes {
             write(records)?;
         }
         for (_, id, record) in dead {
-            // In this order: whoever judges it now counts it first.
+            // The order matters: `forget` waits for a concurrent assessment, which could otherwise charge the
+            // stripe's memory again after it is cleared.
             self.defects.forget(*id);
             self.count(*id, record.policy, &[]);
             self.lru.remove(*id);
@@ -274,9 +284,9 @@ impl Stripes {
     }
 }
 
-/// Hands out stripe ids of the open batch.
+/// Allocates stripe ids from the current batch, a range of ids that is reserved in the metadata.
 pub(crate) struct Ids {
-    /// The batch and the counter in it.
+    /// The number of the current batch, and the next counter value within it.
     state: Mutex<(u64, u64)>,
 }
 
@@ -285,13 +295,13 @@ impl Ids {
         Self { state: Mutex::new((batch, 0)) }
     }
 
-    /// The last one that was given out, or will be next.
+    /// Returns an upper bound on the stripe ids allocated so far.
     pub(crate) fn newest(&self) -> StripeId {
         let (batch, counter) = *lock(&self.state);
         StripeId::in_batch(batch, counter).unwrap_or(StripeId(u64::MAX))
     }
 
-    /// The next id; `open` opens a batch when this one is used up.
+    /// Allocates the next stripe id. Calls `open` to reserve a new batch when the current one is exhausted.
     pub(crate) fn next(&self, open: impl Fn() -> Result<u64>) -> Result<StripeId> {
         let mut state = lock(&self.state);
         if StripeId::in_batch(state.0, state.1).is_none() {

@@ -11,7 +11,8 @@ use super::safety::{self, Surplus};
 use super::stripes::Stripes;
 
 impl Stripes {
-    /// Decides on a surplus shard. The result is `Free` only if the stripe's nodes confirm its redundancy now.
+    /// Decides whether to free, adopt or keep a surplus shard. Returns `Free` only after the stripe's nodes
+    /// have confirmed that their shards exist.
     pub(super) fn decide_surplus(
         &self,
         node: NodeId,
@@ -27,7 +28,8 @@ impl Stripes {
         })
     }
 
-    /// Whether the placed copy of a shard is intact and the stripe's other shards are present, as their nodes say now.
+    /// Checks with the nodes, bypassing the cache, that the referenced copy of this shard is intact and that
+    /// the stripe's other shards exist.
     fn confirm_redundancy(&self, (id, index): ShardName, stripe: &record::Stripe) -> Result<bool> {
         for other in (0..).take(stripe.policy.geometry.n()) {
             self.shards.forget(id, other);
@@ -46,7 +48,8 @@ impl Stripes {
         Ok(true)
     }
 
-    /// The move that makes the placement name a surplus shard; `None` if the shard is damaged or its node is slow.
+    /// Returns the move that points the stripe's placement to a surplus shard, or `None` if that shard is
+    /// damaged or its node is slow.
     pub(super) fn adoption(
         &self,
         node: NodeId,
@@ -60,7 +63,7 @@ impl Stripes {
         Ok(Some(Move { id, index, old: self.shards.spot(id, index)?, new, repairs: false }))
     }
 
-    /// Puts adoptions in force.
+    /// Commits moves that put surplus shards back into use, and logs an event.
     pub(super) fn adopt(&self, moves: Vec<Move>, log: &dyn Log) -> Result<()> {
         let count = moves.len();
         if count > 0 {
@@ -70,8 +73,8 @@ impl Stripes {
         Ok(())
     }
 
-    /// Gives up a copy that a move has replaced, or has failed to put in force. A copy on another node is freed only if the
-    /// stripe has full redundancy without it; otherwise the next comparison with that node decides.
+    /// Frees the old copy of a moved shard, or the new copy after a failed move. A remote copy is freed only
+    /// if the stripe has full redundancy without it; otherwise the node's next reconciliation decides.
     pub(super) fn retire(&self, spot: ShardLocation) -> Result<()> {
         if let Some((node, name)) = spot.elsewhere()
             && let Some(stripe) = kos_core::read::stripe(&*self.db, name.0)?

@@ -1,4 +1,5 @@
-//! The tiers a node keeps shards in: disk, and named memory with a hard budget.
+//! A node's storage tiers, which are its disks and a tmpfs of fixed size. Chooses the shard directory for
+//! each new shard, and reports space usage.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,62 +16,64 @@ use super::memory_shares::MemoryShares;
 use super::memory_tier::RamDir;
 use super::nodes::Nodes;
 
-/// Kept free for metadata, so that a full pool can still delete and commit.
+/// Disk space that is kept free for metadata, so that deletes and commits still work when the pool is full.
 const RESERVE_BYTES: u64 = 64 << 20;
-/// Places that one append waits for in vain before it is given up: when two hang, it is rather what they share.
+/// An append fails after this many shard directories have timed out. Two timeouts suggest a shared cause, so
+/// further attempts would only add delay.
 const SILENT_MAX: u32 = 2;
 
-/// One directory of the disk tier.
+/// The status and usage of one shard directory on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlaceUsage {
-    /// Its number.
+    /// The shard directory's number.
     pub place: usize,
-    /// Its path.
+    /// The shard directory's path.
     pub dir: PathBuf,
-    /// Why it takes no shards.
+    /// The reason why the directory accepts no shards, if it has failed or is stalled.
     pub failed: Option<Error>,
-    /// Bytes of the shards in it.
+    /// The total size of the live shards in the directory.
     pub bytes_shards: u64,
-    /// How long its reads, its writes and its syncs took.
+    /// The latency statistics of reads, writes and syncs, in that order.
     pub times: [DiskTimes; 3],
 }
 
-/// What the tiers that a reboot clears are in.
+/// The storage that a reboot clears: the tmpfs of the memory tier, if there is one.
 pub(crate) struct Volatile(Option<RamDir>);
 
 impl Volatile {
-    /// Mount it below the first state directory, or find it mounted.
+    /// Mounts the memory tier below the first data directory, or reuses the existing mount.
     pub(crate) fn attach(first: &Path, ram_bytes: u64) -> Result<Self> {
         RamDir::attach(&first.join("ram"), ram_bytes).map(Self)
     }
 
-    /// Whether a reboot took a shard: its number will be given out again.
+    /// Whether a shard was in a memory tier that no longer exists. Its index entry must be deleted, because
+    /// its segment number will be reused.
     pub(crate) fn lost(&self, spot: &ShardLocation) -> bool {
         spot.tier == TierId::Memory && self.0.as_ref().is_none_or(|ram| ram.fresh)
     }
 }
 
-/// The stores of one node, and the other nodes.
+/// All storage that is available to a node: its disks, its memory tier and the other nodes.
 pub(crate) struct Tiers {
     disk: Store,
-    /// New shards go to its disks, too.
+    /// Whether new shards may be written to the local disks.
     keeps: bool,
     layout: RwLock<Arc<Layout>>,
-    /// Since another list of state directories was taken not all stripes were judged.
+    /// The disk list has changed, and the stripes have not all been reassessed yet.
     pub(crate) is_new: AtomicBool,
     ram: Option<(RamDir, Store)>,
-    /// Bytes of memory set aside for what is pinned.
+    /// The bytes of memory that are reserved for buffered writes to pinned files.
     kept: AtomicU64,
-    /// Of memory.
+    /// The usage and limits of the memory tier's shares.
     pub(crate) shares: MemoryShares,
     pub(crate) nodes: Nodes,
-    /// Bytes of shards read, of each tier.
+    /// The shard bytes read from each tier, indexed by `TierId`.
     bytes_read: [AtomicU64; TierId::ALL.len()],
 }
 
 impl Tiers {
-    /// Open those of a node with these state directories; `live` is everything the index knows. One that is to go and has nothing
-    /// any more is not opened: it may be gone.
+    /// Opens the disk and memory stores. `live` lists every location in the shard index. A draining disk
+    /// without shards is not opened, because it may already have been removed.
     pub(crate) fn open(
         disks: &Disks,
         volatile: Volatile,
@@ -110,7 +113,8 @@ impl Tiers {
         Arc::clone(&self.layout.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Go by another list of state directories: new ones are opened. Answers the errors of those that could not be.
+    /// Applies a new disk list and opens the added shard directories. Returns the errors for those that could
+    /// not be opened.
     pub(crate) fn take(&self, disks: &Disks) -> Vec<Error> {
         let known: BTreeSet<usize> = self.disk.numbered().into_iter().map(|(place, _)| place).collect();
         let new = disks.all().iter().filter(|disk| disk.is_used()).flat_map(|disk| disk.places());
@@ -121,22 +125,24 @@ impl Tiers {
         refused
     }
 
-    /// Let go of places that the index does not name. Answers whether all of them are closed: not while anything is under way there.
+    /// Closes shard directories that the index no longer references. Returns false if one of them is still in
+    /// use.
     pub(crate) fn let_go(&self, places: &[usize]) -> bool {
         places.iter().all(|&place| self.disk.remove(place))
     }
 
-    /// Write no shards to the disks here: they would be lost with the lead, and there is a node beside it for them.
+    /// Stops writing shards to the leader's own disk tier. They would become unavailable at a failover, so
+    /// the colocated shard node stores them instead.
     pub(crate) fn keep_no_more(&mut self) {
         self.keeps = false;
     }
 
-    /// Where copies of sealed files are.
+    /// Returns the directory of the sealed-file cache, or `None` if there is no memory tier.
     pub(crate) fn copies(&self) -> Option<PathBuf> {
         self.ram.as_ref().map(|(dir, _)| dir.copies())
     }
 
-    /// That of this node which a shard is in.
+    /// Returns the local store, disk or memory, that holds a shard.
     fn store(&self, spot: &ShardLocation) -> Result<&Store> {
         match (spot.tier, &self.ram) {
             (TierId::Disk, _) => Ok(&self.disk),
@@ -146,7 +152,8 @@ impl Tiers {
         }
     }
 
-    /// Write one shard here of a stripe whose other shards are at `beside`; to the place that has the fewest of them, beginning with number `first`.
+    /// Writes a shard to the local shard directory that holds the fewest other shards of its stripe. `first`
+    /// rotates the choice among equally good directories.
     pub(crate) fn append(
         &self,
         target: Target,
@@ -157,7 +164,7 @@ impl Tiers {
         self.append_where(target, first, beside, parts, |_| true)
     }
 
-    /// The same, but only to places that `allowed` says.
+    /// Writes a shard like `append`, but only to a shard directory that `allowed` accepts.
     pub(crate) fn append_where(
         &self,
         target: Target,
@@ -176,7 +183,7 @@ impl Tiers {
         if let (true, Some((_, store))) = (self.may_use_memory(target, len as u64)?, &self.ram) {
             match append(store, &order(TierId::Memory), parts) {
                 Ok((place, location)) => return Ok(ShardLocation { tier: TierId::Memory, place, location }),
-                // The budget is used up, or no place of it is allowed.
+                // The memory tier is full or none of its directories is allowed, so fall back to disk.
                 Err(e) if e.kind() == Kind::NoSpace => (),
                 Err(e) => return Err(e),
             }
@@ -189,7 +196,7 @@ impl Tiers {
             return Err(Error::new(Kind::NoSpace, "write: the data directories are full"));
         }
         let mut places = order(TierId::Disk);
-        // The metadata is on the disk of the first place, and must go on when that one is full.
+        // The disk of shard directory 0 also holds the metadata, so shards must not fill it completely.
         if let Some(own) = disks.iter().find(|disk| disk.places.contains(&0))
             && own.usage.bytes_free < RESERVE_BYTES + len as u64
         {
@@ -208,8 +215,8 @@ impl Tiers {
         Ok(ShardLocation { tier: TierId::Disk, place, location })
     }
 
-    /// Have those places first that have the fewest shards of a stripe, with what is lost together with them, and of these from
-    /// another one on for each `first`.
+    /// Sorts shard directories by preference for a new shard. Failure domains with the fewest shards of the
+    /// stripe come first, and `first` rotates the order among ties.
     fn sort(&self, places: &mut [usize], tier: TierId, first: usize, beside: &[ShardLocation]) {
         let layout = self.layout();
         let unit = |place| if tier == TierId::Disk { layout.unit(place) } else { place };
@@ -227,7 +234,8 @@ impl Tiers {
         });
     }
 
-    /// Whether a shard may go to memory: what is not pinned leaves alone what is set aside.
+    /// Whether a shard may be written to memory. An unpinned shard must not use the memory that is reserved
+    /// for pinned files.
     fn may_use_memory(&self, target: Target, len: u64) -> Result<bool> {
         let kept = self.kept.load(Ordering::Relaxed);
         Ok(match target {
@@ -237,17 +245,17 @@ impl Tiers {
         })
     }
 
-    /// Set so many bytes of memory aside for what is pinned.
+    /// Sets the bytes of memory that are reserved for buffered writes to pinned files.
     pub(crate) fn keep(&self, bytes: u64) {
         self.kept.store(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes of memory set aside for what is pinned.
+    /// Returns the bytes of memory that are reserved for buffered writes to pinned files.
     pub(crate) fn kept(&self) -> u64 {
         self.kept.load(Ordering::Relaxed)
     }
 
-    /// Places of a tier that take shards.
+    /// Returns the shard directories of a local tier that accept new shards.
     fn working(&self, tier: TierId) -> Vec<usize> {
         match (tier, &self.ram) {
             (TierId::Disk, _) if !self.keeps => Vec::new(),
@@ -260,14 +268,14 @@ impl Tiers {
         }
     }
 
-    /// Places of this node that take such shards.
+    /// Returns the local shard directories that accept shards for `target`.
     pub(crate) fn places_here(&self, target: Target) -> impl Iterator<Item = PlaceId> {
-        // What memory cannot take goes to disk, but for what is pinned.
+        // Unpinned shards can overflow from memory to disk.
         let tiers = [Some(target.tier()), (target == Target::Memory).then_some(TierId::Disk)];
         tiers.into_iter().flatten().flat_map(|tier| self.working(tier).into_iter().map(move |at| (tier, at)))
     }
 
-    /// How many places of each tier take shards.
+    /// Returns a snapshot of the disks and nodes that currently accept shards.
     pub(crate) fn live(&self) -> WorkingPlaces {
         let layout = self.layout();
         let disk: BTreeSet<_> =
@@ -285,8 +293,8 @@ impl Tiers {
         }
     }
 
-    /// What new stripes are coded with where nobody says it: losing any one node, or the state directory of one alone,
-    /// loses none of them.
+    /// Returns the default erasure code: 2+2 for exactly two nodes (or two data directories of a standalone
+    /// node), so that either can fail, and 4+2 otherwise.
     pub(crate) fn geometry(&self) -> Geometry {
         let places = match self.nodes.all().len() {
             0 => self.layout().dirs().max(1),
@@ -295,13 +303,14 @@ impl Tiers {
         if places == 2 { Geometry::OF_TWO } else { Geometry::DEFAULT }
     }
 
-    /// The default code for a write now. While at most two nodes take shards, it survives the loss of either one.
+    /// Returns the default erasure code for a write now. A larger cluster falls back to 2+2 while at most two
+    /// of its nodes accept shards.
     pub(crate) fn geometry_now(&self) -> Geometry {
         let is_reduced = self.nodes.places() > 2 && self.live().nodes() <= 2;
         if is_reduced { Geometry::OF_TWO } else { self.geometry() }
     }
 
-    /// Whether the bytes of a shard are there, as far as can be told without reading them.
+    /// Whether a shard appears to exist. Its data is not read.
     pub(crate) fn holds(&self, spot: &ShardLocation) -> bool {
         if spot.tier == TierId::Nodes {
             return self.nodes.holds(spot);
@@ -309,7 +318,7 @@ impl Tiers {
         self.store(spot).is_ok_and(|store| store.holds(spot.place, spot.location))
     }
 
-    /// Whether a shard of this node was lost for good.
+    /// Whether a local shard is definitely lost, because its segment file is missing or too short.
     pub(crate) fn has_lost(&self, spot: &ShardLocation) -> bool {
         self.store(spot).is_ok_and(|store| store.has_lost(spot.place, spot.location))
     }
@@ -322,35 +331,36 @@ impl Tiers {
         self.store(spot)?.read(spot.place, spot.location, at, out)
     }
 
-    /// Bytes of shards read since the start, of each tier by the name of its count.
+    /// Returns each tier's metric name and the shard bytes read from it since startup.
     pub(crate) fn bytes_read(&self) -> impl Iterator<Item = (&'static str, u64)> {
         TierId::ALL.iter().map(|&(tier, name)| (name, self.bytes_read[tier as usize].load(Ordering::Relaxed)))
     }
 
-    /// Give up a shard of this node.
+    /// Frees a local shard.
     pub(crate) fn free(&self, spot: &ShardLocation) -> Result<()> {
         self.store(spot)?.free(spot.place, spot.location)
     }
 
-    /// Everything appended to these places of the disk tier is on stable storage; an answer for each.
+    /// Makes all appends to the given shard directories on disk durable. Returns one result per directory.
     pub(crate) fn sync(&self, places: &BTreeSet<usize>) -> Vec<(usize, Result<()>)> {
         self.disk.sync_all(places.iter().copied())
     }
 
-    /// The disks that take shards, where they work.
+    /// Returns the local disks that are not being drained.
     fn disks(&self) -> Result<Vec<Disk>> {
         let (mut disks, layout) = (self.disk.disks()?, self.layout());
         disks.retain(|disk| !disk.places.iter().all(|&place| layout.is_left(place)));
         Ok(disks)
     }
 
-    /// Space on the disks of this node, without what is kept for metadata.
+    /// Returns the space on this node's disks, excluding the reserve for metadata.
     pub(crate) fn own_usage(&self) -> Result<Usage> {
         let usage = Usage::of(&self.disks()?);
         Ok(Usage { bytes_free: usage.bytes_free.saturating_sub(RESERVE_BYTES), ..usage })
     }
 
-    /// The same with those of all nodes that answer. A disk that several nodes are on counts once.
+    /// Returns the disk space of this node and of all nodes that accept shards. A disk that several nodes
+    /// share counts once.
     pub(crate) fn usage(&self) -> Result<Usage> {
         let mut known: BTreeSet<u64> = self.disks()?.iter().map(|disk| disk.device).collect();
         let mut is_new = |device: Option<u64>| device.is_none_or(|device| known.insert(device));
@@ -362,22 +372,22 @@ impl Tiers {
         }))
     }
 
-    /// Bytes used and bytes there are of the memory tier.
+    /// Returns the used and total bytes of the local memory tier.
     pub(crate) fn ram_usage(&self) -> Result<(u64, u64)> {
         let Some((_, store)) = &self.ram else { return Ok((0, 0)) };
         let usage = store.usage()?;
         Ok((usage.bytes_total - usage.bytes_free, usage.bytes_total))
     }
 
-    /// The same summed over this node and all others that answer.
+    /// Returns the used and total bytes of the memory tiers of this node and all reachable nodes.
     pub(crate) fn pool_ram_usage(&self) -> Result<(u64, u64)> {
         let others = self.nodes.all().iter().filter(|node| node.answers()).map(|node| node.status());
         Ok(others
             .fold(self.ram_usage()?, |(used, total), other| (used + other.ram_used, total + other.ram_total)))
     }
 
-    /// Coded bytes that new stripes can still put into memory. A cluster's leader has no tier of its own, and spreads each stripe
-    /// evenly over the nodes, so the fullest tier decides.
+    /// Returns the raw bytes that new stripes can still occupy in memory. In a cluster, each stripe is spread
+    /// evenly over the nodes, so the node with the least free memory sets the limit.
     pub(crate) fn ram_for_stripes(&self) -> Result<u64> {
         if !self.nodes.only_others() {
             return self.ram_free();
@@ -387,7 +397,7 @@ impl Tiers {
         Ok(free.iter().min().map_or(0, |least| least.saturating_mul(free.len() as u64)))
     }
 
-    /// Bytes used and bytes there are of a share, and without one of the whole tier.
+    /// Returns the used bytes and the limit of a share, or of the whole memory tier for `Share::NONE`.
     pub(crate) fn usage_of(&self, share: Share) -> Result<(u64, u64)> {
         if share == Share::NONE { self.ram_usage() } else { Ok(self.shares.usage(share)) }
     }
@@ -397,17 +407,17 @@ impl Tiers {
         self.ram_usage().map(|(used, total)| total - used)
     }
 
-    /// Places of the fullest disk and of the emptiest one, where they are to become more alike.
+    /// Returns the shard directories of the fullest and of the emptiest disk, if the two need rebalancing.
     pub(crate) fn uneven(&self, goes_on: bool) -> Result<Option<(Vec<usize>, Vec<usize>)>> {
         Ok(uneven(&self.disks()?, goes_on).map(|(from, to)| (from.places.clone(), to.places.clone())))
     }
 
-    /// Whether a place of the disk tier is to have no shards.
+    /// Whether a shard directory on disk is being drained.
     pub(crate) fn is_left(&self, place: usize) -> bool {
         self.layout().is_left(place)
     }
 
-    /// What each directory of the disk tier holds.
+    /// Returns the usage of each shard directory on disk.
     pub(crate) fn places(&self) -> Vec<PlaceUsage> {
         let live = |place| self.disk.segments(place).map_or(0, |all| all.iter().map(|s| s.bytes_live).sum());
         let usage = |(place, status): (usize, PlaceStatus)| PlaceUsage {
@@ -420,17 +430,17 @@ impl Tiers {
         self.disk.numbered().into_iter().map(usage).collect()
     }
 
-    /// How each directory of the disk tier is.
+    /// Returns the health of each shard directory on disk.
     pub(crate) fn statuses(&self) -> Vec<PlaceStatus> {
         self.disk.places()
     }
 
-    /// Why places take no more writes, of each that does not.
+    /// Returns the error of each shard directory that has failed or is stalled.
     pub(crate) fn failed(&self) -> Vec<Error> {
         self.statuses().into_iter().filter_map(|place| place.failed).collect()
     }
 
-    /// Close the stores and give the memory back: its shards have moved.
+    /// Closes and unmounts the memory tier. Its shards must already have been moved to disk.
     pub(crate) fn close_ram(&mut self) -> Result<()> {
         match self.ram.take() {
             Some((dir, store)) => {

@@ -1,4 +1,5 @@
-//! Stripes on their way into a commit: coded, written to where they may be, and made as durable as their class says.
+//! The write path for stripes: encodes them, places their shards on nodes and disks, and makes them as
+//! durable as their class requires before they are committed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -19,7 +20,7 @@ use super::shards;
 use super::stripes::Stripes;
 use super::{IndexChanges, tiers::Tiers};
 
-/// A stripe nobody commits for so long is dropped.
+/// A stripe that is not committed within this time is discarded.
 const UNCOMMITTED_MAX: Duration = Duration::from_mins(10);
 
 /// A stripe that is written and not committed.
@@ -30,14 +31,14 @@ pub(super) struct Pending {
     pub(super) spots: Vec<ShardLocation>,
 }
 
-/// All that are written and not committed.
+/// The stripes that are being written or are waiting for their commit.
 #[derive(Default)]
 pub(crate) struct Uncommitted {
     pending: Mutex<HashMap<StripeId, Pending>>,
-    /// Those that a mount codes itself, until all of their shards are there.
+    /// The stripes that mounts are writing directly to the nodes, until all their shards have arrived.
     pub(super) assigned: Assigned,
-    /// Where other nodes are told to free what the tables do not name: what the tables may name soon, from the first
-    /// shard that is sent until the commit is over.
+    /// Every stripe from the sending of its first shard until its commit ends. Reconciliation must not free
+    /// these shards, although the metadata does not reference them yet. Unused on a standalone node.
     under_way: Mutex<HashSet<StripeId>>,
 }
 
@@ -58,28 +59,31 @@ impl Uncommitted {
         }
     }
 
-    /// Those that the tables may name soon.
+    /// Returns the stripes that are being written or committed, whose shards must not be freed as
+    /// unreferenced.
     pub(crate) fn under_way(&self) -> HashSet<StripeId> {
         lock(&self.under_way).clone()
     }
 }
 
-/// A stripe that is taken for a commit, with its shards.
+/// A stripe that a commit has claimed, with the locations of its shards.
 struct Taken {
     id: StripeId,
     policy: Policy,
     spots: Vec<Option<ShardLocation>>,
 }
 
-/// Stripes on their way into a commit.
+/// The stripes of one commit, made as durable as their class requires.
 #[derive(Default)]
 pub(crate) struct DurableStripes {
     stripes: Vec<Taken>,
-    /// Those that are in memory and may leave it.
+    /// The unpinned stripes with shards in memory. They enter the LRU list after the commit.
     in_ram: Vec<StripeId>,
-    /// Those that lack shards or could not be spread evenly.
+    /// The stripes that are missing shards or are unevenly spread. They are queued for repair after the
+    /// commit.
     defective: Vec<StripeId>,
-    /// The first node is another one, so that the index here does not say what it lacks.
+    /// Whether placements must mark missing shards explicitly. This is necessary if the default,
+    /// `NodeId::FIRST`, is a remote node, because the local index then cannot show that a shard is missing.
     names_missing: bool,
 }
 
@@ -91,7 +95,7 @@ impl DurableStripes {
             .any(|taken| safety::is_needlessly_exposed(taken.policy.geometry, &taken.spots, live))
     }
 
-    /// What the index of this node gains.
+    /// Returns the entries that the commit adds to the local shard index.
     pub(crate) fn index(&self) -> IndexChanges {
         let mut changes = Vec::new();
         for Taken { id, spots, .. } in &self.stripes {
@@ -101,7 +105,8 @@ impl DurableStripes {
         changes
     }
 
-    /// Which nodes have the shards, of those that are not all on this one.
+    /// Returns the placement of each stripe, omitting stripes whose shards are all on the default node,
+    /// `NodeId::FIRST`.
     pub(crate) fn placed(&self) -> Vec<(StripeId, Placement)> {
         let placement = |Taken { id, spots, .. }: &Taken| {
             let mut placement = Placement::FIRST;
@@ -119,7 +124,7 @@ impl DurableStripes {
 }
 
 impl Stripes {
-    /// Code and write one stripe under `id`. A commit will make it durable and visible.
+    /// Encodes `data` and writes it as the stripe `id`. A later commit makes it durable and visible.
     pub(crate) fn write(&self, id: StripeId, policy: Policy, data: &[u8]) -> Result<()> {
         let (coded, layout) = stripe::pack(policy, data);
         let nodes = &self.tiers().nodes;
@@ -138,12 +143,13 @@ impl Stripes {
         Ok(())
     }
 
-    /// Where so many bytes of a new stripe are to go.
+    /// Chooses the tier for `bytes` of a new stripe.
     pub(super) fn target(&self, policy: Policy, bytes: u64) -> Result<Target> {
         let tiers = self.tiers();
         let target = policy.into();
-        // Written faster than the spiller moves. Of what is pinned write(2) was asked, which may also have let in what only
-        // memory has room for.
+        // A share over its limit is being written faster than the spiller can move data, so write to disk.
+        // There are two exceptions: pinned data has reserved its memory, and a write may have been admitted
+        // although only memory has space for it.
         let is_late = target == Target::Memory && !tiers.shares.has_room(policy.share, 0);
         Ok(if is_late && tiers.usage()?.bytes_free > bytes { Target::Disk } else { target })
     }
@@ -181,8 +187,8 @@ impl Stripes {
         Ok(spots)
     }
 
-    /// Send each shard that is another node's to it, all at once. Those that did not get there are none, as are those of
-    /// this node.
+    /// Sends the shards that belong on other nodes, in parallel. Returns each shard's location, or `None` for
+    /// a shard that belongs on this node or could not be delivered.
     fn scatter(
         &self,
         id: StripeId,
@@ -202,8 +208,8 @@ impl Stripes {
         under_way.into_iter().zip(sealed).map(done).collect()
     }
 
-    /// Write one shard of a stripe whose others are at `beside`: to the node, and there to the place, that has the fewest
-    /// of them, of the places that `allowed` says.
+    /// Writes one encoded shard to a destination that `allowed` accepts. Prefers the node, and then the shard
+    /// directory, with the fewest other shards of the stripe.
     pub(crate) fn append_to(
         &self,
         name: ShardName,
@@ -236,7 +242,8 @@ impl Stripes {
         Err(last)
     }
 
-    /// Write one shard of a stripe whose others are at `beside`.
+    /// Adds a header and checksums to `payload`, and writes the shard where its stripe has the fewest other
+    /// shards.
     pub(crate) fn append(
         &self,
         (id, index): ShardName,
@@ -250,7 +257,8 @@ impl Stripes {
         self.append_to((id, index), policy, policy.into(), beside, &parts, |_| true)
     }
 
-    /// Take written stripes out for a commit, as durable as their class says. When that fails: [`Self::discard`].
+    /// Claims written stripes for a commit, and makes them as durable as their class requires. If the commit
+    /// is then rejected, the caller must call [`Self::discard`].
     pub(crate) fn make_durable(&self, stripes: &[(StripeId, Policy, u64)]) -> Result<DurableStripes> {
         let names_missing = self.tiers().nodes.other(NodeId::FIRST).is_some();
         let mut durable = DurableStripes { names_missing, ..DurableStripes::default() };
@@ -282,8 +290,8 @@ impl Stripes {
         Ok(())
     }
 
-    /// Make what is to survive a power cut stable. What went to a place or a node that does not answer is left out, where a
-    /// stripe can do without: the rebuilder writes it elsewhere.
+    /// Syncs the shards of `disk`-class stripes. Shards on unresponsive disks or nodes are dropped if the
+    /// parity covers them, and the rebuilder recreates them later.
     fn stabilise(&self, durable: &mut DurableStripes) -> Result<()> {
         let lasting = durable.stripes.iter().filter(|taken| taken.policy.class == Class::Disk);
         let lasting: Vec<_> = lasting.flat_map(|taken| taken.spots.iter().flatten()).copied().collect();
@@ -314,12 +322,12 @@ impl Stripes {
         Ok(())
     }
 
-    /// Have shards survive a power cut where they are, all of them.
+    /// Makes the given shards durable. Fails if any of them cannot be synced.
     pub(crate) fn sync_all(&self, spots: &[ShardLocation]) -> Result<()> {
         sync_spots(self.tiers(), spots, |_| false)?.error.map_or(Ok(()), Err)
     }
 
-    /// No commit will name this stripe.
+    /// Discards a stripe that will never be committed, and frees its shards.
     pub(crate) fn give_up(&self, id: StripeId) {
         let dropped = self.uncommitted.pending().remove(&id);
         if let Some(dropped) = dropped {
@@ -334,7 +342,7 @@ impl Stripes {
         self.uncommitted.end(&self.tiers().nodes, id);
     }
 
-    /// The commit of these stripes is in force.
+    /// Updates the LRU list and the repair queue after the stripes have been committed.
     pub(crate) fn committed(&self, durable: &DurableStripes) {
         for taken in &durable.stripes {
             self.uncommitted.end(&self.tiers().nodes, taken.id);
@@ -352,7 +360,7 @@ impl Stripes {
         }
     }
 
-    /// The commit of these stripes was refused.
+    /// Frees the shards of stripes whose commit was rejected.
     pub(crate) fn discard(&self, durable: &DurableStripes) {
         for Taken { id, policy, spots } in &durable.stripes {
             self.count(*id, *policy, &[]);
@@ -361,7 +369,7 @@ impl Stripes {
         }
     }
 
-    /// Drop what was written too long ago without a commit.
+    /// Discards the stripes that have remained uncommitted for longer than `UNCOMMITTED_MAX`.
     pub(crate) fn expire(&self) {
         let is_old = |_: &StripeId, pending: &mut Pending| pending.since.elapsed() > UNCOMMITTED_MAX;
         let old: Vec<_> = self.uncommitted.pending().extract_if(is_old).collect();
@@ -373,25 +381,26 @@ impl Stripes {
 }
 
 impl Taken {
-    /// Whether it can be read without these shards of other nodes.
+    /// Whether the stripe remains readable without the given remote shards.
     fn can_lack(&self, shards: &BTreeSet<ShardName>) -> bool {
         let elsewhere = self.spots.iter().flatten().filter_map(ShardLocation::elsewhere);
         elsewhere.filter(|(_, name)| shards.contains(name)).count() <= self.policy.geometry.m()
     }
 }
 
-/// What may not survive a power cut.
+/// The parts of a sync that did not complete, and may therefore not survive a power failure.
 #[derive(Default)]
 struct Unstable {
-    /// Places of this node's disk tier that do not answer.
+    /// The local shard directories whose sync timed out.
     places: BTreeSet<usize>,
-    /// Shards of other nodes.
+    /// The remote shards that were not confirmed as durable.
     shards: BTreeSet<ShardName>,
-    /// Why, for one of them.
+    /// The error of one failed sync, or `None` if everything was synced.
     error: Option<Error>,
 }
 
-/// Have shards survive a power cut, here and on other nodes at once. An error is one of this node's disks.
+/// Syncs local and remote shards in parallel, and returns what could not be synced. Fails only if a local
+/// disk returns an error other than a timeout.
 fn sync_spots(
     tiers: &Tiers,
     spots: &[ShardLocation],
@@ -423,7 +432,8 @@ fn sync_spots(
     Ok(unstable)
 }
 
-/// Where the search for a shard's place begins, so that stripes begin at different ones.
+/// Returns the starting point for choosing a shard's directory. It varies with the stripe id to spread the
+/// load.
 pub(crate) fn first_place((id, index): ShardName) -> usize {
     (id.0 as usize).wrapping_add(usize::from(index))
 }

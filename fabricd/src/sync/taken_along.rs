@@ -168,7 +168,7 @@ mod tests {
             }
         };
         thread::scope(|scope| (0..8).for_each(|own| drop(scope.spawn(move || one(own)))));
-        assert!(acts.into_inner() < 16_000, "some were taken along");
+        assert!(acts.into_inner() < 16_000, "some calls were batched");
     }
 
     #[test]

@@ -90,7 +90,7 @@ mod tests {
                 let told = waiter.join().expect("no panic").map_err(|e| e.kind());
                 assert_eq!(told, Err(Kind::TimedOut));
             }
-            assert!(lock.take(useful).is_err(), "nobody begins to wait");
+            assert!(lock.take(useful).is_err(), "fails without waiting");
             is_of_use.store(true, Ordering::SeqCst);
             let other = scope.spawn(|| lock.take(useful).map(drop));
             // Release the lock on a different thread from the one that acquired it.

@@ -176,16 +176,16 @@ fn a_chain_of_nodes_gives_a_file_on_and_only_its_head_asks_for_shards() {
     let (file, bytes) = first.file("model", LEN);
     let chain = [Store::new(&first, 2, true), Store::new(&first, 3, false), Store::new(&first, 4, false)];
     // Start at the end of the chain, so that each node has to wait for its source.
-    chain[2].near(Some(&[chain[1].from(&file)])).expect("told");
-    chain[1].near(Some(&[chain[0].from(&file)])).expect("told");
-    chain[0].near(Some(&[file])).expect("told");
+    chain[2].near(Some(&[chain[1].from(&file)])).expect("sends the list");
+    chain[1].near(Some(&[chain[0].from(&file)])).expect("sends the list");
+    chain[0].near(Some(&[file])).expect("sends the list");
     for node in &chain {
         assert!(node.bytes(&file) == bytes);
         let names = fs::read_dir(near::dir(&node.state)).expect("a folder").count();
         assert_eq!(names, 1, "nothing but the copy");
     }
-    wait_for("the readers' end", || first.sessions.others().is_empty());
-    assert_eq!(first.node.sessions().expect("sessions"), [], "nobody would wait for them");
+    wait_for("the readers to disconnect", || first.sessions.others().is_empty());
+    assert_eq!(first.node.sessions().expect("sessions"), [], "readers have no persisted session");
 }
 
 #[test]
@@ -193,12 +193,12 @@ fn a_damaged_copy_is_given_to_nobody_and_made_anew() {
     let first = First::new();
     let (file, bytes) = first.file("model", LEN);
     let [source, taker] = [2, 3].map(|id| Store::new(&first, id, true));
-    source.near(Some(&[file])).expect("told");
+    source.near(Some(&[file])).expect("sends the list");
     source.await_copy(&file);
     let old = File::options().write(true).open(source.path(&file)).expect("a copy");
     old.write_all_at(&[!bytes[5 << 20]], 5 << 20).expect("writes");
     drop(old);
-    taker.near(Some(&[source.from(&file)])).expect("told");
+    taker.near(Some(&[source.from(&file)])).expect("sends the list");
     assert!(taker.bytes(&file) == bytes);
     let events = || fs::read_to_string(source.state.join("log/events")).expect("events");
     wait_for("the event", || events().contains("damaged"));
@@ -214,10 +214,10 @@ fn who_is_fed_by_nobody_goes_to_the_shards() {
     let nobody = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("an address");
     let sources = [without.addr, silent.local_addr().expect("an address"), nobody];
     // This node is assigned the file but can never fetch it, because it does not know the leader.
-    without.near(Some(&[file])).expect("told");
+    without.near(Some(&[file])).expect("sends the list");
     for (id, addr) in (3..).zip(sources) {
         let taker = Store::new(&first, id, true);
-        taker.near(Some(&[NearFile { from: Some((NodeId(2), addr)), ..file }])).expect("told");
+        taker.near(Some(&[NearFile { from: Some((NodeId(2), addr)), ..file }])).expect("sends the list");
         assert!(taker.bytes(&file) == bytes);
     }
 }
@@ -227,29 +227,29 @@ fn copies_are_dropped_when_nobody_wants_or_reads_them_and_outlive_a_crash() {
     let first = First::new();
     let [(one, bytes), (other, _)] = ["one", "other"].map(|name| first.file(name, LEN));
     let mut node = Store::new(&first, 2, true);
-    assert_eq!(node.near(None).map_err(|e| e.kind()), Err(Kind::Stale), "it was told nothing");
-    node.near(Some(&[one, other])).expect("told");
+    assert_eq!(node.near(None).map_err(|e| e.kind()), Err(Kind::Stale), "the node has no list yet");
+    node.near(Some(&[one, other])).expect("sends the list");
     node.await_copy(&other);
     let read = File::open(node.path(&one)).expect("a copy");
-    let status = node.near(Some(&[])).expect("told");
+    let status = node.near(Some(&[])).expect("sends the list");
     assert_eq!(status.files.len(), 2, "another leader may want them");
     let status = node.near(None).expect("a status");
-    assert_eq!(status.files, [(one.seal, one.size)], "somebody reads it");
+    assert_eq!(status.files, [(one.seal, one.size)], "the entry is open");
     // Drop the node without closing it. As after `kill -9`, the memory tier stays mounted.
     drop(node.store.take());
     let (store, addr) = Store::start(&node.state);
     let identity = Identity::of(&first.dir.path().join("first")).expect("an identity");
     (node.store, node.addr) = (Some(store), addr);
     node.client = ShardClient::new(node.id, addr, &identity).expect("a client");
-    assert_eq!(node.near(None).map_err(|e| e.kind()), Err(Kind::Stale), "it has begun anew");
+    assert_eq!(node.near(None).map_err(|e| e.kind()), Err(Kind::Stale), "the node has restarted");
     let mut piece = vec![0; 1 << 20];
     let pieces = node.client.pieces(PATIENCE).expect("connected");
     pieces.ask(one.seal, 1 << 20, piece.len()).expect("asked");
     let sum = pieces.hear(&mut piece);
     assert_eq!(sum, Ok(kos_code::checksum(&bytes[1 << 20..2 << 20])));
-    assert_eq!(node.near(Some(&[])).expect("told").files, [(one.seal, one.size)]);
+    assert_eq!(node.near(Some(&[])).expect("sends the list").files, [(one.seal, one.size)]);
     drop(read);
-    wait_for("its end", || node.has(&one).is_none());
+    wait_for("the eviction", || node.has(&one).is_none());
 }
 
 #[test]
@@ -257,10 +257,10 @@ fn copies_have_half_of_the_memory_and_make_way_for_shards() {
     let first = First::new();
     let files = ["a", "b", "c"].map(|name| first.file(name, 14 << 20).0);
     let node = Store::new(&first, 2, true);
-    let room = node.near(Some(&files)).expect("told").room;
+    let room = node.near(Some(&files)).expect("sends the list").room;
     assert!(room > TIER / 100 * 45 && room <= TIER / 2, "{room}");
     node.await_copy(&files[1]);
-    assert!(node.path(&files[0]).exists() && node.has(&files[2]).is_none(), "two have room");
+    assert!(node.path(&files[0]).exists() && node.has(&files[2]).is_none(), "only two files fit");
     // Store more pinned shards than fit alongside the cache entries.
     let payload = vec![7; 1 << 20];
     for id in (0..50).map(StripeId) {

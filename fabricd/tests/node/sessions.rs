@@ -55,7 +55,7 @@ fn a_session_is_kept_for_its_client_and_then_forgotten() {
     assert_eq!(
         first.sessions().expect("sessions"),
         [(claim.session, claim.epoch, false)],
-        "its client is there"
+        "the client is connected"
     );
     drop(session);
     hub.expire(Instant::now()).expect("expire");
@@ -75,7 +75,7 @@ fn a_session_is_kept_for_its_client_and_then_forgotten() {
     hub.expire(Instant::now() + KEPT).expect("expire");
     assert_eq!(second.sessions().expect("sessions"), []);
     let session = join(&hub, Some(claim));
-    assert_ne!(session.claim(), claim, "another one for who comes back later");
+    assert_ne!(session.claim(), claim, "a late client gets a new session");
     let again = session.propose_numbered(1, 0, mkdir("a")).expect_err("there already");
     assert_eq!(again.kind(), Kind::Exists);
     session.leave();
@@ -94,7 +94,7 @@ fn nothing_is_unsealed_before_the_mounts_have_said_what_they_read() {
     let hub = Sessions::new(Arc::clone(&first)).expect("hub");
     let session = join(&hub, None);
     let (claim, kept) = (session.claim(), session.kept());
-    assert!(!kept, "nothing is known of what it had before");
+    assert!(!kept, "a new session is not resumed");
     let Op::Create { parent, mode, umask, cred, rdev, .. } = mkdir("") else { panic!("mkdir") };
     let (kind, target) = (FileKind::File, Vec::new());
     let made =
@@ -111,10 +111,10 @@ fn nothing_is_unsealed_before_the_mounts_have_said_what_they_read() {
     let local = hub.embed();
     let unseal = || local.propose(Op::RemoveXattr { ino, name: name.clone() }).map(drop);
     let busy = |why: &str| assert_eq!(unseal().expect_err(why).kind(), Kind::InUse, "{why}");
-    busy("it is not back");
+    busy("the mount has not reconnected");
     let session = hub.join(who(), Some(claim), (&[ino], &[]), None).expect("joins");
     assert!(session.kept());
-    busy("it reads one");
+    busy("the mount holds a cached copy");
     assert!(!join(&hub, Some(claim)).kept(), "once");
     session.return_copy(ino);
     unseal().expect("unsealed");
@@ -182,7 +182,7 @@ fn what_a_mount_has_open_without_a_name_outlives_the_daemon() {
     let hub = Sessions::new(Arc::clone(&second)).expect("hub");
     let there = || files.map(|ino| second.attr(ino).is_ok());
     hub.expire(Instant::now()).expect("expire");
-    assert_eq!(there(), [true; 2], "it has yet to come back");
+    assert_eq!(there(), [true; 2], "the mount has not reconnected");
     let session = join(&hub, Some(claim));
     session.open(files[0], Access::Read).expect("open");
     hub.expire(Instant::now() + Duration::from_secs(20)).expect("expire");
@@ -217,14 +217,14 @@ fn what_a_lost_mount_had_without_a_name_goes_unless_it_comes_back() {
     let session = join(&hub, Some(claim));
     session.open(open, Access::Write).expect("open");
     after(Duration::from_secs(600));
-    assert_eq!(there(), [true; 4], "it is there");
+    assert_eq!(there(), [true; 4], "the mount is connected");
     // A repeated request gets the recorded reply, and the new connection becomes responsible for the file.
     assert_eq!(make(&session, 2), made);
     drop(session);
     after(Duration::from_secs(600));
     assert_eq!(there(), [false, false, true, true]);
     local.close(shared, Access::Read);
-    assert_eq!(there(), [false, false, true, true], "nobody has asked for what it did not have open again");
+    assert_eq!(there(), [false, false, true, true], "the file was not reopened, so no reap was requested");
     // When a mount leaves cleanly, its unnamed files are freed immediately.
     let session = join(&hub, Some(claim));
     let last = make(&session, 5);
@@ -297,7 +297,7 @@ fn a_guest_has_no_part_in_the_stripes_of_others() {
         guest.find_stripe(stripe).map(drop),
     ];
     for outcome in asked {
-        let refused = outcome.expect_err("for no guest").to_string();
+        let refused = outcome.expect_err("refused for guests").to_string();
         assert!(refused.contains("guests cannot make this request"), "{refused}");
     }
 }

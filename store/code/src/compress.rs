@@ -1,45 +1,44 @@
-//! Compression of a stripe's user bytes: whether it pays, and LZ4 both ways.
+//! LZ4 compression of a stripe's user data, and the test for whether it is worthwhile.
 //!
-//! A stripe is cut into chunks that are compressed each for itself, so that a read decompresses
-//! only the chunks that it touches.
+//! A stripe is split into chunks that are compressed independently, so that a read decompresses only the
+//! chunks that it touches.
 
 use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
 use kos_types::{Error, Kind, Result};
 use lz4_flex::block;
 
-/// User bytes of one chunk: a read of 4 KiB fetches and decompresses at most two of them. Smaller
-/// ones find less to repeat, larger ones cost small reads more: 64 KiB doubled the
-/// median of a 4 KiB read.
+/// The uncompressed size of a chunk. A 4 KiB read fetches and decompresses at most two chunks. Smaller chunks
+/// compress worse, and larger ones slow down small reads: 64 KiB doubles the median latency of a 4 KiB read.
 pub const CHUNK_BYTES: usize = 16 << 10;
-/// Chunks of one stripe.
+/// Maximum number of compression chunks in a stripe.
 pub const CHUNKS_MAX: usize = STRIPE_BYTES_MAX / CHUNK_BYTES;
-/// Samples that the probe compresses.
+/// The number of blocks that `probe` compresses to estimate compressibility.
 const SAMPLES: usize = 3;
 
-/// How the user bytes of a stripe became the bytes that are coded.
+/// Describes how a stripe's user data was compressed before erasure coding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
-    /// User bytes.
+    /// The uncompressed length of the stripe's data.
     pub user_len: usize,
-    /// Bytes of each chunk in the coded bytes; a chunk that is as long as its user bytes is not
-    /// compressed. Empty when nothing is.
+    /// The stored length of each chunk. A chunk whose stored length equals its original length is
+    /// uncompressed. Empty if the whole stripe is uncompressed.
     pub chunks: Vec<u32>,
 }
 
 impl Layout {
-    /// User bytes as they are.
+    /// Returns the layout of an uncompressed stripe.
     #[must_use]
     pub const fn plain(user_len: usize) -> Self {
         Self { user_len, chunks: Vec::new() }
     }
 
-    /// Bytes that are coded.
+    /// Returns the length of the data after compression, which is the input to erasure coding.
     #[must_use]
     pub fn coded_len(&self) -> usize {
         if self.chunks.is_empty() { self.user_len } else { self.chunks.iter().map(|&len| len as usize).sum() }
     }
 
-    /// Whether the chunks can be those of so many user bytes.
+    /// Whether `user_len` is in range, and the number and lengths of the chunks are consistent with it.
     #[must_use]
     pub fn is_possible(&self) -> bool {
         let chunk = |number: usize| self.user_len.saturating_sub(number * CHUNK_BYTES).min(CHUNK_BYTES);
@@ -50,11 +49,12 @@ impl Layout {
             && self.chunks.iter().enumerate().all(fits)
     }
 
-    /// Fill `out` with the user bytes from `at` on; `fetch` fills a buffer with the coded bytes from
-    /// where it is told on.
+    /// Fills `out` with user data starting at offset `at`, decompressing as needed. `fetch(offset, buffer)`
+    /// must read the stored, possibly compressed data.
     ///
     /// # Errors
-    /// Those of `fetch`; `Invalid` outside the user bytes; `Io` when a chunk does not decompress.
+    /// Any error of `fetch`; `Invalid` if the range is outside the stripe; `Io` if a chunk cannot be
+    /// decompressed.
     pub fn read(
         &self,
         at: usize,
@@ -84,7 +84,7 @@ impl Layout {
     }
 }
 
-/// The user bytes from `from` on of a chunk of `plain_len`.
+/// Decompresses a chunk whose original length is `plain_len`, and fills `out` from its offset `from`.
 fn unpack(packed: &[u8], plain_len: usize, from: usize, out: &mut [u8]) -> Result<()> {
     let mut whole = Vec::new();
     if packed.len() == plain_len {
@@ -108,13 +108,13 @@ fn unpack(packed: &[u8], plain_len: usize, from: usize, out: &mut [u8]) -> Resul
     Ok(())
 }
 
-/// Whether `packed` bytes instead of `plain` are worth decompressing on every read: at least
-/// 1/16 must be saved.
+/// Whether compressing `plain` bytes to `packed` bytes saves at least 1/16, which justifies decompressing on
+/// every read.
 const fn pays(packed: usize, plain: usize) -> bool {
     plain > 0 && packed <= plain - plain.div_ceil(16)
 }
 
-/// Whether `data` looks compressible, judged by a block each of its start, middle and end.
+/// Estimates whether `data` is compressible by compressing one block each from its start, middle and end.
 #[must_use]
 pub fn probe(data: &[u8]) -> bool {
     if data.len() <= SAMPLES * BLOCK_BYTES {
@@ -126,7 +126,7 @@ pub fn probe(data: &[u8]) -> bool {
     pays(packed, SAMPLES * BLOCK_BYTES)
 }
 
-/// `data` compressed, or `None` when that saves less than 1/16 or `data` is more than a stripe.
+/// Compresses `data`. Returns `None` if that saves less than 1/16, or if `data` is larger than a stripe.
 #[must_use]
 pub fn compress(data: &[u8]) -> Option<(Vec<u8>, Layout)> {
     if data.len() > STRIPE_BYTES_MAX {
@@ -136,7 +136,7 @@ pub fn compress(data: &[u8]) -> Option<(Vec<u8>, Layout)> {
     let mut coded = Vec::new();
     let mut room = vec![0; block::get_maximum_output_size(CHUNK_BYTES)];
     for chunk in data.chunks(CHUNK_BYTES) {
-        // It cannot fail: the room is as large as the worst case asks for.
+        // Compression cannot fail, because the buffer is sized for the worst case.
         let packed = block::compress_into(chunk, &mut room).ok().filter(|&len| pays(len, chunk.len()));
         let packed = packed.map_or(chunk, |len| &room[..len]);
         layout.chunks.push(u32::try_from(packed.len()).ok()?);
@@ -154,7 +154,7 @@ mod tests {
         b"the quick brown fox; ".iter().copied().cycle().take(len).collect()
     }
 
-    /// A part of the user bytes, and how many coded bytes were fetched for it.
+    /// Reads a range of user data. Also returns how many stored bytes were fetched for it.
     fn read(coded: &[u8], layout: &Layout, at: usize, len: usize) -> Result<(Vec<u8>, usize)> {
         let (mut out, mut fetched) = (vec![0; len], 0);
         layout.read(at, &mut out, |from, part| {
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_part_takes_only_its_chunks() {
-        // Chunks that compress and chunks that do not, in turn.
+        // Alternate compressible and incompressible chunks.
         let data: Vec<u8> = (0..20)
             .flat_map(|n| if n % 2 == 0 { text(CHUNK_BYTES) } else { noise(n, CHUNK_BYTES) })
             .take(19 * CHUNK_BYTES + 777)

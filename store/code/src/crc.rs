@@ -1,24 +1,25 @@
-//! CRC32C of checksum blocks.
+//! Computes the CRC-32C of each 4 KiB block.
 //!
-//! Each block has a sum of its own, so several are computed side by side: the instruction takes three
-//! cycles and a processor begins one in each, and nothing has to be put together at the end.
+//! Several blocks are processed in an interleaved way, because the CRC instruction has a latency of three
+//! cycles but a throughput of one per cycle. Each block has its own checksum, so the results need not be
+//! combined.
 
 use kos_types::limits::BLOCK_BYTES;
 
-/// Blocks side by side: one more than the instruction's latency.
+/// The number of blocks that are interleaved: one more than the CRC instruction's latency in cycles.
 #[cfg(target_arch = "x86_64")]
 const LANES: usize = 4;
 
 type Block = [u8; BLOCK_BYTES];
 
-/// The CRC of bytes that have one sum for all.
+/// Returns a single CRC-32C over all of `bytes`.
 #[must_use]
 pub fn checksum(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
-/// Call `each` with the number and the CRC of every block until it answers false; the last block may
-/// be shorter. Answers what the last call did.
+/// Calls `each` with the index and CRC of every block; the last block may be short. Stops and returns false
+/// as soon as `each` returns false.
 pub(crate) fn each_block(bytes: &[u8], mut each: impl FnMut(usize, u32) -> bool) -> bool {
     let (blocks, rest) = bytes.as_chunks::<BLOCK_BYTES>();
     let done = side_by_side(blocks, &mut each);
@@ -28,7 +29,8 @@ pub(crate) fn each_block(bytes: &[u8], mut each: impl FnMut(usize, u32) -> bool)
     all && (rest.is_empty() || each(blocks.len(), crc_fast::crc32_iscsi(rest)))
 }
 
-/// As many of the blocks as this processor does at once; none when `each` said false.
+/// Checksums complete groups of `LANES` blocks with SSE 4.2, if it is available. Returns the number of blocks
+/// processed, or `None` if `each` returned false.
 #[cfg(target_arch = "x86_64")]
 fn side_by_side(blocks: &[Block], each: &mut impl FnMut(usize, u32) -> bool) -> Option<usize> {
     if !std::arch::is_x86_feature_detected!("sse4.2") {
@@ -36,8 +38,8 @@ fn side_by_side(blocks: &[Block], each: &mut impl FnMut(usize, u32) -> bool) -> 
     }
     let (groups, _) = blocks.as_chunks::<LANES>();
     for (first, group) in (0..).step_by(LANES).zip(groups) {
-        #[expect(unsafe_code, reason = "the instruction is there only when the processor says so")]
-        // SAFETY: it has just said that it has SSE 4.2.
+        #[expect(unsafe_code, reason = "SSE 4.2 support is detected at run time")]
+        // SAFETY: SSE 4.2 support was checked at the start of this function.
         let sums = unsafe { queues(group) };
         if !(first..).zip(sums).all(|(number, sum)| each(number, sum)) {
             return None;
@@ -63,7 +65,7 @@ fn queues(blocks: &[Block; LANES]) -> [u32; LANES] {
             *sum = _mm_crc32_u64(*sum, u64::from_le_bytes(words[at]));
         }
     }
-    // The instruction leaves the upper half zero.
+    // The cast is lossless, because the CRC instruction zeroes the upper 32 bits.
     sums.map(|sum| !(sum as u32))
 }
 

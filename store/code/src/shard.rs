@@ -1,7 +1,7 @@
-//! One shard at rest: a header block, the payload, and a table of the payload's block checksums.
+//! The stored format of a shard: a header block, the payload, and a table of the payload's block checksums.
 //!
-//! Every part is whole 4 KiB blocks, so that the payload can be read with direct I/O. All numbers
-//! are little-endian; the offsets of the header's fields are in the module `field`.
+//! Each part consists of whole 4 KiB blocks, so that the payload can be read with direct I/O. All numbers are
+//! little-endian. The module `field` has the offsets of the header's fields.
 
 use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
 use kos_types::{Error, Geometry, Kind, Result, StripeId};
@@ -10,13 +10,13 @@ use crate::compress::{CHUNK_BYTES, CHUNKS_MAX, Layout};
 use crate::crc;
 use crate::stripe::shard_len;
 
-/// Bytes of the header, and where the payload begins.
+/// The size of the header, which is also the offset of the payload.
 pub const HEADER_BYTES: usize = BLOCK_BYTES;
 
 const MAGIC: [u8; 8] = *b"KOSSHRD1";
 const VERSION: u32 = 2;
 
-/// Where the fields of the header are; what is between the last of `CHUNKS` and `HEADER_CRC` is
+/// The byte offsets of the header's fields. The bytes between the last chunk length and `HEADER_CRC` are
 /// zero.
 mod field {
     pub(super) const MAGIC: usize = 0;
@@ -32,24 +32,24 @@ mod field {
     /// 1 when the user bytes are compressed, with a length for each chunk in `CHUNKS`.
     pub(super) const PACKED: usize = 76;
     pub(super) const CHUNKS: usize = 80;
-    /// CRC of all bytes before it.
+    /// The CRC-32C of all preceding bytes of the header.
     pub(super) const HEADER_CRC: usize = super::HEADER_BYTES - 4;
 }
 
 const _: () = assert!(field::CHUNKS + CHUNKS_MAX * 4 <= field::HEADER_CRC);
 
-/// What a shard says of itself.
+/// The decoded header of a shard, which identifies the shard without any other metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardHeader {
-    /// The stripe it belongs to.
+    /// The stripe to which the shard belongs.
     pub stripe: StripeId,
-    /// Which of the stripe's n shards it is.
+    /// The shard's position in its stripe. Data shards come before parity shards.
     pub index: u8,
-    /// How the stripe is coded.
+    /// The stripe's erasure code.
     pub geometry: Geometry,
-    /// How the user bytes of the whole stripe became the bytes that are coded.
+    /// The length and compression layout of the whole stripe's user data.
     pub layout: Layout,
-    /// Bytes of the payload: whole blocks.
+    /// The length of the payload in bytes, a multiple of the block size.
     pub payload_len: u64,
     /// BLAKE3 of the payload.
     pub payload_hash: [u8; 32],
@@ -58,8 +58,7 @@ pub struct ShardHeader {
 }
 
 impl ShardHeader {
-    /// Whether the fields fit each other, so that whoever holds a decoded header can size buffers
-    /// by it.
+    /// Checks that the fields are consistent, so that callers can safely size buffers from a decoded header.
     fn check(&self) -> Result<()> {
         if !self.layout.is_possible() {
             return Err(bad("user length or chunks"));
@@ -74,7 +73,7 @@ impl ShardHeader {
     }
 }
 
-/// Bytes of a shard at rest.
+/// Returns the stored size of a shard, including its header and checksum table.
 #[must_use]
 pub const fn stored_len(payload_len: usize) -> usize {
     HEADER_BYTES + payload_len.next_multiple_of(BLOCK_BYTES) + table_len(payload_len)
@@ -86,11 +85,11 @@ pub const fn table_len(payload_len: usize) -> usize {
     (payload_len.div_ceil(BLOCK_BYTES) * size_of::<u32>()).next_multiple_of(BLOCK_BYTES)
 }
 
-/// The header and the checksum table that go before and after `payload`.
+/// Builds the header and the checksum table that are stored before and after `payload`.
 ///
 /// # Errors
-/// `Invalid` unless `payload` is as long as `layout` asks for, and `index` is one of the
-/// geometry's shards.
+/// `Invalid` if the length of `payload` does not match `layout`, or if `index` is out of range for the
+/// geometry.
 pub fn seal(
     stripe: StripeId,
     index: u8,
@@ -103,7 +102,7 @@ pub fn seal(
     sums.seal(stripe, index, geometry, layout)
 }
 
-/// The sums of a payload, taken piece by piece while the pieces are in the processor's cache.
+/// Computes a payload's block checksums and hash incrementally, while each part is still in the CPU cache.
 pub(crate) struct Sums {
     payload_len: usize,
     table: Vec<u8>,
@@ -111,13 +110,13 @@ pub(crate) struct Sums {
 }
 
 impl Sums {
-    /// Of nothing yet, and of `payload_len` bytes in the end.
+    /// Starts the checksums for a payload that will have `payload_len` bytes.
     pub(crate) fn new(payload_len: usize) -> Self {
         let table = Vec::with_capacity(table_len(payload_len));
         Self { payload_len, table, hasher: blake3::Hasher::new() }
     }
 
-    /// The next bytes: whole blocks, but for the last ones.
+    /// Adds the next part of the payload. Every part except the last must consist of whole blocks.
     pub(crate) fn update(&mut self, part: &[u8]) {
         crc::each_block(part, |_, sum| {
             self.table.extend_from_slice(&sum.to_le_bytes());
@@ -126,7 +125,7 @@ impl Sums {
         self.hasher.update(part);
     }
 
-    /// As [`seal`].
+    /// Builds the shard's header and checksum table from the accumulated checksums.
     pub(crate) fn seal(
         self,
         stripe: StripeId,
@@ -150,7 +149,7 @@ impl Sums {
     }
 }
 
-/// The block that begins a shard at rest.
+/// Encodes a header as the first block of a stored shard.
 #[must_use]
 pub fn encode_header(header: &ShardHeader) -> [u8; HEADER_BYTES] {
     let mut block = [0; HEADER_BYTES];
@@ -158,7 +157,7 @@ pub fn encode_header(header: &ShardHeader) -> [u8; HEADER_BYTES] {
     put(field::MAGIC, &MAGIC);
     put(field::VERSION, &VERSION.to_le_bytes());
     put(field::INDEX, &[header.index]);
-    // A geometry is made of two bytes, so nothing is cut off.
+    // The casts are lossless, because `Geometry` stores k and m as one byte each.
     put(field::K, &[header.geometry.k() as u8]);
     put(field::M, &[header.geometry.m() as u8]);
     put(field::STRIPE, &header.stripe.0.to_le_bytes());
@@ -175,10 +174,10 @@ pub fn encode_header(header: &ShardHeader) -> [u8; HEADER_BYTES] {
     block
 }
 
-/// The header that `bytes` begin with.
+/// Decodes and validates the header at the start of `bytes`.
 ///
 /// # Errors
-/// `Io` when this is no intact header; `Unsupported` when it is one of another version.
+/// `Io` if the header is damaged; `Unsupported` if it has another format version.
 pub fn decode_header(bytes: &[u8]) -> Result<ShardHeader> {
     let block: &[u8; HEADER_BYTES] = bytes.first_chunk().ok_or_else(|| bad("too short"))?;
     if take(block, field::MAGIC) != MAGIC {
@@ -225,10 +224,10 @@ pub fn crc_table(payload: &[u8]) -> Vec<u32> {
     table
 }
 
-/// The checksum table as it is stored behind the payload of `header`.
+/// Decodes the checksum table that is stored after a shard's payload.
 ///
 /// # Errors
-/// `Io` unless `bytes` are exactly the table that was sealed.
+/// `Io` if the table's length or CRC does not match `header`.
 pub fn decode_table(header: &ShardHeader, bytes: &[u8]) -> Result<Vec<u32>> {
     header.check()?;
     let payload_len = header.payload_len as usize;
@@ -239,8 +238,8 @@ pub fn decode_table(header: &ShardHeader, bytes: &[u8]) -> Result<Vec<u32>> {
     Ok(entries[..payload_len / BLOCK_BYTES].iter().map(|&e| u32::from_le_bytes(e)).collect())
 }
 
-/// Whether `payload_part`, whole blocks from block `first_block` of the payload on, is what
-/// `table` says. No blocks verify nothing: false.
+/// Whether `payload_part`, which starts at block `first_block` of the payload, matches the checksums in
+/// `table`. Returns false if it is empty or does not consist of whole blocks.
 #[must_use]
 pub fn verify_blocks(payload_part: &[u8], first_block: usize, table: &[u32]) -> bool {
     let blocks = payload_part.len() / BLOCK_BYTES;
@@ -253,7 +252,7 @@ pub fn verify_blocks(payload_part: &[u8], first_block: usize, table: &[u32]) -> 
         .is_some_and(|table| crc::each_block(payload_part, |number, sum| table[number] == sum))
 }
 
-/// Whether `payload` is the one that was sealed, by its cryptographic hash.
+/// Whether `payload` matches the length and the BLAKE3 hash in `header`.
 #[must_use]
 pub fn verify_whole(header: &ShardHeader, payload: &[u8]) -> bool {
     payload.len() as u64 == header.payload_len && *blake3::hash(payload).as_bytes() == header.payload_hash
@@ -284,7 +283,7 @@ mod tests {
         (header, payload, table)
     }
 
-    /// A header with a right checksum whatever it says.
+    /// Modifies a valid header with `change`, corrects its checksum, and decodes it.
     fn forged(change: impl FnOnce(&mut [u8; HEADER_BYTES])) -> Result<ShardHeader> {
         let (mut block, ..) = sealed();
         change(&mut block);
@@ -353,7 +352,7 @@ mod tests {
             assert!(decode_header(&block[..len]).is_err());
         }
         for seed in 0..500 {
-            // Random fields under a right magic and checksum.
+            // Random field values with a valid magic number and checksum.
             let random = noise(seed, field::HEADER_CRC);
             let _ = forged(|b| b[field::VERSION + 4..field::HEADER_CRC].copy_from_slice(&random[12..]));
             assert!(decode_header(&noise(seed, HEADER_BYTES)).is_err());

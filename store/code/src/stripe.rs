@@ -1,4 +1,5 @@
-//! The layout of a stripe: which shard holds which user byte, and parity both ways.
+//! Erasure coding of a stripe: maps byte ranges to data shards, computes parity, and reconstructs missing
+//! shards.
 
 use std::borrow::Cow;
 use std::sync::OnceLock;
@@ -10,36 +11,38 @@ use reed_solomon_erasure::galois_8::ReedSolomon;
 use crate::compress::{self, Layout};
 use crate::shard::{HEADER_BYTES, Sums};
 
-/// Bytes of every shard that are coded before moving on: the parity columns, which are read and
-/// written once per data shard, stay in the cache.
+/// The bytes of each shard that are encoded in one step (a *column*). Parity is read and written once per
+/// data shard, so a column is small enough to stay in the CPU cache.
 const COLUMN_BYTES: usize = 64 << 10;
 
-/// Bounds of [`Geometry`].
+/// The largest numbers of data and parity shards that a [`Geometry`] allows.
 const K_MAX: usize = 16;
 const M_MAX: usize = 4;
 
-/// One codec for every geometry with parity, made at its first use: building its matrix costs
-/// more than coding a small stripe.
+/// One codec per geometry with parity, created on first use. Codecs are cached because building the matrix
+/// costs more than encoding a small stripe.
 static CODECS: [OnceLock<ReedSolomon>; K_MAX * M_MAX] = [const { OnceLock::new() }; K_MAX * M_MAX];
 
-/// A part of a range of user bytes that lies in one data shard.
+/// The part of a stripe's byte range that is stored in one data shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Piece {
     /// Index of the shard.
     pub shard: usize,
-    /// First byte in the shard.
+    /// The offset within the shard's payload.
     pub at: usize,
-    /// Bytes, at least 1.
+    /// The length in bytes, at least 1.
     pub len: usize,
 }
 
-/// Bytes of each shard of a stripe with `user_len` user bytes: whole checksum blocks.
+/// Returns the payload length of each shard of a stripe with `user_len` bytes, rounded up to whole checksum
+/// blocks.
 #[must_use]
 pub fn shard_len(geometry: Geometry, user_len: usize) -> usize {
     user_len.div_ceil(geometry.k()).next_multiple_of(BLOCK_BYTES)
 }
 
-/// Where the user bytes `at..at+len` lie, in order; what is beyond `user_len` is left out.
+/// Maps the stripe's range `at..at+len` to ranges of its data shards, in order. Bytes beyond `user_len` are
+/// ignored.
 pub fn locate(geometry: Geometry, user_len: usize, at: usize, len: usize) -> impl Iterator<Item = Piece> {
     let shard_len = shard_len(geometry, user_len);
     let end = at.saturating_add(len).min(user_len);
@@ -55,7 +58,8 @@ pub fn locate(geometry: Geometry, user_len: usize, at: usize, len: usize) -> imp
     })
 }
 
-/// The bytes to code for `data`: as a policy says compressed, where that makes the shards smaller.
+/// Prepares `data` for erasure coding. It is compressed if `policy` allows that and the shards become
+/// smaller.
 #[must_use]
 pub fn pack(policy: Policy, data: &[u8]) -> (Cow<'_, [u8]>, Layout) {
     let asked = match policy.compress {
@@ -64,7 +68,7 @@ pub fn pack(policy: Policy, data: &[u8]) -> (Cow<'_, [u8]>, Layout) {
         Compress::None => false,
     };
     let shard_len = |len| shard_len(policy.geometry, len);
-    // A shard of one block gets no smaller.
+    // Compression cannot shrink a shard below one block.
     let packed = (asked && shard_len(data.len()) > BLOCK_BYTES).then(|| compress::compress(data)).flatten();
     match packed {
         Some((packed, layout)) if shard_len(packed.len()) < shard_len(data.len()) => (packed.into(), layout),
@@ -72,7 +76,8 @@ pub fn pack(policy: Policy, data: &[u8]) -> (Cow<'_, [u8]>, Layout) {
     }
 }
 
-/// The n shards of a stripe: k that concatenated are `data` and zeros, then m of parity.
+/// Returns the payloads of a stripe's shards: k data shards that hold `data` padded with zeros, followed by m
+/// parity shards.
 ///
 /// # Errors
 /// `Invalid` unless `data` is 1 to [`STRIPE_BYTES_MAX`] bytes.
@@ -82,10 +87,10 @@ pub fn encode(geometry: Geometry, data: &[u8]) -> Result<Vec<Vec<u8>>> {
     Ok(shards.into_iter().map(<[u8]>::to_vec).collect())
 }
 
-/// The n shards of a stripe, with what goes before and after each of them at rest.
+/// Encodes a stripe into shards that are ready to store, each with its header and checksum table.
 ///
-/// `room` is for what is not in `coded`: at most m shards of parity and the padding's shards; whatever it
-/// holds is overwritten.
+/// Full data shards borrow from `coded`. The parity shards and the padded data shards are built in the
+/// scratch buffer, whose contents are overwritten.
 ///
 /// # Errors
 /// `Invalid` unless `coded` is 1 to [`STRIPE_BYTES_MAX`] bytes and as long as `layout` says.
@@ -109,16 +114,16 @@ pub fn seal<'a>(
 /// One shard as it is stored: its header, its payload, its checksum table.
 #[derive(Debug)]
 pub struct Sealed<'a> {
-    /// The block before the payload.
+    /// The encoded header, which is stored before the payload.
     pub header: [u8; HEADER_BYTES],
-    /// Of the stripe's bytes, or of the room.
+    /// The shard's data or parity, borrowed from the stripe's data or from the scratch buffer.
     pub payload: &'a [u8],
-    /// The blocks behind the payload.
+    /// The encoded checksum table, which is stored after the payload.
     pub table: Vec<u8>,
 }
 
-/// The n shards, data where it is and the others in `room`. `each` is shown every column of every shard
-/// with the shard's index, in order, as soon as it is there.
+/// Returns the payloads of all shards. Full data shards borrow from `data`, and the others are built in the
+/// scratch buffer. Calls `each` with the shard index and the bytes of every column as soon as it is encoded.
 fn encode_by_columns<'a>(
     geometry: Geometry,
     data: &'a [u8],
@@ -133,7 +138,7 @@ fn encode_by_columns<'a>(
     let padded = geometry.k() - whole.len() / shard_len;
     room.resize((padded + geometry.m()) * shard_len, 0);
     let (padding, parity) = room.split_at_mut(padded * shard_len);
-    // Small data may end before the last data shards begin: those are zeros only.
+    // A small stripe may end before its last data shards begin. Those shards contain only zeros.
     let (own, zeros) = padding.split_at_mut(rest.len());
     own.copy_from_slice(rest);
     zeros.fill(0);
@@ -155,12 +160,12 @@ fn encode_by_columns<'a>(
     Ok(shards)
 }
 
-/// Fill in every missing shard of `shards`, which are in index order. Present shards are taken
-/// as correct: check them first.
+/// Reconstructs every missing element of `shards`, which is in index order. The present shards are trusted,
+/// so verify them first.
 ///
 /// # Errors
-/// `Io` when fewer than k shards are present; `Invalid` unless there are n places and the shards
-/// are of one length, not 0. On an error nothing has changed.
+/// `Io` if fewer than k shards are present; `Invalid` unless `shards` has n elements and the present ones
+/// have the same non-zero length. After an error, `shards` is unchanged.
 pub fn reconstruct(geometry: Geometry, shards: &mut [Option<Vec<u8>>]) -> Result<()> {
     if shards.len() != geometry.n() {
         return Err(invalid("reconstruct: wrong number of shards"));
@@ -183,7 +188,7 @@ pub fn reconstruct(geometry: Geometry, shards: &mut [Option<Vec<u8>>]) -> Result
         return Err(Error::new(Kind::Io, "reconstruct: no parity"));
     };
 
-    // Rebuilt beside the stripe, so that an error cannot leave half a shard in it.
+    // Reconstruct into separate buffers, so that an error cannot leave a partial shard in `shards`.
     let mut rebuilt = vec![vec![0; shard_len]; geometry.n() - present];
     for start in (0..shard_len).step_by(COLUMN_BYTES) {
         let column = start..shard_len.min(start + COLUMN_BYTES);
@@ -235,7 +240,7 @@ mod tests {
         GEOMETRIES.into_iter().flat_map(move |g| LENS.map(|len| (geometry(g), noise(len as u64, len))))
     }
 
-    /// `shards` without those whose bit is set.
+    /// Returns `shards` with `None` for each shard whose bit is set in `lost`.
     fn without(shards: &[Vec<u8>], lost: u32) -> Vec<Option<Vec<u8>>> {
         shards.iter().enumerate().map(|(i, s)| (lost >> i & 1 == 0).then(|| s.clone())).collect()
     }
@@ -268,7 +273,7 @@ mod tests {
 
     #[test]
     fn every_erasure_pattern_of_4_and_2() {
-        // More than one column, and a last one that is not full.
+        // This size gives each shard more than one column, the last of them partial.
         let shards = encode(Geometry::DEFAULT, &noise(5, 300_000)).expect("encodes");
         assert!(shards[0].len() > COLUMN_BYTES && !shards[0].len().is_multiple_of(COLUMN_BYTES));
         for lost in 0_u32..1 << 6 {
@@ -336,7 +341,8 @@ mod tests {
         product
     }
 
-    /// V·(top of V)⁻¹ for 4+2, V[r][c] = r^c: what is on disk must never depend on the library.
+    /// Computes the 4+2 coding matrix independently, to detect a library change that would alter stored
+    /// parity. It is the Vandermonde matrix `V[r][c] = r^c` times the inverse of its top four rows.
     fn matrix() -> [[u8; 4]; 6] {
         let vandermonde: [[u8; 4]; 6] =
             std::array::from_fn(|r| std::array::from_fn(|c| (0..c).fold(1, |power, _| mul(power, r as u8))));

@@ -1,4 +1,4 @@
-//! What is written, kept, freed and deleted.
+//! Tests of appending, reading, freeing and reopening.
 
 use fs::File;
 
@@ -76,7 +76,7 @@ fn a_torn_tail_is_never_appended_to() {
     let new = put(&store, 0, 3, 1);
     assert!(new.segment > torn.segment && new.offset == 0);
     assert_eq!(file.metadata().expect("stat").len(), torn.offset + 5000);
-    // A shard that is not whole is freed like any other.
+    // A truncated shard can be freed like any other.
     assert_eq!((store.free(0, torn), store.free(0, kept)), (Ok(()), Ok(())));
     assert!(!path.exists());
 }
@@ -122,7 +122,7 @@ fn a_number_that_only_a_live_location_knows_is_not_reused() {
     let store = dirs.open(&[(0, lost)]);
     assert_eq!(store.read(0, lost, 0, &mut [0; 1]).map_err(|e| e.kind()), Err(Kind::NotFound));
     assert_eq!(put(&store, 0, 1, 1).segment, 71);
-    assert_eq!(store.free(0, lost), Ok(()), "there is nothing to give back");
+    assert_eq!(store.free(0, lost), Ok(()), "there is nothing to free");
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn a_dead_segment_goes_and_an_active_one_stays() {
     assert_eq!(store.free(0, c), Ok(()));
     assert_eq!(store.segments(0), Ok(vec![usage(1, 0, 2, true)]));
     assert_eq!(store.free(0, c).map_err(|e| e.kind()), Err(Kind::Invalid), "freed twice");
-    // Dead while active, deleted when the next one begins.
+    // Segment 1 became empty while it was active, so it is deleted when the next segment starts.
     put(&store, 0, 4, 8);
     assert_eq!(dirs.segments(0), [2]);
     let odd = Location { offset: 1, ..c };
@@ -197,7 +197,7 @@ fn a_place_comes_and_goes_while_others_are_used() {
     store.add(3, &new).expect("opens");
     let moved = put(&store, 3, 2, 3);
     holds(&store, 3, moved, 2);
-    assert!(!store.remove(3), "somebody claims it");
+    assert!(!store.remove(3), "it holds live data");
     store.free(3, moved).expect("frees");
     assert!(store.remove(3));
     holds(&store, 0, kept, 1);

@@ -1,4 +1,4 @@
-//! Full, missing, broken and foreign places.
+//! Tests with shard directories that are full, missing, broken, locked or listed in the wrong order.
 
 use std::fs::File;
 
@@ -15,7 +15,7 @@ fn kind<T>(result: Result<T>) -> Option<Kind> {
 struct Tmpfs(TempDir);
 
 impl Tmpfs {
-    /// None, with a line that says so, without the right to mount.
+    /// Mounts a tmpfs of `size`. If not running as root, prints a notice and returns `None`.
     fn new(size: &str) -> Option<Self> {
         let at = TempDir::new().expect("temporary directory");
         if !rustix::process::geteuid().is_root() {
@@ -52,9 +52,10 @@ fn a_full_disk_takes_no_more_and_loses_nothing() {
     };
     assert_eq!(full.kind(), Kind::NoSpace);
     assert!(live.len() > 10);
-    // 64 pages, one for the lock: the append that failed had found three of its four.
+    // The tmpfs has 64 pages, and the lock file takes one. The failed append therefore wrote three of its
+    // four pages.
     let free = store.usage().expect("usage").bytes_free;
-    assert_eq!(free, 3 * BLOCK as u64, "what it wrote is given back");
+    assert_eq!(free, 3 * BLOCK as u64, "the partial append is freed");
     for _ in 0..10 {
         assert_eq!(kind(store.append(0, &[&bytes(7, 8)])), Some(Kind::NoSpace));
     }
@@ -64,7 +65,7 @@ fn a_full_disk_takes_no_more_and_loses_nothing() {
     assert_eq!((segments[0].bytes_live, segments[0].bytes_total), (total, total), "nor ranges");
     assert!(!store.poisoned(0));
     (0..).zip(&live).for_each(|(seed, &(_, location))| holds(&store, 0, location, seed));
-    // What is freed can be used at once.
+    // Freed space is reusable immediately.
     store.free(0, live[0].1).expect("frees");
     let again = put(&store, 0, 99, 4);
     holds(&store, 0, again, 99);
@@ -119,7 +120,7 @@ fn a_disk_that_is_not_mounted_is_not_written_below() {
     let why = failed(&dirs.open(&live)).expect("failed").to_string();
     assert!(why.contains("mounted") && why.contains("touch"), "{why}");
     assert!(!dirs.dir(1).join("lock").exists());
-    // As it says.
+    // Follow the advice in the error message.
     File::create(dirs.dir(1).join("lock")).expect("creates");
     let store = dirs.open(&live);
     assert_eq!(failed(&store), None);
@@ -168,7 +169,7 @@ fn after_a_failed_sync_a_place_takes_nothing_until_reopened() {
     let store = dirs.open(&[]);
     let kept = put(&store, 0, 1, 1);
     store.sync(0).expect("syncs");
-    // Takes every write, refuses fdatasync.
+    // Writes to /dev/null succeed, but fdatasync fails.
     let null = File::options().write(true).open("/dev/null").expect("opens");
     store.log(0).expect("works").divert(null);
     let lost = put(&store, 0, 2, 1);

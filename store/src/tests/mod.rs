@@ -1,4 +1,5 @@
-//! The store as its callers see it.
+//! Tests of the store's public interface on real temporary directories. `contents` covers normal operation,
+//! `failures` covers faulty disks, and `threads` covers concurrency. This file has the shared helpers.
 
 mod contents;
 mod failures;
@@ -13,10 +14,10 @@ use tempfile::TempDir;
 use crate::{Location, Medium, Store, segment};
 
 const BLOCK: usize = 4096;
-/// So that a few shards fill a segment.
+/// A segment size so small that a few shards fill a segment.
 const SMALL: u64 = 8 * BLOCK as u64;
 
-/// Directories of `n` places that vanish at the end.
+/// Temporary shard directories, which are deleted on drop.
 struct Dirs {
     _root: TempDir,
     dirs: Vec<PathBuf>,
@@ -37,7 +38,7 @@ impl Dirs {
         &self.dirs[place]
     }
 
-    /// Numbers of the segment files of a place.
+    /// Returns the numbers of the segment files in a shard directory.
     fn segments(&self, place: usize) -> Vec<u64> {
         segments(self.dir(place))
     }
@@ -50,7 +51,7 @@ fn segments(dir: &Path) -> Vec<u64> {
     numbers
 }
 
-/// `blocks` blocks that tell `seed`.
+/// Returns `blocks` blocks of test data that is unique to `seed`.
 fn bytes(seed: u64, blocks: usize) -> Vec<u8> {
     (0..blocks * BLOCK / 8).flat_map(|i| (seed << 32 | i as u64).to_le_bytes()).collect()
 }
@@ -68,7 +69,7 @@ fn holds(store: &Store, place: usize, location: Location, seed: u64) {
     assert!(out == bytes(seed, out.len() / BLOCK), "other bytes at {location:?}");
 }
 
-/// Blocks of 512 bytes that the files of a directory take.
+/// Returns the number of 512-byte blocks allocated to the files in `dir`.
 fn blocks_used(dir: &Path) -> u64 {
     fs::read_dir(dir).expect("lists").map(|e| e.expect("entry").metadata().expect("stat").blocks()).sum()
 }

@@ -1,4 +1,4 @@
-//! Many threads on one store.
+//! Tests of concurrent access to one store.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;

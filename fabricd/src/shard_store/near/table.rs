@@ -250,7 +250,7 @@ mod tests {
         assert_eq!(table.next(USAGE, now), Some(a));
         table.found(a.seal, a.size, a.size);
         let used = (30 * MIB, 100 * MIB);
-        assert_eq!((table.room(used), table.next(used, now)), (50 * MIB, Some(c)), "two of them are half");
+        assert_eq!((table.room(used), table.next(used, now)), (50 * MIB, Some(c)), "limited to half");
         // Shards now use 45 MiB in addition to the 30 MiB entry.
         let used = (75 * MIB, 100 * MIB);
         assert_eq!((table.room(used), table.next(used, now)), (35 * MIB, None));

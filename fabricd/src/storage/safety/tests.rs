@@ -1,4 +1,4 @@
-//! Examples of each decision.
+//! Example-based tests of the decisions about exposed stripes, surplus shards and postponed rebuilds.
 
 mod simulation;
 

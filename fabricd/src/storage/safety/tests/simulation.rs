@@ -1,4 +1,5 @@
-//! A seeded simulation of one stripe through outages, rebuilds and returns, with the shipped decisions and with planted faults.
+//! A seeded simulation of one stripe through node outages, rebuilds and returns. It checks the real decision
+//! functions, and confirms that deliberately broken ones are detected.
 
 use std::collections::BTreeSet;
 
