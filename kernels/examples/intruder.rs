@@ -1,4 +1,5 @@
-//! Tries what no job may, for the tests, and prints a line for each: the name, and the error's number or 0.
+//! A test program that attempts operations that the sandbox must deny. For each operation, it prints the name
+//! and the resulting errno, or 0 on success.
 #![expect(unsafe_code, reason = "it calls the kernel as nobody should")]
 #![expect(
     clippy::undocumented_unsafe_blocks,

@@ -1,5 +1,5 @@
-//! The smallest launcher: what a program does so that `Native` runs jobs through it. Arguments: a word by which it is known
-//! among processes, the mount, and what no job may see.
+//! A minimal launcher process through which `Native` can run jobs. Its arguments are a tag that identifies it
+//! in the process list, the mount point, and the paths to hide from jobs.
 
 use std::io;
 use std::path::PathBuf;

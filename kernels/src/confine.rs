@@ -1,5 +1,13 @@
-//! Keeps what runs apart from the rest of the machine; a file for each mechanism. What a machine refuses is said once,
-//! and everything else holds all the same.
+//! The sandbox, which isolates a job's processes from the rest of the machine.
+//!
+//! Both kinds of sandbox run the program as its submitter (`users`), restrict file access (`landlock`) and
+//! filter system calls (`seccomp`). The light sandbox adds only a Unix `session`, which identifies the job's
+//! processes. The full sandbox adds namespaces (`mounts`, `networks`), `cgroups` and an `init` process, and
+//! can use a container `image`. `spares` sets up full sandboxes in advance.
+//!
+//! If the machine lacks a mechanism, that is logged once at startup and the other mechanisms still apply.
+//! This code runs in the launcher, which must have only one thread because it forks. Steps that may hang run
+//! in the forked child.
 #![expect(
     unsafe_code,
     reason = "no safe wrapper forks into namespaces, or ends a process without its last rites"
@@ -42,42 +50,45 @@ use spares::{Kind, OF_A_KIND, SPARES_MAX, Spare};
 
 pub(crate) use init::release_signals;
 
-/// Processes, files, and what they say to each other; the network is one that is there already.
+/// The namespaces that are created for each full sandbox. Its network namespace is not included, because it
+/// joins an existing one.
 const NAMESPACES: libc::c_int = libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWIPC;
 
-/// A new directory at the top of the machine's tree may be closed to jobs for so long.
+/// How long a shared Landlock ruleset is reused. A new top-level directory can be inaccessible to jobs for
+/// this long.
 const COMMON_TTL: Duration = Duration::from_secs(1);
 
 const NOW: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
-/// Far more than a process takes to end that waits for nothing but its task.
+/// How long to wait for a killed spare sandbox to exit. An idle process needs far less time.
 const SOON: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 
-/// What the launcher is told of its node.
+/// The node's paths that the launcher needs to build sandboxes.
 #[derive(Debug)]
 pub struct Site {
-    /// Where the filesystem is mounted.
+    /// The mount point of kosfs.
     pub mount: PathBuf,
-    /// Directories that no job sees: the node's state.
+    /// The directories to hide from jobs, which are the node's data directories.
     pub hidden: Vec<PathBuf>,
-    /// Whether there is a directory for the mount to appear at, also.
+    /// Whether `/kos` exists, so that sandboxes can bind the mount there too.
     is_at_kos: bool,
 }
 
 impl Site {
-    /// A node's.
+    /// Creates the configuration from the node's mount point and the directories to hide.
     #[must_use]
     pub const fn new(mount: PathBuf, hidden: Vec<PathBuf>) -> Self {
         Self { mount, hidden, is_at_kos: false }
     }
 
-    /// The socket at which programs find GPU memory, if somebody holds any.
+    /// Returns the socket path of the node's GPU memory service, if the socket exists.
     pub(crate) fn gpu_memory(&self) -> Option<PathBuf> {
-        // The first is that of the node.
+        // The first hidden directory is the node's main data directory.
         let socket = gpu_memory::socket(self.hidden.first()?).ok()?;
         socket.exists().then_some(socket)
     }
 
-    /// What a task names as its own, by either name of the mount.
+    /// Prepares to open a path from a task's `reads`, `writes` or `image`. The path may start with the mount
+    /// point or with `/kos`.
     fn region(&self, path: &Path) -> io::Result<Region> {
         let below = self.below(path)?.to_owned();
         let mount = rustix::fs::open(&self.mount, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
@@ -92,19 +103,21 @@ impl Site {
     }
 }
 
-/// A region that is yet to be looked up.
+/// A path relative to the mount that has not been resolved yet, so that it can be opened with the submitter's
+/// permissions.
 struct Region {
     below: PathBuf,
     mount: OwnedFd,
 }
 
 impl Region {
-    /// Links lead to other regions, and to nothing else.
+    /// Opens the path with `O_PATH`. Symbolic links are followed only if their target is within the mount.
     fn open(&self, site: &Site) -> io::Result<OwnedFd> {
         let path = site.mount.join(&self.below);
         let inside = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
         let found = match self.open_at(&self.below, inside) {
-            // By a whole path, which may lead back here.
+            // The path left the mount, for example through an absolute link. Accept it if it finally resolves
+            // to a file within the mount.
             Err(Errno::XDEV) => {
                 let path = step(&path.display().to_string(), fs::canonicalize(&path))?;
                 self.open_at(site.below(&path)?, inside | ResolveFlags::NO_SYMLINKS)
@@ -120,26 +133,28 @@ impl Region {
     }
 }
 
-/// What this machine lets the launcher use.
+/// Creates sandboxes with the isolation mechanisms that this machine supports.
 #[derive(Debug)]
 pub(crate) struct Means {
     site: Site,
-    /// First processes that have no task yet, the oldest first.
+    /// Prepared sandboxes that are waiting for a task, oldest first.
     spares: Vec<Spare>,
-    /// Says when something was mounted or unmounted.
+    /// The open `/proc/self/mountinfo`, which is polled to detect mounts and unmounts.
     mounts: File,
     has_namespaces: bool,
     has_landlock: bool,
     groups: Groups,
     networks: Networks,
-    /// The program that runs kernels, if it is there.
+    /// The `kos-kernel` executable, if it is installed.
     kernel: Option<File>,
-    /// In the light sandbox, what tasks that name no files of theirs may open, and since when: for those of this process's
-    /// user, and for others'. To look it all up takes as long as to start a program.
+    /// The cached Landlock rulesets for light-sandbox tasks without `reads` or `writes`, with their creation
+    /// times. Index 1 is for the launcher's own user, and index 0 for other users. Building a ruleset takes
+    /// as long as starting a program.
     common: [Option<(Instant, Rc<landlock::Rules>)>; 2],
 }
 
-/// The program that runs kernels and belongs to this one, also when both are replaced.
+/// Opens the `kos-kernel` executable next to this one. The open file still matches this process's version if
+/// an upgrade replaces both.
 fn kernel_program() -> Option<File> {
     std::env::current_exe().and_then(|own| File::open(own.with_file_name(KERNEL))).ok()
 }
@@ -147,11 +162,12 @@ fn kernel_program() -> Option<File> {
 impl Means {
     pub(crate) fn find(mut site: Site) -> io::Result<Self> {
         init::hold_signals()?;
-        // What jobs leave in the light sandbox becomes a child of this process, and is found.
+        // Adopt the orphaned processes of light-sandbox jobs, so that they can be found and killed.
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let groups = Groups::find().inspect_err(|e| kos_types::log!("kos-kernels: control groups: {e}"));
         let groups = groups.unwrap_or_default();
-        // Nobody removes it: another job may stand there. Outside of jobs nothing is mounted at it, so it takes no files.
+        // Create `/kos` as a mount point for sandboxes. It is never removed, because other jobs may be using
+        // it. It is read-only, so that nothing stores files in it outside a sandbox.
         let made = DirBuilder::new().mode(0o555).create(mounts::KOS);
         site.is_at_kos = made.map_or_else(|e| e.kind() == io::ErrorKind::AlreadyExists, |()| true);
         let is_root = rustix::process::geteuid().is_root();
@@ -184,11 +200,11 @@ impl Means {
         &self.site
     }
 
-    /// Begin an attempt. What it needs may hang, so that it is done in a process of its own.
+    /// Starts an attempt. The sandbox is set up in the child process, because that may hang.
     pub(crate) fn start(&mut self, task: &Task) -> io::Result<Leader> {
         if self.kernel.is_none() && task.argv.iter().any(|word| word == KERNEL) {
             self.kernel = kernel_program();
-            // Made without it.
+            // The cached rulesets and spare sandboxes were created without access to `kos-kernel`.
             self.common = [None, None];
             self.dismiss_spares();
         }
@@ -220,7 +236,8 @@ impl Means {
         self.fork_leader(task, Cell::Light, None)
     }
 
-    /// With an `order` it waits for its task, which is like this one.
+    /// Starts a full sandbox. If a pipe is given, the sandbox is a spare: `task` serves only as a template,
+    /// and the actual task arrives through the pipe.
     fn start_full(&mut self, task: &Task, order: Option<File>) -> io::Result<Leader> {
         let group = self.groups.make(task)?;
         let network = if task.network { None } else { Some(self.networks.take(task.uid)?) };
@@ -235,14 +252,15 @@ impl Means {
                 Ok(Leader { pid, cell, ended: pidfd_open(pid, PidfdFlags::empty())?, why: why.into() })
             }
             None => {
-                // Where nobody else reads, this process knows that the launcher has ended.
+                // Close the read end, so that the child can detect the launcher's exit when the pipe has no
+                // reader left.
                 drop(why);
                 leave(self.child(task, &cell, order, tell_why.into()))
             }
         }
     }
 
-    /// Have the rules that this task shares with others as the machine's files are now.
+    /// Rebuilds the shared Landlock ruleset for this kind of task if it is missing or has expired.
     fn refresh_common(&mut self, task: &Task) -> io::Result<()> {
         let common = usize::from(landlock::is_own(task));
         let is_old = self.common[common].as_ref().is_none_or(|(since, _)| since.elapsed() > COMMON_TTL);
@@ -254,7 +272,8 @@ impl Means {
 
     fn rules(&self, task: &Task, is_full: bool) -> io::Result<Rc<landlock::Rules>> {
         let rules = landlock::Rules::of(task, &self.site, is_full)?;
-        // It may be where the job sees something else, as in /tmp.
+        // Allow `kos-kernel` by descriptor, because the sandbox may hide its directory, for example under
+        // `/tmp`.
         self.kernel.as_ref().map_or(Ok(()), |kernel| rules.allow_program(kernel))?;
         Ok(Rc::new(rules))
     }
@@ -267,21 +286,22 @@ impl Means {
         }
     }
 
-    /// Where a job's program is.
+    /// Returns the path through which to execute the program `name`.
     pub(crate) fn program(&self, name: &str) -> PathBuf {
         match &self.kernel {
-            // By its descriptor: jobs of users may not reach the directory that it is in.
+            // Execute it through its descriptor, because the job's user may have no access to its directory.
             Some(kernel) if name == KERNEL => format!("/proc/self/fd/{}", kernel.as_raw_fd()).into(),
             _ => name.into(),
         }
     }
 
-    /// Have everything ready for the next tasks like this one.
+    /// Creates spare sandboxes for future tasks that have the same settings as `task`.
     pub(crate) fn prepare(&mut self, task: &Task) {
         let Some(kind) = Kind::of(task, &self.site).filter(|_| self.has_namespaces) else { return };
         let waiting = self.spares.iter().filter(|spare| spare.kind == kind).count();
         for _ in waiting..OF_A_KIND {
-            // Whatever is wrong is told by the next task, which then begins without.
+            // Ignore errors. The next task then starts without a spare, and reports any lasting problem
+            // itself.
             let Ok((order, tell)) = spares::order() else { return };
             let Ok(leader) = self.start_full(task, Some(order)) else { return };
             if self.spares.len() == SPARES_MAX {
@@ -292,7 +312,7 @@ impl Means {
         }
     }
 
-    /// Nothing of it runs any more.
+    /// Releases a sandbox whose processes have all exited, and returns its network namespace to the pool.
     pub(crate) fn take_back(&mut self, leader: Leader) {
         if let Cell::Full { network: Some(network), .. } = leader.cell {
             self.networks.give_back(network);
@@ -301,14 +321,14 @@ impl Means {
 
     fn dismiss(&mut self, spare: Spare) {
         spare.leader.stop(Stop::Force);
-        // One that hangs is left behind: this process serves everybody.
+        // Abandon a spare that hangs, because waiting would block the launcher for all jobs.
         if shows(PollFd::new(&spare.leader.ended, PollFlags::IN), SOON).is_ok_and(|ended| ended) {
             let _ = waitpid(Some(spare.leader.pid), WaitOptions::empty());
         }
         self.take_back(spare.leader);
     }
 
-    /// Their trees are not as the machine's is now, or they are not needed any more.
+    /// Kills all spare sandboxes, because they are out of date or no longer needed.
     pub(crate) fn dismiss_spares(&mut self) {
         std::mem::take(&mut self.spares).into_iter().for_each(|spare| self.dismiss(spare));
     }
@@ -317,12 +337,13 @@ impl Means {
         self.spares.len()
     }
 
-    /// Seen once when something was mounted or unmounted. Then the spares are to go: they would also keep what was unmounted.
+    /// Returns a poll entry that fires once after a mount or unmount. The caller must then discard the spare
+    /// sandboxes, whose mount namespaces are stale and would keep unmounted filesystems alive.
     pub(crate) fn mounts(&self) -> PollFd<'_> {
         PollFd::new(&self.mounts, PollFlags::PRI)
     }
 
-    /// In the new process; what this returns is its exit status.
+    /// Sets up the sandbox and runs the task in the forked child. Returns the child's exit status.
     fn child(&self, task: &Task, cell: &Cell, order: Option<File>, mut tell_why: File) -> i32 {
         let done = end_with_launcher(&tell_why).and_then(|()| match cell {
             Cell::Light => Ok(program::run(task, self, false, &mut tell_why)),
@@ -333,7 +354,7 @@ impl Means {
                     task.service.as_ref().map(door::open).transpose(),
                 )?;
                 network.as_ref().map_or(Ok(()), |network| step("network", network.enter()))?;
-                // Before anything holds it back: it may have to be unpacked.
+                // Open the image before file access is restricted, because it may have to be unpacked.
                 let image =
                     task.image.as_ref().map(|image| image::open(&self.site, task, image)).transpose()?;
                 if task.is_narrowed() {
@@ -341,7 +362,8 @@ impl Means {
                 }
                 mounts::arrange(&self.site, Some(task), image.as_ref().map(|image| &image.root))?;
                 let config = image.map(|image| image.config);
-                // To look something up as somebody else takes it back.
+                // Set the parent-death signal again, because switching to the submitter's filesystem IDs
+                // cleared it.
                 end_with_launcher(&tell_why)?;
                 match fork(0)? {
                     Some(program) => {
@@ -359,18 +381,20 @@ impl Means {
             }
         });
         done.unwrap_or_else(|e| {
-            // Nobody is left to be told that even this fails.
+            // Ignore a write error, because there is no other way to report it.
             let _ = write!(tell_why, "cannot start: {e}");
             program::CANNOT_RUN
         })
     }
 
-    /// Whether the job's group bounds this, so that its processes need not be bounded one by one.
+    /// Returns whether the job's cgroup has the given controller, in which case no per-process limit is
+    /// needed.
     pub(crate) fn bounds(&self, control: &str, is_full: bool) -> bool {
         is_full && self.groups.has(control)
     }
 
-    /// Become the submitter, who may open files as the rules say when they are in force.
+    /// Switches to the submitting user. Returns the Landlock and seccomp restrictions, which the caller must
+    /// still apply.
     pub(crate) fn become_submitter(&self, task: &Task, is_full: bool) -> io::Result<Rules> {
         let files = if self.has_landlock { Some(self.files(task, is_full)?) } else { None };
         if files.is_none() && task.is_narrowed() {
@@ -384,7 +408,7 @@ impl Means {
     }
 }
 
-/// What a program is held to from its first instruction on.
+/// The Landlock and seccomp restrictions to apply just before the job's program is executed.
 pub(crate) struct Rules {
     files: Option<Rc<landlock::Rules>>,
     further: seccomp::Further,
@@ -398,26 +422,26 @@ impl Rules {
     }
 }
 
-/// What holds one attempt.
+/// The kind of sandbox in which an attempt runs, with the resources that the sandbox holds.
 #[derive(Debug)]
 enum Cell {
     Light,
     Full { group: Group, network: Option<Network> },
 }
 
-/// An attempt's first process, whose end is its end.
+/// The top process of an attempt. The attempt ends when this process exits.
 #[derive(Debug)]
 pub(crate) struct Leader {
     pub(crate) pid: Pid,
     cell: Cell,
-    /// Readable when it ended.
+    /// A pidfd that becomes readable when the process exits.
     pub(crate) ended: OwnedFd,
-    /// What it said before it became its program: why it could not.
+    /// The pipe through which the process reports why the program could not start, or which signal killed it.
     pub(crate) why: File,
 }
 
 impl Leader {
-    /// Pass an order on.
+    /// Suspends, resumes, signals or terminates the attempt.
     pub(crate) fn stop(&self, how: Stop) {
         let pid = self.pid;
         match (&self.cell, how) {
@@ -444,12 +468,13 @@ impl Leader {
                 group.freeze(false);
                 signal(pid, Signal::TERM);
             }
-            // All others in its namespace end with it.
+            // Killing the init process also kills every other process in its PID namespace.
             (Cell::Full { .. }, Stop::Force) => signal(pid, Signal::KILL),
         }
     }
 
-    /// It ended, or does now: so does all that it left. The launcher has `others` like it.
+    /// Kills all remaining processes of the attempt. `others` is the number of the launcher's other
+    /// sandboxes, including spares.
     pub(crate) fn clear(&self, others: usize) -> io::Result<()> {
         match self.cell {
             Cell::Light => session::clear(self.pid, others),
@@ -460,7 +485,8 @@ impl Leader {
         }
     }
 
-    /// Readable when its memory was not enough.
+    /// Returns an eventfd that becomes readable when the attempt runs out of memory. It exists only with
+    /// cgroup v1.
     pub(crate) fn is_full(&self) -> Option<BorrowedFd<'_>> {
         match &self.cell {
             Cell::Full { group, .. } => group.is_full.as_ref().map(AsFd::as_fd),
@@ -468,7 +494,8 @@ impl Leader {
         }
     }
 
-    /// The most that it used at once, where that is counted, and whether it wanted more than it may have.
+    /// Returns the attempt's peak memory usage, if a cgroup measures it, and whether the attempt ran out of
+    /// memory.
     pub(crate) fn memory(&self) -> (Option<u64>, bool) {
         match &self.cell {
             Cell::Full { group, .. } => (group.mem_peak_bytes(), group.was_full()),
@@ -478,11 +505,11 @@ impl Leader {
 }
 
 fn signal(pid: Pid, signal: Signal) {
-    // It may have ended.
+    // Ignore errors, because the process may have exited already.
     let _ = kill_process(pid, signal);
 }
 
-/// Whether a job's tree can be laid out here.
+/// Tests in a child process whether this machine allows the namespaces and mounts of a full sandbox.
 fn try_namespaces(site: &Site) -> io::Result<()> {
     let (why, tell_why) = pipe_with(PipeFlags::CLOEXEC)?;
     let Some(child) = fork(NAMESPACES)? else {
@@ -496,10 +523,12 @@ fn try_namespaces(site: &Site) -> io::Result<()> {
     if why.is_empty() { Ok(()) } else { Err(io::Error::other(why)) }
 }
 
-/// A new process, in new namespaces of these kinds. None: this is it.
+/// Forks into the new namespaces that the `CLONE_*` flags select. Returns the child's PID in the parent, and
+/// `None` in the child.
 fn fork(namespaces: libc::c_int) -> io::Result<Option<Pid>> {
     let flags = libc::c_long::from(namespaces | libc::SIGCHLD);
-    // SAFETY: this process has one thread, so the child may do whatever the parent could. It has a stack of its own, as after fork.
+    // SAFETY: this process has only one thread, so the child inherits consistent state. Without `CLONE_VM`,
+    // the child gets its own copy of the stack, as with fork(2).
     let pid = unsafe { libc::syscall(libc::SYS_clone, flags, 0_usize, 0_usize, 0_usize, 0_usize) };
     if pid == 0 {
         return Ok(None);
@@ -508,28 +537,28 @@ fn fork(namespaces: libc::c_int) -> io::Result<Option<Pid>> {
     pid.map(Some).ok_or_else(io::Error::last_os_error)
 }
 
-/// End a forked process. What the program has registered for its own end is not for this one.
+/// Exits a forked child without running the exit handlers that it inherited from the parent.
 fn leave(status: i32) -> ! {
-    // SAFETY: nothing runs after it.
+    // SAFETY: `_exit` has no preconditions and does not return.
     unsafe { libc::_exit(status) }
 }
 
-/// However the launcher ends.
+/// Makes Linux kill this process when the launcher exits, for any reason.
 fn end_with_launcher(tell_why: &File) -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-    // It may have ended just before: then nobody listens any more.
+    // The launcher may have exited before the call above. In that case the pipe has no reader.
     if shows(PollFd::new(tell_why, PollFlags::empty()), NOW)? {
         return Err(io::Error::other("the launcher ended"));
     }
     Ok(())
 }
 
-/// Whether there is something to be seen within that time.
+/// Returns whether the descriptor reports an event within the timeout `max`.
 fn shows(fd: PollFd<'_>, max: Timespec) -> io::Result<bool> {
     Ok(poll(&mut [fd], Some(&max))? > 0)
 }
 
-/// Say where something failed.
+/// Prefixes an error's message with `what`, the operation or path that failed.
 fn step<T, E: Into<io::Error>>(what: &str, result: Result<T, E>) -> io::Result<T> {
     result.map_err(|e| {
         let e = e.into();

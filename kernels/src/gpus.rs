@@ -1,5 +1,5 @@
-//! GPUs: which of a worker's an attempt has for itself, and what its program is told of them. The launcher decides it, as
-//! only that knows what still runs.
+//! Assigns GPUs exclusively to attempts, and sets the environment variables that identify them. The launcher
+//! makes this choice, because only it knows which attempts are still running.
 
 use std::cmp::Reverse;
 use std::io;
@@ -12,27 +12,30 @@ use crate::Task;
 use crate::gpu_memory::{Status, VARIABLE, status};
 use crate::launch::Site;
 
-/// What programs that use CUDA open, beside the GPUs themselves.
+/// The device nodes that CUDA needs in addition to `/dev/nvidia<N>`.
 const COMMON: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools"];
 
-/// For what lies in GPU memory to be told: the launcher waits for it, and serves everybody.
+/// The timeout for querying the GPU memory service. It is short, because the query blocks the launcher for
+/// all jobs.
 const ANSWER_LIMIT: Duration = Duration::from_millis(100);
 
-/// A GPU of a worker.
+/// One of a worker's GPUs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gpu {
-    /// N of `/dev/nvidia<N>`.
+    /// The minor device number, the N in `/dev/nvidia<N>`.
     pub minor: u32,
-    /// As `CUDA_VISIBLE_DEVICES` names it.
+    /// The GPU's identifier in `CUDA_VISIBLE_DEVICES`.
     pub uuid: String,
-    /// Its model.
+    /// The GPU's model name.
     pub model: String,
-    /// Bytes of its memory; 0 when nobody tells.
+    /// The size of the GPU's memory, or 0 if it is unknown.
     pub mem_bytes: u64,
 }
 
-/// Leave a task as many of its worker's GPUs as it asks for, and tell its program which, and at which socket it finds their memory.
-/// Others have those that are `taken`.
+/// Narrows `task.gpus` to the requested number of free GPUs, preferring GPUs on which the task's files are
+/// resident. Sets `CUDA_VISIBLE_DEVICES` and `KOS_GPU_MEMORY` for the task.
+///
+/// `taken` lists the minor numbers of the GPUs that other attempts are using.
 pub(crate) fn give(task: &mut Task, taken: &[u32], site: &Site) -> io::Result<()> {
     let wanted = task.gpu_count as usize;
     task.gpus.retain(|gpu| !taken.contains(&gpu.minor));
@@ -50,7 +53,7 @@ pub(crate) fn give(task: &mut Task, taken: &[u32], site: &Site) -> io::Result<()
     }
     task.gpus.truncate(wanted);
     if wanted > 0 {
-        // Not by number: CUDA counts only those that the program can open, and in an order of its own.
+        // Use UUIDs instead of indices, because CUDA numbers only the accessible GPUs, in its own order.
         let names: Vec<_> = task.gpus.iter().map(|gpu| gpu.uuid.as_str()).collect();
         task.env.push(("CUDA_VISIBLE_DEVICES".to_owned(), names.join(",")));
         let memory = memory.map(|socket| (VARIABLE.to_owned(), socket.to_string_lossy().into_owned()));
@@ -59,18 +62,20 @@ pub(crate) fn give(task: &mut Task, taken: &[u32], site: &Site) -> io::Result<()
     Ok(())
 }
 
-/// Files that a task names: a kernel's regions are arguments.
+/// Returns the paths that a task may read: its `reads`, and its arguments, because compute kernels take files
+/// as arguments.
 fn regions(task: &Task) -> impl Iterator<Item = &Path> {
     task.argv.iter().map(Path::new).chain(task.reads.iter().map(PathBuf::as_path))
 }
 
-/// Bytes of these files that lie in the memory of a GPU.
+/// Returns the total size of the files that are resident on `gpu` and match the predicate.
 fn bytes_on(gpu: &Gpu, held: &[Status], is_one: impl Fn(&Path) -> bool) -> u64 {
     let files = held.iter().filter(|held| held.minor == gpu.minor).flat_map(|held| &held.files);
     files.filter(|file| is_one(Path::new(&file.name))).map(|file| file.bytes).sum()
 }
 
-/// Device nodes that a program with these GPUs opens. Not each machine has all of them.
+/// Returns the device nodes that a program needs to use these GPUs. Some of them may not exist on this
+/// machine.
 pub(crate) fn nodes(gpus: &[Gpu]) -> Vec<PathBuf> {
     let own = gpus.iter().map(|gpu| format!("/dev/nvidia{}", gpu.minor).into());
     let common = COMMON.into_iter().filter(|_| !gpus.is_empty()).map(PathBuf::from);

@@ -1,4 +1,5 @@
-//! A home on the mount, in place of a user's own, which jobs may read and not write: it has links to what is in that.
+//! Gives jobs a writable home directory on the mount, because the user's real home is read-only in the
+//! sandbox. The directory contains symbolic links to the entries of the real home.
 
 use std::collections::HashSet;
 use std::fs::{self, DirBuilder};
@@ -10,27 +11,31 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use crate::Task;
 
-/// Programs write there: each finds its own place anew.
+/// Directories to which programs write. They are not linked, so programs create their own writable versions.
 const WRITTEN: [&str; 8] = [".cache", ".config", ".keras", ".local", ".npm", ".nv", ".ray", ".triton"];
-/// What of these is read, too.
+/// Directories within `WRITTEN` whose existing contents programs also need. Their entries are linked
+/// individually.
 const READ: [&str; 3] = [".config", ".local/bin", ".local/lib"];
-/// How his own home was when it was last looked at: so most jobs need not.
+/// The extended attribute that records the real home's mtime and path at the last scan, so that most jobs can
+/// skip the scan.
 const SEEN: &str = "user.home";
 
-/// Make it where it is missing, as who may. Nobody else looks into it.
+/// Creates the user's private home directory on the mount if it is missing. Call this before dropping
+/// privileges.
 pub(crate) fn make(home: &Path, task: &Task) -> io::Result<()> {
     let found = fs::symlink_metadata(home);
     if found.as_ref().is_ok_and(|found| found.uid() == task.uid) {
         return Ok(());
     }
     match DirBuilder::new().mode(0o700).create(home) {
-        // By another job that begins, or one that was ended before the next line.
+        // The directory may exist because a concurrent job created it, or because a job was killed before the
+        // `lchown`.
         Err(e) if e.kind() != ErrorKind::AlreadyExists => Err(e),
         _ => lchown(home, Some(task.uid), Some(task.gid)),
     }
 }
 
-/// Add links for what has come to the user's own home.
+/// Adds links for any new entries in the user's real home.
 pub(crate) fn link(home: &Path, uid: u32) -> io::Result<()> {
     let Some((own, found)) = own_home(uid).and_then(|own| Some((fs::metadata(&own).ok()?, own))) else {
         return Ok(());
@@ -47,7 +52,7 @@ pub(crate) fn link(home: &Path, uid: u32) -> io::Result<()> {
     Ok(setxattr(home, SEEN, &seen, XattrFlags::empty())?)
 }
 
-/// As this machine knows him.
+/// Looks up the user's real home directory in `/etc/passwd`.
 fn own_home(uid: u32) -> Option<PathBuf> {
     let (users, uid) = (fs::read_to_string("/etc/passwd").ok()?, uid.to_string());
     let user = users.lines().find(|line| line.split(':').nth(2) == Some(&uid))?;
@@ -63,7 +68,7 @@ fn link_entries(from: &Path, to: &Path, left_out: &[&str]) -> io::Result<()> {
             continue;
         }
         match symlink(from.join(&name), to.join(&name)) {
-            // Another job begins as well.
+            // A concurrent job may have created the same link.
             Err(e) if e.kind() != ErrorKind::AlreadyExists => return Err(e),
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! What attempts use while they run, as /proc tells of their processes.
+//! Samples the CPU and memory usage of running attempts from `/proc`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -11,24 +11,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::Attempt;
 
-/// Parents that are followed from a process to its attempt's first one.
+/// The maximum number of ancestors that are followed to find the attempt to which a process belongs.
 const DEPTH_MAX: usize = 256;
-/// The kernel counts in hundredths of a second: a shorter span would make too much of one.
+/// The minimum interval for computing CPU usage. Linux counts CPU time in 10 ms ticks, so a shorter interval
+/// would exaggerate a single tick.
 const SPAN_MS_MIN: u64 = 100;
 
-/// What all processes of a job's attempts use.
+/// The combined resource usage of a job's running attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InUse {
-    /// Thousandths of a core, since the look before.
+    /// The average CPU usage since the previous sample, in thousandths of a core.
     pub cpu_milli: u64,
-    /// Milliseconds of processors, since their starts.
+    /// The total CPU time since the attempts started, in milliseconds.
     pub cpu_ms: u64,
-    /// Resident bytes; what processes share counts for each.
+    /// The resident memory in bytes. Shared pages are counted once per process.
     pub mem_bytes: u64,
 }
 
-/// An attempt's first process, and its milliseconds of processors at the last look.
+/// The PID of an attempt's top process, and the time and CPU total of its latest sample.
 #[derive(Debug, Clone, Copy)]
 struct Known {
     leader: u32,
@@ -44,15 +45,15 @@ pub struct Attempts(Arc<Mutex<BTreeMap<Attempt, Known>>>);
 struct Process {
     parent: u32,
     session: u32,
-    /// Its own, and those of children that it has waited for.
+    /// The CPU time of the process and of its reaped children, in clock ticks.
     ticks: u64,
     pages: u64,
 }
 
 impl Process {
-    /// From its `stat`; see proc_pid_stat(5).
+    /// Parses `/proc/PID/stat`; see proc_pid_stat(5).
     fn of(stat: &str) -> Option<Self> {
-        // The name in parentheses is the second field, and may hold anything.
+        // The second field is the command name in parentheses, which may contain any character.
         let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
         let number = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
         let pid = |field| u32::try_from(number(field)?).ok();
@@ -60,7 +61,7 @@ impl Process {
         Some(Self { parent: pid(4)?, session: pid(6)?, ticks, pages: number(24)? })
     }
 
-    /// Those that are there, but for those that end meanwhile.
+    /// Reads all processes on the machine, skipping any that exit during the scan.
     fn all() -> HashMap<u32, Self> {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
@@ -78,8 +79,10 @@ impl Attempts {
         lock(&self.0).remove(&attempt);
     }
 
-    /// What each job uses. It looks at all processes of the machine if any attempt runs, and waits for those that are about to
-    /// become another program: it needs a thread that nobody waits for.
+    /// Returns the current usage of each running job, by job ID.
+    ///
+    /// If any attempt is running, this scans all processes on the machine, and can block on a process that is
+    /// in `exec`. Call it from a background thread.
     #[must_use]
     pub fn in_use(&self) -> Vec<(u64, InUse)> {
         let leaders: HashMap<_, _> =
@@ -91,7 +94,8 @@ impl Attempts {
         let mut sums = BTreeMap::<Attempt, (u64, u64)>::new();
         for (&pid, process) in &all {
             let above = std::iter::successors(Some(pid), |pid| all.get(pid).map(|one| one.parent));
-            // What lost its parent in the light sandbox has only its session.
+            // Also check the session ID, which is the only link to the attempt for an orphan in the light
+            // sandbox.
             let mut signs = above.take(DEPTH_MAX).chain([process.session]);
             if let Some(&attempt) = signs.find_map(|pid| leaders.get(&pid)) {
                 let (ticks, pages) = sums.entry(attempt).or_default();

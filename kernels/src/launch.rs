@@ -1,6 +1,8 @@
-//! The launcher: a small process with one thread that forks, so that agents do not. It reads orders from
-//! standard input, a JSON object a line, and writes starts and ends to standard output. When its input ends, so does
-//! everything it started. When its lease lapses, that stands still.
+//! The launcher, a small single-threaded process that forks jobs so that the agent does not have to.
+//!
+//! It reads requests from standard input and writes events to standard output, one JSON value per line. When
+//! its input closes, it terminates all attempts. When the agent's lease expires, it freezes them, because the
+//! leader may have reassigned their tasks.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -21,59 +23,62 @@ use crate::{Attempt, Ended, Stop, Task, gpus, usage};
 
 pub use crate::confine::Site;
 
-/// Bytes read of the orders at once.
+/// The buffer size for reading requests.
 const READ_BYTES: usize = 64 << 10;
-/// Time that jobs have to end when the agent does.
+/// The time that jobs get between SIGTERM and SIGKILL when the agent exits.
 const GRACE: Duration = Duration::from_secs(1);
-/// Without an end to its lease, so many seconds without an order say that the agent hangs. They are counted one by one: a
-/// machine that stood still for long has only one more.
+/// Under a lease without a deadline, the agent is considered stalled after this many seconds without a
+/// request. The launcher counts one-second poll timeouts, so a long pause of the whole machine counts only
+/// once.
 const SILENT_MAX: u32 = 3;
-/// The same once its lease has lapsed: the agent looks for a leader, which takes up to 8 s each time.
+/// After the lease has expired, the agent is considered stalled after this many seconds without a request.
+/// Each of its searches for a leader can take up to 8 s.
 const SILENT_LAPSED_MAX: u32 = 10;
 const SECOND: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
-/// Exit status of what SIGKILL ended.
+/// The exit status of a process that SIGKILL terminated.
 const KILLED: i32 = 128 + 9;
 
-/// An order to the launcher.
+/// A request from the agent to the launcher.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
     Start(Box<Task>),
     Stop(Attempt, Stop),
-    /// Go on until then, by [`now`]; or for as long as orders come.
+    /// Lets attempts run until the given time on the [`now`] clock or, with `None`, for as long as requests
+    /// keep arriving.
     Lease(Option<Duration>),
 }
 
-/// What the launcher tells.
+/// An event that the launcher sends to the agent.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum News {
-    /// An attempt has this for its first process.
+    /// An attempt has started, and its top process has this PID.
     Began(Attempt, u32),
     Ended(Ended),
-    /// Its lease is over, and all stands still.
+    /// The lease has expired, and all attempts are frozen.
     Lapsed,
 }
 
-/// Why there are no more orders.
+/// The reason why the launcher stops serving requests.
 #[derive(Debug, PartialEq, Eq)]
 enum Over {
     Input,
-    /// The agent hangs, and others are to be given the same attempts.
+    /// The agent has stalled, so the leader will reassign its tasks.
     Silence,
 }
 
-/// For how long attempts may go on.
+/// The state of the lease that permits the attempts to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Lease {
-    /// Until the timer runs out, if it is set.
+    /// The lease lasts until the timer fires, if the timer is armed.
     Timed,
-    /// For as long as orders come.
+    /// The lease lasts as long as requests keep arriving.
     Open,
-    /// No more: others may have been given them.
+    /// The lease has expired, so the tasks may have been reassigned to other workers.
     Lapsed,
 }
 
 impl Lease {
-    /// Seconds without an order that say that the agent hangs.
+    /// Returns the number of seconds without a request after which the agent is considered stalled.
     const fn silent_max(self) -> u32 {
         match self {
             Self::Timed => u32::MAX,
@@ -86,14 +91,15 @@ impl Lease {
 struct Running {
     task: Box<Task>,
     leader: Leader,
-    /// Nobody has said since the lease lapsed that it is still this worker's.
+    /// True if the lease expired and the agent has not yet confirmed that the attempt still belongs to this
+    /// worker.
     is_in_doubt: bool,
 }
 
-/// Serve until standard input ends, or the agent hangs.
+/// Runs the launcher until standard input closes or the agent stalls.
 ///
 /// # Errors
-/// Of the pipes to the agent.
+/// Fails if setup fails or if communication with the agent breaks.
 pub fn run(site: Site) -> io::Result<()> {
     keep_from_jobs()?;
     let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
@@ -105,10 +111,10 @@ pub fn run(site: Site) -> io::Result<()> {
     served.map(drop)
 }
 
-/// Whatever this process was started with stays out of the programs it starts.
+/// Marks all inherited descriptors above standard error as close-on-exec, so that they do not leak into jobs.
 fn keep_from_jobs() -> io::Result<()> {
     #[expect(unsafe_code, reason = "no safe wrapper marks a range of descriptors")]
-    // SAFETY: only close-on-exec flags change; every descriptor stays open and as it is.
+    // SAFETY: the call changes only close-on-exec flags, and closes no descriptor.
     let marked = unsafe { libc::close_range(3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC as libc::c_int) };
     if marked == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
@@ -116,7 +122,7 @@ fn keep_from_jobs() -> io::Result<()> {
 struct Launcher {
     means: Means,
     running: Vec<Running>,
-    /// Readable when the time is over for which others leave the attempts alone.
+    /// A timerfd that becomes readable when the lease expires.
     timer: OwnedFd,
     lease: Lease,
 }
@@ -171,7 +177,8 @@ impl Launcher {
                     let line: Vec<u8> = input.drain(..=end).collect();
                     self.obey(serde_json::from_slice(&line)?, &mut ends)?;
                 }
-                // The next task is often like the last one. When this one ends it is on its way: too late to prepare for it.
+                // The next task often resembles the last, so prepare spare sandboxes now. Once the last task
+                // has ended, the next is already on its way.
                 if let Some(job) = self.running.last() {
                     self.means.prepare(&job.task);
                 }
@@ -179,7 +186,8 @@ impl Launcher {
         }
     }
 
-    /// What stands still does no harm beside another attempt, and nothing is lost where only the leader was away.
+    /// Freezes all attempts because the lease has expired. A frozen attempt cannot interfere with its
+    /// replacement, and loses no work if the leader was only temporarily down.
     fn lapse(&mut self, ends: &mut impl Write) -> io::Result<()> {
         for job in &mut self.running {
             job.leader.stop(Stop::Freeze);
@@ -198,7 +206,7 @@ impl Launcher {
                 self.lease = if until.is_some() { Lease::Timed } else { Lease::Open };
                 renew(&self.timer, until)?;
             }
-            // These may be from before others were given the attempts.
+            // These requests would resume an attempt, and may predate its reassignment, so refuse them.
             Order::Stop(_, Stop::Thaw | Stop::Ask) if has_lapsed => tell(ends, &News::Lapsed)?,
             Order::Start(_) if has_lapsed => {
                 return Err(io::Error::other("received an attempt after the agent's lease expired"));
@@ -216,7 +224,7 @@ impl Launcher {
                 }
             },
             Order::Stop(attempt, how) => {
-                // It may have ended while the order was on its way.
+                // The attempt may have ended while the request was in transit.
                 if let Some(job) = self.running.iter_mut().find(|job| job.task.attempt == attempt) {
                     job.is_in_doubt &= !matches!(how, Stop::Thaw | Stop::Ask);
                     job.leader.stop(how);
@@ -226,14 +234,16 @@ impl Launcher {
         Ok(())
     }
 
-    /// Returns before the program begins: what it needs may hang, and this process serves everybody.
+    /// Assigns GPUs and starts an attempt. Returns without waiting for the sandbox setup, which may hang and
+    /// must not block other jobs.
     fn start(&mut self, task: &mut Task) -> io::Result<Leader> {
         let taken: Vec<_> = self.running.iter().flat_map(|job| &job.task.gpus).map(|gpu| gpu.minor).collect();
         gpus::give(task, &taken, self.means.site())?;
         self.means.start(task)
     }
 
-    /// The leader ended, or is ended: so does what it left in the background.
+    /// Kills an attempt's remaining processes, reaps its top process, and returns its exit status and
+    /// resource usage.
     fn finish(&self, job: &Running) -> io::Result<Ended> {
         let Running { task, leader, .. } = job;
         leader.clear(self.running.len() + self.means.spares())?;
@@ -250,7 +260,8 @@ impl Launcher {
         Ok(Ended { attempt: task.attempt, exit, reason, usage })
     }
 
-    /// The daemon's end is that of all jobs, after a moment for their own last words.
+    /// Terminates all attempts at shutdown, giving them `grace` to exit after SIGTERM. Attempts that may have
+    /// been reassigned are killed immediately.
     fn end(mut self, grace: Duration) -> io::Result<()> {
         for job in &self.running {
             job.leader.stop(if job.is_in_doubt { Stop::Force } else { Stop::Ask });
@@ -260,7 +271,8 @@ impl Launcher {
         {
             thread::sleep(Duration::from_millis(5));
         }
-        // One whose end hangs in the kernel keeps none of the others alive.
+        // Kill all attempts before waiting for any, so that a process that is stuck in Linux does not keep
+        // the others alive.
         self.running.iter().for_each(|job| job.leader.stop(Stop::Force));
         while let Some(job) = self.running.pop() {
             self.finish(&job)?;
@@ -270,15 +282,16 @@ impl Launcher {
     }
 }
 
-/// The clock by which leases are counted: it goes on while the machine sleeps.
+/// Returns the current time on the lease clock, `CLOCK_BOOTTIME`, which keeps running while the machine is
+/// suspended.
 #[must_use]
 pub fn now() -> Duration {
-    // Since the machine's start, so it is not negative.
+    // The conversion cannot fail, because the time since boot is never negative.
     clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
 }
 
 fn renew(timer: &OwnedFd, until: Option<Duration>) -> io::Result<()> {
-    // Zero is no time at all.
+    // A value of zero disarms the timer.
     let until = until.unwrap_or_default();
     let it_value = Timespec { tv_sec: until.as_secs().cast_signed(), tv_nsec: until.subsec_nanos().into() };
     let it_interval = Timespec { tv_sec: 0, tv_nsec: 0 };

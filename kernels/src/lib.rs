@@ -1,5 +1,11 @@
-//! Executors: they run what a job asks for, and say how it ended. They know nothing of records, queues or
-//! filesystems; when to start and to end what is the daemon's business.
+//! Starts a job's processes in a sandbox, and reports how they ended.
+//!
+//! An agent passes each `Task` to an `Executor`. The `Native` executor forwards it to the launcher process
+//! (`launch`), which assigns GPUs (`gpus`), forks a sandbox (`confine`) and executes the program (`program`).
+//! When an attempt is reported as ended, none of its processes remain. `image` unpacks container images, and
+//! `gpu_memory` keeps files resident in GPU memory between jobs.
+//!
+//! This crate knows nothing about job records or queues. The daemon decides when to start and stop each task.
 
 mod confine;
 pub mod gpu_memory;
@@ -22,159 +28,164 @@ pub use in_use::{Attempts, InUse};
 pub use kos_types::Sandbox;
 pub use native::Native;
 
-/// The program that runs kernels, as a task's `argv` names it. Launchers have it beside their own program, wherever jobs may not
-/// look.
+/// The name of the executable that runs compute kernels, as it appears in a task's `argv`. The launcher finds
+/// it next to its own executable, even if jobs cannot access that directory.
 pub const KERNEL: &str = "kos-kernel";
 
-/// One attempt of one job.
+/// Identifies one execution of one task of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Attempt {
-    /// The job's number.
+    /// The job ID.
     pub job: u64,
-    /// Which of its tasks, from 0.
+    /// The task's index within the job, starting at 0.
     pub task: u32,
-    /// Counted from 1.
+    /// The attempt number, starting at 1.
     pub number: u32,
 }
 
-/// What to run, as whom, and what it may use.
+/// Everything needed to run one attempt: the command, the user, and the resource and access limits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// Which attempt this is.
+    /// The attempt that this task description starts.
     pub attempt: Attempt,
-    /// Program and arguments; at least the program.
+    /// The program followed by its arguments.
     pub argv: Vec<String>,
-    /// The whole environment.
+    /// The complete environment. Nothing is inherited from the launcher.
     pub env: Vec<(String, String)>,
-    /// User.
+    /// The user ID under which the program runs.
     pub uid: u32,
-    /// Group.
+    /// The primary group ID under which the program runs.
     pub gid: u32,
-    /// Supplementary groups.
+    /// The supplementary group IDs.
     pub groups: Vec<u32>,
-    /// Working directory.
+    /// The program's working directory.
     pub cwd: PathBuf,
     /// The file that standard output is appended to.
     pub stdout: PathBuf,
     /// The file that standard error is appended to.
     pub stderr: PathBuf,
-    /// Directory that it may always write below: its own.
+    /// The job's own directory, which is always writable.
     pub home: PathBuf,
-    /// Its user's home, where that is on the mount in place of his own.
+    /// A directory on the mount that replaces the user's real home directory, if any.
     pub user_home: Option<PathBuf>,
-    /// How it is kept apart.
+    /// The kind of sandbox that isolates the task.
     pub sandbox: Sandbox,
-    /// Thousandths of a core's time, in the full sandbox.
+    /// The CPU limit in thousandths of a core. It is enforced only in the full sandbox.
     pub cpu_milli: Option<u32>,
-    /// Bytes of memory of all its processes with their /tmp; in the light sandbox, of address space of each.
+    /// The memory limit. In the full sandbox it covers all processes and their `/tmp`; in the light sandbox
+    /// it limits each process's address space.
     pub mem_bytes: Option<u64>,
-    /// Processes and threads at once, in the full sandbox.
+    /// The maximum number of processes and threads. It is enforced only in the full sandbox.
     pub pids: Option<u32>,
-    /// Files and directories of the mount that it may read. When these and `writes` are empty, it may what its submitter may.
+    /// The paths on the mount that the task may read. If both this and `writes` are empty, the task has all
+    /// of its submitter's access to the mount.
     pub reads: Vec<PathBuf>,
-    /// Files and directories of the mount that it may read and write.
+    /// The paths on the mount that the task may read and write.
     pub writes: Vec<PathBuf>,
-    /// Whether it reaches the network; without, only itself by loopback.
+    /// Whether the task may use the machine's network. If not, it has at most a private loopback interface.
     pub network: bool,
-    /// GPUs that it has for itself.
+    /// The number of GPUs that the task needs for its exclusive use.
     pub gpu_count: u32,
-    /// Of these, which are all that the worker has.
+    /// All GPUs of the worker. The launcher narrows this list to the GPUs that it assigns to the task.
     pub gpus: Vec<Gpu>,
-    /// Whose files it finds in place of the machine's.
+    /// The container image that replaces the machine's root filesystem, if any.
     #[serde(default)]
     pub image: Option<Image>,
-    /// Where it and the other parts of its program run, each as a line of `/etc/hosts`; empty for one that is a program by itself.
+    /// The `/etc/hosts` lines for the machines that run the ranks of a distributed job. Empty for other jobs.
     #[serde(default)]
     pub hosts: Vec<String>,
-    /// How it is reached, if it is a copy of a service.
+    /// The connection details, if the task is an instance of a service.
     #[serde(default)]
     pub service: Option<Service>,
 }
 
-/// How a copy of a service is reached.
+/// The details needed to connect to a service instance and to check its health.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// Where its program listens, in its own network.
+    /// The port on which the program listens within its network namespace.
     pub port: u16,
-    /// What a healthy one answers by HTTP; without, it is healthy when it takes connections.
+    /// The HTTP path for health checks. Without it, the instance is healthy if it accepts connections.
     pub health: Option<String>,
-    /// A name for the way there that nobody can guess, which its agent makes up.
+    /// The name of the abstract Unix socket that gives access to the instance's network namespace. The agent
+    /// chooses an unguessable name.
     pub door: String,
 }
 
-/// The image of a container, as a task is to have it.
+/// A task's container image, and the image defaults that apply to the task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
-    /// A directory of the mount that is its root or has that, or an archive.
+    /// The image's path on the mount: an archive, a root directory, or a directory that contains `rootfs`.
     pub path: PathBuf,
-    /// Its user's home on the mount: archives are unpacked there.
+    /// The user's home directory on the mount, where archives are unpacked.
     pub home: PathBuf,
-    /// Where in `argv` its own program goes: what follows there are further arguments. None for a task that names a program.
+    /// The index in `argv` at which the image's entrypoint is inserted; later elements become its arguments.
+    /// `None` if the task has its own command.
     pub program_at: Option<usize>,
-    /// Whether the task begins in the image's directory, if that names one, and not in its own.
+    /// Whether the image's working directory, if it has one, overrides the task's.
     pub begins_there: bool,
 }
 
 impl Task {
-    /// Whether it may open less of the mount than its submitter.
+    /// Returns whether `reads` or `writes` restricts the task's access to the mount.
     pub(crate) const fn is_narrowed(&self) -> bool {
         !(self.reads.is_empty() && self.writes.is_empty())
     }
 }
 
-/// An order to all processes of an attempt.
+/// A command that suspends, resumes, signals or terminates an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stop {
-    /// Have them stand still, with what they hold.
+    /// Suspends all processes. They retain their memory and other resources.
     Freeze,
-    /// Have them go on.
+    /// Resumes the suspended processes.
     Thaw,
-    /// A signal for its program alone.
+    /// Sends this signal to the main program only.
     Tell(i32),
-    /// Ask them to end; they go on for that.
+    /// Sends SIGTERM to all processes, and resumes them so that they can handle it.
     Ask,
-    /// Take them away.
+    /// Kills all processes with SIGKILL.
     Force,
 }
 
-/// How an attempt ended; nothing of it runs any more.
+/// The outcome of an attempt whose processes have all exited.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ended {
-    /// Which attempt.
+    /// The attempt that ended.
     pub attempt: Attempt,
-    /// Exit status, or 128 and the signal.
+    /// The exit status, or 128 plus the number of the signal that killed the program.
     pub exit: i32,
-    /// What else is to be said; empty when it just exited.
+    /// The explanation of an abnormal end, such as a signal or a failure to start. Empty after a normal exit.
     pub reason: String,
-    /// What all its processes used together; 0 for what the kernel does not tell.
+    /// The combined resource usage of all processes. Values that Linux does not report are 0.
     pub usage: Usage,
 }
 
-/// What an executor reports.
+/// An event that an executor reports to its owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// An attempt ended. Each that was started ends once.
+    /// An attempt has ended. This is reported once per started attempt.
     Ended(Ended),
-    /// Its lease is over. Each attempt stands still until it is thawed under another one.
+    /// The executor's lease has expired. All attempts stay frozen until they are thawed under a new lease.
     Lapsed,
-    /// The executor is gone, and every attempt with it.
+    /// The executor has exited, and all of its attempts have died with it.
     Gone,
 }
 
-/// Something that runs attempts. It reports by events, to whoever made it.
+/// Runs attempts, and reports their outcomes to its owner as events.
 pub trait Executor: Send + Sync {
-    /// Begin an attempt. That it cannot begin is an event too.
+    /// Starts an attempt. A failure to start the program is reported as an event.
     ///
     /// # Errors
-    /// `Io` when the executor is gone.
+    /// Returns `Io` if the executor has exited.
     fn start(&self, task: &Task) -> Result<()>;
 
-    /// Stop an attempt, or have it go on. Harmless when it ended.
+    /// Suspends, resumes, signals or terminates an attempt. Does nothing if the attempt has ended.
     ///
     /// # Errors
-    /// `Io` when the executor is gone.
+    /// Returns `Io` if the executor has exited.
     fn stop(&self, attempt: Attempt, how: Stop) -> Result<()>;
 
-    /// The end of an attempt is on record: it need not be told again.
+    /// Acknowledges that an attempt's outcome has been recorded, so that the executor need not report it
+    /// again.
     fn recorded(&self, _attempt: Attempt) {}
 }

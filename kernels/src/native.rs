@@ -1,4 +1,4 @@
-//! Programs of this machine, through the launcher.
+//! The executor that runs programs on the local machine through a launcher process.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -17,10 +17,10 @@ use kos_types::{Error, Kind, Result};
 use crate::launch::{News, Order};
 use crate::{Attempt, Attempts, Event, Executor, Stop, Task};
 
-/// The launcher kills and reaps what is left; far more than that takes.
+/// How long to wait for the launcher to kill its attempts and exit. It normally needs far less time.
 const END_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The executor of programs. When it is dropped, what it runs ends.
+/// Runs attempts on the local machine. Dropping the executor terminates them.
 pub struct Native {
     launcher: Child,
     orders: Mutex<Option<UnixStream>>,
@@ -35,19 +35,19 @@ impl fmt::Debug for Native {
 }
 
 impl Native {
-    /// Start the launcher: `program` with `args` must call [`crate::launch::run`]. `report` is called for each
-    /// event, from a thread of its own.
+    /// Starts the launcher process. Running `program` with `args` must call [`crate::launch::run`]. A
+    /// dedicated thread calls `report` for each event.
     ///
     /// # Errors
-    /// `Io` when the launcher cannot be started.
+    /// Returns `Io` if the launcher cannot be started.
     pub fn start(program: &Path, args: &[&OsStr], report: impl Fn(Event) + Send + 'static) -> Result<Self> {
         let failed = |e| Error::io("start the launcher", &e);
         let (orders, input) = UnixStream::pair().map_err(failed)?;
         let mut command = Command::new(program);
-        // What ps shows; the program may be a path that says nothing.
+        // Set the name that `ps` shows, because the path in `program` may not be descriptive.
         command.arg0("fabricd").args(args).env_clear().stdin(OwnedFd::from(input)).stdout(Stdio::piped());
         let mut launcher = command.spawn().map_err(failed)?;
-        // It has the other end of the orders, which the command would keep open.
+        // Drop the command to close this process's copy of the launcher's socket end.
         drop(command);
         let ends = launcher.stdout.take();
         let attempts = Attempts::default();
@@ -63,17 +63,20 @@ impl Native {
         Ok(Self { launcher, orders: Mutex::new(Some(orders)), reader, attempts })
     }
 
-    /// What it runs, to be looked at from another thread.
+    /// Returns a handle through which another thread can sample the running attempts' resource usage.
     #[must_use]
     pub fn attempts(&self) -> Attempts {
         self.attempts.clone()
     }
 
-    /// What runs may go on until then, by [`crate::launch::now`], or without an end for as long as this is called again each
-    /// second. Then it [stands still](Event::Lapsed), whatever has become of this process, and is killed once no more calls come.
+    /// Lets attempts run until the given time on the [`crate::launch::now`] clock. With `None`, they run as
+    /// long as this method is called every second.
+    ///
+    /// At the deadline, the launcher [freezes the attempts](Event::Lapsed), even if this process has stalled.
+    /// It kills them if the calls stop.
     ///
     /// # Errors
-    /// `Io` when the launcher is gone.
+    /// Returns `Io` if the launcher has exited.
     pub fn lease(&self, until: Option<Duration>) -> Result<()> {
         self.order(&Order::Lease(until))
     }
@@ -88,14 +91,14 @@ impl Native {
         pipe.write_all(&line).map_err(|e| Error::io("launcher", &e))
     }
 
-    /// End what runs. Answers whether all of it has ended for certain.
+    /// Terminates all attempts, and returns true if they are known to have exited.
     #[must_use]
     pub fn end(mut self) -> bool {
         self.finish().is_ok_and(|status| status.success())
     }
 
     fn finish(&mut self) -> io::Result<ExitStatus> {
-        // The end of its input is the order to end everything.
+        // Closing the launcher's input tells it to terminate all attempts and exit.
         drop(self.orders.lock().unwrap_or_else(PoisonError::into_inner).take());
         let began = Instant::now();
         loop {

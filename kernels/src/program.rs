@@ -1,4 +1,5 @@
-//! A forked process becomes a job's program.
+//! The final steps in a forked child: applying limits, switching user, redirecting output and executing the
+//! job's program.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -13,15 +14,16 @@ use rustix::process::{Resource, Rlimit, Signal};
 use crate::confine::{Means, release_signals};
 use crate::{Task, home};
 
-/// Exit statuses of programs that cannot be started, as shells have them.
+/// The exit status for a program that cannot be executed. Like `NOT_FOUND`, it follows the shell's
+/// convention.
 pub(crate) const CANNOT_RUN: i32 = 126;
 const NOT_FOUND: i32 = 127;
-/// As much of a script's first line as the kernel reads.
+/// The maximum length of a shebang line that Linux reads.
 const LINE_BYTES: u64 = 256;
-/// Open files of one process of a job.
+/// The limit on open files for each process of a job.
 const FILES_MAX: u64 = 65_536;
 
-/// Become the program; what this returns is the exit status of one that could not begin.
+/// Executes the task's program. Returns only on failure, with the exit status to use.
 pub(crate) fn run(task: &Task, means: &Means, is_full: bool, tell_why: &mut File) -> i32 {
     let program = task.argv.first().map_or("", String::as_str);
     let failed = become_job(task, means, is_full).err().unwrap_or_else(|| {
@@ -39,12 +41,12 @@ pub(crate) fn run(task: &Task, means: &Means, is_full: bool, tell_why: &mut File
         || failed.to_string(),
         |name| format!("its interpreter {name} does not exist, or is hidden by the job's sandbox"),
     );
-    // Nobody is left to be told that even this fails.
+    // Ignore a write error, because there is no other way to report it.
     let _ = write!(tell_why, "cannot start {program}: {why}");
     if is_missing { NOT_FOUND } else { CANNOT_RUN }
 }
 
-/// What the first line of a script names, if that is what the kernel did not find.
+/// Returns the interpreter in a script's shebang line if that interpreter does not exist.
 fn missing_interpreter(program: &Path) -> Option<String> {
     let mut line = String::new();
     BufReader::new(File::open(program).ok()?.take(LINE_BYTES)).read_line(&mut line).ok()?;
@@ -52,7 +54,8 @@ fn missing_interpreter(program: &Path) -> Option<String> {
     (!Path::new(name).exists()).then(|| name.to_owned())
 }
 
-/// Its own session, its limits, its submitter; only then does it touch a file of theirs.
+/// Prepares this process to execute the job. It starts a session, sets limits and switches to the submitter
+/// before it opens any of the job's files.
 fn become_job(task: &Task, means: &Means, is_full: bool) -> io::Result<()> {
     default_signals()?;
     rustix::process::setsid()?;
@@ -63,7 +66,7 @@ fn become_job(task: &Task, means: &Means, is_full: bool) -> io::Result<()> {
     }
     let user_home = task.user_home.as_deref().map(|home| (home, home::make(home, task)));
     let rules = means.become_submitter(task, is_full)?;
-    // The change of user takes it back.
+    // Set the parent-death signal again, because changing the user cleared it.
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     rustix::process::umask(Mode::from_raw_mode(0o022));
     let begun = std::env::set_current_dir(&task.cwd);
@@ -72,12 +75,12 @@ fn become_job(task: &Task, means: &Means, is_full: bool) -> io::Result<()> {
     })?;
     rustix::stdio::dup2_stdout(append_to(&task.stdout)?)?;
     rustix::stdio::dup2_stderr(append_to(&task.stderr)?)?;
-    // Of another machine's users.
+    // Do not link the real home inside an image, whose `/etc/passwd` describes other users.
     let user_home = user_home.filter(|_| task.image.is_none());
     if let Some((home, made)) = user_home
         && let Err(e) = made.and_then(|()| home::link(home, task.uid))
     {
-        // Most jobs need nothing there.
+        // Only warn, because most jobs do not need the home directory.
         eprintln!("kosfs: {}: {e}", home.display());
     }
     if !task.hosts.is_empty() {
@@ -86,7 +89,8 @@ fn become_job(task: &Task, means: &Means, is_full: bool) -> io::Result<()> {
     rules.restrict()
 }
 
-/// For all parts of a program. Each writes the same, so none finds it half written.
+/// Writes the host list of a distributed job. Every rank writes the same bytes without truncating first, so
+/// no rank sees a partial file.
 fn tell_hosts(path: &Path, hosts: &[String]) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let mut file = File::from(rustix::fs::open(path, flags, Mode::from_raw_mode(0o644))?);
@@ -95,17 +99,20 @@ fn tell_hosts(path: &Path, hosts: &[String]) -> io::Result<()> {
     file.set_len(text.len() as u64)
 }
 
-/// Whatever the daemon's starter ignored, as nohup does, is not the job's.
+/// Resets all signal dispositions and the signal mask. Otherwise the job would inherit ignored signals, for
+/// example from `nohup`.
 fn default_signals() -> io::Result<()> {
     for signal in 1..=libc::SIGRTMAX() {
         #[expect(unsafe_code, reason = "no safe wrapper sets a signal's action")]
-        // SAFETY: no handler is installed. It fails for those that cannot be changed, which are as they must be.
+        // SAFETY: `SIG_DFL` installs no handler code. The call fails harmlessly for signals whose action
+        // cannot be changed.
         let _ = unsafe { libc::signal(signal, libc::SIG_DFL) };
     }
     release_signals()
 }
 
-/// A regular file, as it was made: its owner may have put anything in its place.
+/// Opens an output file for appending. Checks that it is still a regular file, because its owner may have
+/// replaced it.
 fn append_to(path: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = rustix::fs::open(path, flags, Mode::empty())?;
@@ -116,14 +123,14 @@ fn append_to(path: &Path) -> io::Result<OwnedFd> {
     Ok(file)
 }
 
-/// Lower a limit; one that is lower already stays.
+/// Sets a resource's soft and hard limits to `max`, or to the current hard limit if that is lower.
 pub(crate) fn limit(resource: Resource, max: u64) -> io::Result<()> {
     let now = rustix::process::getrlimit(resource);
     let max = now.maximum.map_or(max, |own| own.min(max));
     Ok(rustix::process::setrlimit(resource, Rlimit { current: Some(max), maximum: Some(max) })?)
 }
 
-/// The exit status as shells have it, and what else is to be said.
+/// Returns a shell-style exit status, and an explanation if a signal killed the process.
 pub(crate) fn how_it_ended(status: ExitStatus) -> (i32, String) {
     let signal = status.signal();
     let reason = signal.map_or_else(String::new, |signal| format!("ended by signal {signal}"));

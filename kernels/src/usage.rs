@@ -1,4 +1,4 @@
-//! What ended processes have used, as the kernel adds it up for who waits for them.
+//! Collects the resource usage of exited processes.
 #![expect(unsafe_code, reason = "no safe wrapper waits and tells the usage")]
 
 use std::fs;
@@ -11,21 +11,21 @@ use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 
 use kos_types::Usage;
 
-/// Wait for the end of a child, and take its status.
+/// Waits for a child to exit, reaps it, and returns its exit status and resource usage.
 pub(crate) fn reap(child: Pid) -> io::Result<(ExitStatus, Usage)> {
     waitid(WaitId::Pid(child), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
-    // The kernel tells this only of processes that are still there.
+    // Read the I/O counters before reaping, which removes the process from `/proc`.
     let bytes = fs::read_to_string(format!("/proc/{}/io", child.as_raw_nonzero())).unwrap_or_default();
     let count =
         |name| bytes.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or(0);
     let mut status = 0;
     let mut used = MaybeUninit::<libc::rusage>::zeroed();
-    // SAFETY: both are written to, and live until the call is over.
+    // SAFETY: both output pointers refer to locals that outlive the call.
     let reaped = unsafe { libc::wait4(child.as_raw_nonzero().get(), &raw mut status, 0, used.as_mut_ptr()) };
     if reaped < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: it holds numbers only, for which zeros are whole.
+    // SAFETY: `rusage` contains only integers, and was zero-initialized.
     let used = unsafe { used.assume_init() };
     let millis = |time: libc::timeval| time.tv_sec.unsigned_abs() * 1000 + time.tv_usec.unsigned_abs() / 1000;
     let usage = Usage {
@@ -37,7 +37,7 @@ pub(crate) fn reap(child: Pid) -> io::Result<(ExitStatus, Usage)> {
     Ok((ExitStatus::from_raw(status), usage))
 }
 
-/// A size as people write it in jobs.
+/// Formats a size as in a job specification, such as `64M`.
 pub(crate) fn in_words(bytes: u64) -> String {
     let unit =
         [(30, "G"), (20, "M"), (10, "K")].into_iter().find(|(shift, _)| bytes.trailing_zeros() >= *shift);

@@ -1,17 +1,18 @@
-//! What may stand in a kernel's file and means nothing here, and what a device would compute wrongly.
+//! Prepares CUDA source for compilation: handles `#include` lines for unavailable headers, and rejects
+//! constructs that would compute wrong results.
 
 use std::ffi::CStr;
 
 use crate::cpu::words::Words;
 
-/// Headers that kernels may ask for, and whose words are there without.
+/// CUDA headers that kernels may include. They are treated as empty, because their declarations are built in.
 pub(crate) const HEADERS: [&CStr; 4] =
     [c"cuda.h", c"cuda_runtime.h", c"cuda_runtime_api.h", c"device_launch_parameters.h"];
-/// The same of C, as C++ names them.
+/// The C standard headers that kernels may include by their C++ names.
 pub(crate) const HEADERS_OF_C: [&CStr; 8] =
     [c"cassert", c"cfloat", c"climits", c"cmath", c"cstddef", c"cstdint", c"cstdio", c"cstdlib"];
 
-/// Only threads of a warp have these, or what begins so.
+/// The name prefixes of warp-level intrinsics, which CPUs cannot run.
 const OF_WARPS: [&str; 8] = [
     "__syncwarp",
     "__shfl_",
@@ -23,7 +24,7 @@ const OF_WARPS: [&str; 8] = [
     "__reduce_",
 ];
 
-/// The text for a compiler that has C's headers alone.
+/// Rewrites `#include` lines for a compiler that has only the C standard headers.
 pub(crate) fn with_own_headers(text: &str) -> String {
     let known = |line: &str| {
         let name = line.trim_start().strip_prefix('#')?.trim_start().strip_prefix("include")?.trim_start();
@@ -37,9 +38,10 @@ pub(crate) fn with_own_headers(text: &str) -> String {
     text.lines().map(|line| known(line).unwrap_or_else(|| line.to_owned()) + "\n").collect()
 }
 
-/// What would get a wrong result, as a compiler tells of an error; none when all is well.
+/// Returns a compiler-style error for the first construct that would compute a wrong result, or `None` if
+/// there is no such construct.
 pub(crate) fn refused(file: &str, text: &str, has_warps: bool) -> Option<String> {
-    // Where brackets do not match the compiler says so.
+    // Leave unbalanced brackets for the compiler to report.
     let words = Words::of(text)?;
     let has_shared = words.find(0..words.len(), "__shared__").is_some();
     let why = |at: usize| match words.get(at) {
@@ -63,7 +65,7 @@ pub(crate) fn refused(file: &str, text: &str, has_warps: bool) -> Option<String>
     Some(format!("{file}:{}: error: {}: {why}\n", line(&text[..words.start(at)]), words.get(at)))
 }
 
-/// The line that a text ends in. What a preprocessor left out it has counted.
+/// Returns the source line number at the end of `text`, taking the preprocessor's line markers into account.
 fn line(text: &str) -> usize {
     let counted = |line: &str| line.strip_prefix("# ")?.split(' ').next()?.parse::<usize>().ok();
     text.split('\n').fold(0, |at, line| counted(line).map_or(at + 1, |next| next - 1))

@@ -1,11 +1,11 @@
-//! What a kernel runs on: processors, or a GPU of its job.
+//! Chooses whether a kernel runs on CPUs or on one of its job's GPUs.
 
 use super::Failed;
 
-/// What the job says, by `KOS_DEVICE`.
+/// The device that the job requests through `KOS_DEVICE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wish {
-    /// Whatever is there.
+    /// Use a GPU if possible, and CPUs otherwise.
     Auto,
     Cpu,
     Gpu,
@@ -23,7 +23,8 @@ impl Wish {
     }
 }
 
-/// Whether it is a GPU: `has_gpu` says that the job has one, `has_cuda` that the kernel can run there.
+/// Returns whether to run on a GPU. `has_gpu` means that the job was given a GPU, and `has_cuda` that the
+/// kernel has CUDA source.
 pub(super) fn is_gpu(wish: Wish, has_gpu: bool, has_cuda: bool) -> Result<bool, Failed> {
     match wish {
         Wish::Auto => Ok(has_gpu && has_cuda),

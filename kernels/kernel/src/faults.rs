@@ -1,14 +1,16 @@
-//! A kernel that reaches outside of its regions ends by a signal; this says what the signal means.
+//! Prints an explanation when a compute kernel dies from a signal, for example after an access outside its
+//! mapped files.
 
 const SAID: &[u8] =
     b"kernel: the kernel accessed memory outside its files, wrote to a file with direction = \"in\", or \
      divided by zero\n";
 
-/// Say a line when the process is about to end by such a signal.
+/// Installs handlers that print the explanation on SIGSEGV, SIGBUS and SIGFPE.
 pub(super) fn tell() {
     for signal in [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE] {
         #[expect(unsafe_code, reason = "no safe wrapper sets a signal's action")]
-        // SAFETY: the action is whole: zeros are an empty mask and no flags. The handler only makes calls that are allowed in one.
+        // SAFETY: a zeroed `sigaction` is valid, with an empty mask and no flags. The handler makes only
+        // async-signal-safe calls.
         unsafe {
             let mut action: libc::sigaction = std::mem::zeroed();
             action.sa_sigaction = say as *const () as usize;
@@ -18,11 +20,13 @@ pub(super) fn tell() {
     }
 }
 
-/// Once it returns, the same instruction fails again, and the signal's own action ends the process.
+/// Prints the explanation and restores the signal's default action. When the handler returns, the instruction
+/// faults again and the process dies.
 #[expect(unsafe_code, reason = "little else may be called in a signal's handler")]
 extern "C" fn say(signal: libc::c_int) {
-    // SAFETY: the bytes are constant. Nothing can be done when they cannot be written.
+    // SAFETY: the buffer is a constant. A write error is ignored, because it cannot be reported.
     let _ = unsafe { libc::write(2, SAID.as_ptr().cast(), SAID.len()) };
-    // SAFETY: no handler is installed. Wasmtime's, which may be in front of this one, goes too.
+    // SAFETY: `SIG_DFL` installs no handler code. It also removes Wasmtime's handler, which may have chained
+    // to this handler.
     unsafe { libc::signal(signal, libc::SIG_DFL) };
 }

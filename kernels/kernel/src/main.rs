@@ -1,5 +1,11 @@
-//! The program that runs one kernel of a job, started like any other program of a job, as its submitter.
-//! It maps the regions that the arguments name, runs the kernel over them on all cores it has, and ends.
+//! `kos-kernel` runs one compute kernel or WebAssembly program for a job.
+//!
+//! It starts like any other job program, in the sandbox and as the submitting user, so it has no privileges
+//! of its own. It maps the files that the arguments name (`values`), runs the kernel on them, flushes the
+//! results and exits.
+//!
+//! A kernel is either built in (`builtin`) or read from `/kos/kernels` (`registry`, `manifest`, `signers`).
+//! The backends are `cpu`, `gpu` and `wasm`. `share` divides a grid among the tasks of a job.
 
 mod builtin;
 mod cpu;
@@ -21,9 +27,14 @@ use registry::Kernel;
 use share::{Axis, Part};
 use values::Values;
 
-/// Run the kernel that the words name: `NAME GRID BLOCK ARGUMENT…`, with extents as `4096,1,1` and `-` for no grid; or a
-/// program in wasm: `--wasi MODULE ARGUMENT…`; or move memory of a GPU: `--gpu-memory`. Why it failed is the last line on
-/// standard error. Without words, list the kernels that there are.
+/// Dispatches on the command line:
+///
+/// - `NAME GRID BLOCK ARGUMENT…` runs a kernel. Dimensions are written as `4096,1,1`, and `-` means no grid.
+/// - `--wasi MODULE ARGUMENT…` runs a WebAssembly program.
+/// - `--gpu-memory` serves one request from the GPU memory service.
+/// - Without arguments, it lists the available kernels.
+///
+/// On failure, the last line on standard error gives the reason.
 fn main() -> ExitCode {
     let words: Vec<_> = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     faults::tell();
@@ -42,22 +53,22 @@ fn main() -> ExitCode {
     }
 }
 
-/// How a kernel is to be run.
+/// The parameters of one kernel launch.
 #[derive(Debug)]
 struct Launch {
-    /// Of the kernel: a directory of the registry, or built in.
+    /// The name of a built-in kernel, or of a directory in the registry.
     name: String,
-    /// Blocks in each direction; built-in kernels need none.
+    /// The number of blocks in each dimension. Built-in kernels need no grid.
     grid: Option<[u32; 3]>,
-    /// Threads of a block in each direction.
+    /// The number of threads per block in each dimension.
     block: [u32; 3],
-    /// One for each of the signature.
+    /// One number or file path for each parameter of the kernel.
     arguments: Vec<String>,
-    /// Which part of the job this is; none when there is only one.
+    /// The part of the grid that this task runs, or `None` if the job is not split.
     part: Option<Part>,
 }
 
-/// Why a kernel did not run, in one line.
+/// A one-line message that explains why a kernel failed.
 #[derive(Debug)]
 struct Failed(String);
 
@@ -84,10 +95,10 @@ impl Launch {
         Ok(Self { name: name.clone(), grid, block: extents(block)?, arguments: arguments.to_vec(), part })
     }
 
-    /// What it writes is in the regions when this returns.
+    /// Runs the kernel and flushes its output files.
     fn run(&self) -> Result<(), Failed> {
         if let Some(kernel) = builtin::find(&self.name) {
-            // Only to refuse a job that wants it elsewhere.
+            // Built-in kernels run only on CPUs. This call rejects a job that requires a GPU.
             device::is_gpu(device::Wish::of_job()?, false, false)?;
             wasm::refuse_fuel()?;
             if self.part.is_some() {
@@ -105,7 +116,8 @@ impl Launch {
         values.sync()
     }
 
-    /// Which part of the kernel's blocks this process runs, and along which axis; none for all of them.
+    /// Returns this task's part of the grid and the axis along which the grid is split, or `None` if the task
+    /// runs all blocks.
     fn share(&self, kernel: &Kernel) -> Result<Option<(Part, Axis)>, Failed> {
         let share = self.part.map(|part| {
             let axis = kernel.manifest.split.ok_or_else(|| {
@@ -126,12 +138,13 @@ impl Launch {
     }
 }
 
-/// A word that no other process has. Numbers of processes will not do: each job has its own.
+/// Returns a random string for temporary file names. A process ID would not be unique, because each job has
+/// its own PID namespace.
 fn unique() -> String {
     format!("{:016x}", std::hash::RandomState::new().hash_one(()))
 }
 
-/// Cores that this process may use.
+/// Returns the number of cores that this process may use.
 fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
 }

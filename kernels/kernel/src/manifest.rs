@@ -1,10 +1,10 @@
-//! `kernel.toml`: what a kernel is called with, and where its text is.
+//! Parses `kernel.toml`, which declares a kernel's parameters and source files.
 
 use serde::Deserialize;
 
 use crate::share::Axis;
 
-/// A number's type, as Rust calls it.
+/// The type of a scalar argument or of a file's elements, named as in Rust.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Number {
@@ -39,7 +39,7 @@ impl Number {
     }
 }
 
-/// What a kernel does with a region.
+/// Whether a kernel reads a file argument, writes it, or both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Direction {
@@ -48,16 +48,16 @@ pub(crate) enum Direction {
     InOut,
 }
 
-/// One extent of a region's shape.
+/// One dimension of a file argument's shape.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum Extent {
     Number(u64),
-    /// Of another argument.
+    /// The name of the integer argument whose value gives the dimension.
     Name(String),
 }
 
-/// One argument: a region when it has a direction, else a number.
+/// One kernel parameter. It is a file if it has a direction, and a scalar otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Parameter {
@@ -65,12 +65,12 @@ pub(crate) struct Parameter {
     #[serde(rename = "type")]
     pub(crate) kind: Number,
     pub(crate) direction: Option<Direction>,
-    /// The region holds at least the product of these.
+    /// The dimensions of a file argument. The file must hold at least their product in elements.
     #[serde(default)]
     pub(crate) shape: Vec<Extent>,
 }
 
-/// Files in the kernel's directory, by what they are written in.
+/// The names of the kernel's source files, by language.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Source {
@@ -80,29 +80,30 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// All that is said: what is checked and kept of a kernel.
+    /// Returns all declared source files. The kernel's version and signature cover these files.
     pub(crate) fn files(&self) -> impl Iterator<Item = &str> {
         let Self { cuda, c, wasm } = self;
         [cuda, c, wasm].into_iter().flatten().map(String::as_str)
     }
 }
 
-/// The whole file.
+/// The contents of `kernel.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Manifest {
-    /// The function; the directory's name when nothing is said.
+    /// The name of the entry function. It defaults to the name of the kernel's directory.
     #[serde(default)]
     pub(crate) entry: String,
     pub(crate) source: Source,
-    /// Blocks that are at different places along it write apart, so that they may run in different processes.
+    /// An axis along which the grid may be split among tasks. Blocks with different indices on this axis must
+    /// write to disjoint ranges.
     pub(crate) split: Option<Axis>,
     #[serde(default, rename = "args")]
     pub(crate) arguments: Vec<Parameter>,
 }
 
 impl Manifest {
-    /// What is wrong is said with its line.
+    /// Parses and validates the manifest of the kernel `name`. Syntax errors include the line number.
     pub(crate) fn parse(name: &str, text: &str) -> Result<Self, String> {
         let mut manifest: Self = toml::from_str(text).map_err(|e| e.to_string())?;
         if manifest.entry.is_empty() {
@@ -116,7 +117,7 @@ impl Manifest {
         if !is_word(&manifest.entry) {
             return Err(format!("entry = {:?}: expected a function name", manifest.entry));
         }
-        // Lines of checksums have them as they are.
+        // Restrict file names, because they appear unescaped in the signed list of checksums.
         let is_name =
             |file: &str| !file.is_empty() && !file.contains(|c: char| c.is_control() || "/\\".contains(c));
         if let Some(file) = manifest.source.files().find(|file| !is_name(file)) {

@@ -1,5 +1,8 @@
-//! Kernels of `/kos/kernels`: the files of one are read once, and what was read is what is checked, kept and run. Each
-//! user's launches keep their versions in a directory of his own, and a job stays with the version that it began with.
+//! The kernel registry, `/kos/kernels`.
+//!
+//! A kernel's files are read only once, so the same bytes are verified, archived and run. Each launch
+//! archives the kernel's version in a per-user directory, so that all tasks and attempts of a job can use the
+//! version with which the job started.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -17,33 +20,34 @@ use crate::{Failed, builtin, signers};
 
 const MANIFEST: &str = "kernel.toml";
 const SIGNATURE: &str = "kernel.sig";
-/// One file of a kernel: more than people write, and than compilers make of it.
+/// The size limit for each of a kernel's files. It is generous for both source files and compiled modules.
 const FILE_BYTES_MAX: u64 = 16 << 20;
-/// Versions of one kernel that are kept for one user.
+/// The number of versions of each kernel that are archived per user.
 const VERSIONS_MAX: usize = 16;
-/// Digits of a version: too many to meet the same twice.
+/// The number of hexadecimal digits in a version hash, enough to make accidental collisions negligible.
 const VERSION_DIGITS: usize = 16;
 
-/// A kernel as it was read.
+/// An in-memory snapshot of a kernel's files.
 pub(crate) struct Kernel {
-    /// Where it was read.
+    /// The directory from which the files were read.
     pub(crate) dir: PathBuf,
     pub(crate) manifest: Manifest,
-    /// `kernel.toml` first, then its sources by name.
+    /// The name and contents of each file: `kernel.toml` first, then the sources sorted by name.
     files: Vec<(String, Vec<u8>)>,
     signature: Option<Vec<u8>>,
 }
 
-/// Beside the regions, in the mount that the job sees.
+/// Returns the registry's directory under the job's mount point.
 pub(crate) fn dir() -> PathBuf {
     let mount = std::env::var_os("KOS_MOUNT").unwrap_or_else(|| "/kos".into());
     Path::new(&mount).join("kernels")
 }
 
-/// The kernel of a job's name for it: as it is now, or `NAME@VERSION`. It may run.
+/// Resolves `NAME` or `NAME@VERSION` to a kernel that the signing policy allows. Records the version in the
+/// job's result directory, so that later tasks and attempts use it too.
 pub(crate) fn launch(name: &str) -> Result<Kernel, Failed> {
     let link = std::env::var_os("KOS_RESULT").map(|result| Path::new(&result).join("kernel"));
-    // Another part of the job, or an earlier attempt, began with it.
+    // The link exists if another task or an earlier attempt has already chosen a version.
     let begun = || Some(fs::read_link(link.as_ref()?).ok()?.file_name()?.to_string_lossy().into_owned());
     if let Some(version) = begun() {
         return find(&version);
@@ -51,10 +55,11 @@ pub(crate) fn launch(name: &str) -> Result<Kernel, Failed> {
     let kernel = find(name)?;
     let name = name.split('@').next().unwrap_or(name);
     let version = format!("{name}@{}", kernel.version());
-    // It runs all the same where it cannot be kept: a job with `writes` may write nowhere else, or there is no room.
+    // Run the kernel even if archiving fails, which happens if the job's `writes` excludes the registry or
+    // the filesystem is full.
     let _ = kernel.keep(name, &version);
     let Some(link) = &link else { return Ok(kernel) };
-    // From there it leads to the files on every mount.
+    // Use a relative link, so that it resolves wherever kosfs is mounted.
     match symlink(Path::new("../../../kernels").join(versions()).join(&version), link) {
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
             begun().map_or(Ok(kernel), |other| find(&other))
@@ -64,7 +69,7 @@ pub(crate) fn launch(name: &str) -> Result<Kernel, Failed> {
     }
 }
 
-/// Print a line for each kernel, and for its versions that are kept.
+/// Prints one line for each kernel, and one for each of its archived versions.
 pub(crate) fn list() -> Result<(), Failed> {
     let said = |e: io::Error| Failed::new(format!("{}: {e}", dir().display()));
     let mut lines = Vec::new();
@@ -93,7 +98,7 @@ pub(crate) fn list() -> Result<(), Failed> {
     lines.iter().try_for_each(|line| writeln!(out, "{line}")).map_err(|e| Failed::new(e.to_string()))
 }
 
-/// In the registry; nobody else reads it or writes there.
+/// Returns the name of the user's private version archive within the registry.
 fn versions() -> String {
     format!(".versions-{}", geteuid().as_raw())
 }
@@ -123,10 +128,11 @@ fn find(name: &str) -> Result<Kernel, Failed> {
     Ok(kernel)
 }
 
-/// Versions that are kept and whose names begin so.
+/// Returns the directories of the archived versions whose names start with `name`.
 fn kept(name: &str) -> Vec<PathBuf> {
     let all = dir().join(versions());
-    // Somebody else may have made it, with a version that begins with the digits that are asked for.
+    // Ignore an archive that another user created: it could contain a forged version that matches the
+    // requested hash prefix.
     if !fs::symlink_metadata(&all).is_ok_and(|found| found.uid() == geteuid().as_raw()) {
         return Vec::new();
     }
@@ -165,17 +171,18 @@ impl Kernel {
         Ok(Self { dir, manifest, files, signature })
     }
 
-    /// A source as it was when the kernel was read.
+    /// Returns the contents that a source file had when the kernel was read.
     pub(crate) fn bytes(&self, file: &str) -> &[u8] {
         self.files.iter().find(|(name, _)| name == file).map_or(&[], |(_, bytes)| bytes)
     }
 
-    /// The same of one that people write.
+    /// Returns a source file as text. Fails if it is not valid UTF-8.
     pub(crate) fn text(&self, file: &str) -> Result<&str, Failed> {
         std::str::from_utf8(self.bytes(file)).map_err(|e| Failed::new(format!("{file}: {e}")))
     }
 
-    /// What `sha256sum kernel.toml SOURCE…` prints: it is what is signed, so that nobody needs a tool of ours for that.
+    /// Returns the equivalent of `sha256sum kernel.toml SOURCE…`. Signatures cover this text, so that users
+    /// can sign kernels with standard tools.
     fn checksums(&self) -> String {
         let mut lines = String::new();
         for (name, bytes) in &self.files {
@@ -190,13 +197,13 @@ impl Kernel {
         version
     }
 
-    /// Keep its files under their version, and the newest others.
+    /// Archives the kernel's files under `version`, and removes the oldest versions beyond `VERSIONS_MAX`.
     fn keep(&self, name: &str, version: &str) -> io::Result<()> {
         let all = dir().join(versions());
         cache::own(&all)?;
         let place = all.join(version);
         if place.exists() {
-            // It may have been signed since.
+            // Update the signature, because the kernel may have been signed after it was archived.
             let known = place.join(SIGNATURE);
             let new = self.signature.as_ref().filter(|new| fs::read(&known).ok().as_ref() != Some(new));
             return new.map_or(Ok(()), |new| fs::write(&known, new));
@@ -209,7 +216,7 @@ impl Kernel {
             .try_for_each(|(name, bytes)| fs::write(scratch.join(name), bytes))
             .and_then(|()| fs::rename(&scratch, place));
         if made.is_err() {
-            // Another launch was faster, or there is no room.
+            // A concurrent launch archived this version first, or the filesystem is full.
             return fs::remove_dir_all(&scratch);
         }
         let mut kept: Vec<_> = kept(&format!("{name}@"))
@@ -229,7 +236,8 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// A file that may be replaced at any time, with so many bytes at the most.
+/// Reads a whole file into memory, so that later changes to it have no effect. Fails if it is larger than
+/// `bytes_max`.
 pub(crate) fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;

@@ -1,10 +1,11 @@
-//! Which blocks of a grid this process runs: all of them, or those of one part of the job. Pure.
+//! Computes which blocks of a grid this process runs when a kernel is split among several tasks. This module
+//! performs no I/O.
 
 use std::ops::Range;
 
 use serde::Deserialize;
 
-/// A direction of the grid.
+/// One dimension of the grid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Axis {
@@ -13,7 +14,8 @@ pub(crate) enum Axis {
     Z,
 }
 
-/// One of several processes that run a grid together.
+/// Identifies one of the tasks that run a grid together, by its zero-based index and the total number of
+/// tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Part {
     pub(crate) index: u32,
@@ -21,23 +23,25 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    /// What falls to it of so many places; none when there are more parts than places.
+    /// Returns this part's range of the `count` indices along the split axis. It can be empty if there are
+    /// more parts than indices.
     fn places(self, count: u64) -> Range<u64> {
         let begin = |index: u32| count * u64::from(index) / u64::from(self.of);
         begin(self.index)..begin(self.index + 1)
     }
 
-    /// Its blocks as a grid of their own: the first one, and their extents.
+    /// Returns this part's blocks as a sub-grid: the index of its first block, and its dimensions.
     pub(crate) fn grid(self, mut grid: [u32; 3], axis: Axis) -> ([u32; 3], [u32; 3]) {
         let (axis, mut first) = (axis as usize, [0; 3]);
         let places = self.places(grid[axis].into());
-        // Both are at most the grid's extent.
+        // The casts are lossless, because neither value exceeds the grid's dimension.
         (first[axis], grid[axis]) = (places.start as u32, (places.end - places.start) as u32);
         (first, grid)
     }
 }
 
-/// Blocks by their numbers in the grid: rows of one length, at equal distances.
+/// A set of `count` blocks, given by their linear indices in the grid. The blocks form evenly spaced runs of
+/// equal length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Share {
     first: u64,
@@ -51,7 +55,7 @@ impl Share {
         Self::of(grid, Axis::Z, Part { index: 0, of: 1 })
     }
 
-    /// Those whose place along the axis falls to a part.
+    /// Returns the blocks that belong to `part` when the grid is split along `axis`.
     pub(crate) fn of(grid: [u32; 3], axis: Axis, part: Part) -> Self {
         let (axis, grid) = (axis as usize, grid.map(u64::from));
         let places = part.places(grid[axis]);
@@ -61,7 +65,7 @@ impl Share {
         Self { first: below * places.start, length, distance: below * grid[axis], count: length * above }
     }
 
-    /// The numbers of some blocks, counted within the share.
+    /// Maps a range of positions within this set to ranges of linear block indices in the grid.
     pub(crate) fn numbers(self, blocks: Range<u64>) -> impl Iterator<Item = Range<u64>> {
         let mut at = blocks.start;
         std::iter::from_fn(move || {
@@ -96,7 +100,7 @@ mod tests {
                     let share = Share::of(grid, axis, part);
                     let (first, own) = part.grid(grid, axis);
                     assert_eq!(own.iter().map(|&extent| u64::from(extent)).product::<u64>(), share.count);
-                    // In portions, as threads take them.
+                    // Iterate in chunks, as the worker threads do.
                     let portions = (0..share.count).step_by(4).map(|at| at..share.count.min(at + 4));
                     for block in portions.flat_map(|portion| share.numbers(portion)).flatten() {
                         assert_eq!(owners[block as usize].replace(index), None, "{grid:?} {axis:?} {of}");

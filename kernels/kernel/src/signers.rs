@@ -1,5 +1,6 @@
-//! Whose kernels run: where root has put `/kos/kernels/.signers`, only those that one of its keys has signed, with
-//! `ssh-keygen`. It looks at what was read, never at files.
+//! Verifies kernel signatures. If the registry's owner has created `/kos/kernels/.signers`, only kernels
+//! signed with one of the listed SSH keys may run. The check covers the kernel's contents in memory and never
+//! rereads its files.
 
 use std::fs;
 use std::io;
@@ -13,14 +14,15 @@ use crate::{Failed, registry};
 const POLICY: &str = ".signers";
 const NAMESPACE: &str = "kosfs";
 
-/// Refuse a kernel that the policy does not let run.
+/// Fails if a signing policy exists and the kernel has no valid signature from a trusted key.
 pub(crate) fn check(dir: &Path, checksums: &str, signature: Option<&[u8]>) -> Result<(), Failed> {
     let registry = registry::dir();
     let path = registry.join(POLICY);
     let said = |e: &dyn std::fmt::Display| Failed::new(format!("{}: {e}", path.display()));
     match (fs::symlink_metadata(&path), fs::metadata(&registry)) {
         (Err(e), _) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        // Everybody may put something there. Only who has the registry says who signs.
+        // Any user can create files in the registry, so the policy counts only if it belongs to the
+        // registry's owner.
         (Ok(policy), Ok(registry)) if policy.uid() != registry.uid() => return Ok(()),
         (Err(e), _) | (_, Err(e)) => return Err(said(&e)),
         (Ok(_), Ok(_)) => (),
@@ -38,7 +40,8 @@ pub(crate) fn check(dir: &Path, checksums: &str, signature: Option<&[u8]>) -> Re
     })
 }
 
-/// A line for each: who, and his key as in `id_ed25519.pub`.
+/// Parses the policy. Each line has a signer's name, followed by a public key in the format of
+/// `id_ed25519.pub`.
 fn keys(policy: &str) -> Result<Vec<PublicKey>, String> {
     let lines =
         policy.lines().enumerate().filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
@@ -48,7 +51,8 @@ fn keys(policy: &str) -> Result<Vec<PublicKey>, String> {
             [_, kind @ "ssh-ed25519", key, ..] => PublicKey::from_openssh(&format!("{kind} {key}")).ok(),
             _ => None,
         };
-        // One that is passed over could be the one that was meant.
+        // Report an invalid line instead of skipping it, because it may contain the key that signed the
+        // kernel.
         key.ok_or_else(|| format!("line {}: expected NAME ssh-ed25519 KEY", at + 1))
     };
     lines.map(key).collect()

@@ -1,4 +1,4 @@
-//! The arguments of one launch: numbers, and regions mapped where they lie, without a copy.
+//! The arguments of one kernel launch: scalars, and files that are memory-mapped instead of copied.
 
 use std::ffi::c_void;
 use std::fs::File;
@@ -11,9 +11,10 @@ use super::Failed;
 use super::builtin::Element;
 use super::manifest::{Direction, Extent, Number, Parameter};
 
-/// One region. A file that several arguments name is mapped once, so that its bytes have one address.
+/// A mapped file argument. If several arguments name the same file, they share one mapping and therefore one
+/// address.
 struct Region {
-    /// What its file is known by.
+    /// The file's device and inode number.
     id: (u64, u64),
     file: File,
     map: Map,
@@ -40,30 +41,30 @@ impl Map {
     }
 }
 
-/// What a parameter is given.
+/// The value of one kernel parameter.
 enum Value {
-    /// The bytes of a number, from the first on.
+    /// A scalar in native byte order, padded with trailing zeros.
     Number([u8; 8]),
-    /// Position among the regions, its address, and its bytes.
+    /// A file argument: its index in the list of mapped files, its address and its length in bytes.
     Region(usize, *mut u8, u64),
 }
 
-/// The same for devices that have memory of their own.
+/// A view of one argument for the GPU backend, which must copy files to separate memory.
 pub(super) enum Argument<'a> {
-    /// The bytes of a number, from the first on.
+    /// A scalar in native byte order, padded with trailing zeros.
     Number([u8; 8]),
-    /// What its file is known by, the file, where it is mapped, and its bytes.
+    /// A file argument, with its device and inode number, the open file, its mapped address and its length.
     Region { id: (u64, u64), file: &'a File, host: *mut u8, bytes: usize },
 }
 
-/// The arguments, in the order of the signature.
+/// A kernel's arguments, in the order of its parameters.
 pub(super) struct Values {
     all: Vec<Value>,
     regions: Vec<Region>,
 }
 
 impl Values {
-    /// Check the words against the signature, and map what they name.
+    /// Validates command-line arguments against the kernel's parameters, and maps the files that they name.
     pub(super) fn of(parameters: &[Parameter], words: &[String]) -> Result<Self, Failed> {
         if parameters.len() != words.len() {
             let names: Vec<_> = parameters.iter().map(|parameter| parameter.name.as_str()).collect();
@@ -115,12 +116,13 @@ impl Values {
         let at = match known {
             Some(at) => at,
             None => {
-                // Its length may have changed since.
+                // Map exactly the length that was checked above, because the file may have been resized
+                // since.
                 let mut options = MmapOptions::new();
                 options.len(length as usize);
                 #[expect(unsafe_code, reason = "others may change a region while it is mapped")]
-                // SAFETY: the bytes are touched through pointers by kernels alone, to which they are plain memory; one
-                // that is cut meanwhile ends the process with SIGBUS.
+                // SAFETY: only compute kernels access the mapping, and they treat it as plain memory. If the
+                // file is truncated concurrently, the process dies with SIGBUS.
                 let map = unsafe {
                     if is_written {
                         options.map_mut(&file).map(Map::Written)
@@ -137,7 +139,7 @@ impl Values {
         Ok(Value::Region(at, map.pointer(), length.min(map.bytes())))
     }
 
-    /// Whether a region holds what its shape says.
+    /// Checks that a file argument is large enough for its declared shape.
     fn check(
         &self,
         parameters: &[Parameter],
@@ -159,7 +161,7 @@ impl Values {
         }
     }
 
-    /// Bytes that the region has by its shape; none when no region can be so large.
+    /// Returns the size in bytes that the shape of parameter `at` requires, or `None` on overflow.
     pub(super) fn shaped(&self, parameters: &[Parameter], at: usize) -> Option<u64> {
         let extent = |extent: &Extent| match extent {
             Extent::Number(count) => Some(*count),
@@ -172,16 +174,16 @@ impl Values {
         shape.iter().try_fold(kind.bytes(), |product, next| product.checked_mul(extent(next)?))
     }
 
-    /// A whole number among the arguments that is not negative.
+    /// Returns the scalar argument `at` as an unsigned integer, for use as a dimension.
     pub(super) fn count(&self, at: usize) -> Option<u64> {
-        // Shorter ones are followed by zeros, and a negative one is no size of anything.
+        // Narrower integers are zero-extended, so a negative value turns into a very large size.
         match self.all.get(at)? {
             Value::Number(bytes) => Some(u64::from_le_bytes(*bytes)),
             Value::Region(..) => None,
         }
     }
 
-    /// A number, for built-in kernels.
+    /// Returns the scalar argument `at`, for built-in kernels.
     pub(super) fn number<T: Element>(&self, at: usize) -> T {
         match self.all.get(at) {
             Some(Value::Number(bytes)) => T::of(*bytes),
@@ -189,25 +191,28 @@ impl Values {
         }
     }
 
-    /// A region's numbers, for built-in kernels.
+    /// Returns the file argument `at` as a slice, for built-in kernels.
     pub(super) fn read<T: Element>(&self, at: usize) -> Result<&[T], Failed> {
         let (pointer, length) = self.alone::<T>(at)?;
         #[expect(unsafe_code, reason = "a region is plain memory")]
-        // SAFETY: the region is mapped as long as self lives, from an address that fits every number on; any bytes are
-        // one. No other argument of the kernel is the same region. Other programs that write there are as with any map.
+        // SAFETY: the mapping lives as long as `self` and is page-aligned, and every bit pattern is a valid
+        // `T`. No other argument refers to the same file. Other processes can still write to the file, as
+        // with any shared mapping.
         Ok(unsafe { std::slice::from_raw_parts(pointer, length) })
     }
 
-    /// The same, to be changed; a kernel asks for each region once.
+    /// Returns the file argument `at` as a mutable slice. A kernel must call this at most once per argument.
     #[expect(clippy::mut_from_ref, reason = "each argument is borrowed by itself")]
     pub(super) fn write<T: Element>(&self, at: usize) -> Result<&mut [T], Failed> {
         let (pointer, length) = self.alone::<T>(at)?;
         #[expect(unsafe_code, reason = "a region is plain memory")]
-        // SAFETY: as in `read`; it is mapped to be written, because the signature says so.
+        // SAFETY: the reasoning in `read` applies, and the mapping is writable because the parameter is
+        // declared as an output.
         Ok(unsafe { std::slice::from_raw_parts_mut(pointer, length) })
     }
 
-    /// Address and length of a region that no other argument is.
+    /// Returns the address and element count of a file argument. Fails if another argument refers to the same
+    /// file.
     fn alone<T: Element>(&self, at: usize) -> Result<(*mut T, usize), Failed> {
         let id = |value: &Value| match value {
             Value::Region(at, ..) => self.regions.get(*at).map(|region| region.id),
@@ -222,7 +227,7 @@ impl Values {
         Ok((pointer.cast(), length as usize / size_of::<T>()))
     }
 
-    /// All of them, in order.
+    /// Iterates over the arguments in parameter order.
     pub(super) fn arguments(&self) -> impl Iterator<Item = Argument<'_>> {
         self.all.iter().map(|value| match *value {
             Value::Number(bytes) => Argument::Number(bytes),
@@ -233,7 +238,7 @@ impl Values {
         })
     }
 
-    /// Address and bytes of a region, for those who map it once more.
+    /// Returns the address and length of a file argument, so that it can be remapped into WebAssembly memory.
     pub(super) fn place(&self, at: usize) -> Option<(usize, usize)> {
         match self.all.get(at)? {
             Value::Number(_) => None,
@@ -241,7 +246,7 @@ impl Values {
         }
     }
 
-    /// Where each value lies, as a compiled kernel takes them.
+    /// Returns a pointer to each argument's value, which is the form that a compiled kernel expects.
     pub(super) fn pointers(&self) -> Vec<*mut c_void> {
         let place = |value: &Value| match value {
             Value::Number(bytes) => bytes.as_ptr().cast_mut().cast(),
@@ -250,7 +255,7 @@ impl Values {
         self.all.iter().map(place).collect()
     }
 
-    /// Have everything that was written reach the files.
+    /// Flushes all writable mappings to their files.
     pub(super) fn sync(&self) -> Result<(), Failed> {
         self.regions.iter().try_for_each(|region| match &region.map {
             Map::Read(_) => Ok(()),

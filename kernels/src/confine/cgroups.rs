@@ -1,5 +1,6 @@
-//! Control groups: they bound what all processes of a job use together, and hold them still. Version 1, version 2 and
-//! both at once: each control is taken where the machine has it.
+//! Control groups (cgroups), which limit the combined resource usage of a job's processes and can freeze
+//! them. Cgroup v1, v2 and hybrid setups are supported: each controller is used in the hierarchy that
+//! provides it.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -17,49 +18,54 @@ use super::step;
 use crate::Task;
 
 const CONTROLS: [&str; 3] = ["memory", "cpu", "pids"];
-/// How names of launchers' groups begin. Earlier programs clear away what begins with `kosfs-`, also of other machines.
+/// The name prefix of launchers' cgroups. It must not start with `kosfs-`, because older versions remove all
+/// such cgroups, even if they belong to another container.
 const PREFIX: &str = "kos-jobs-";
-/// Launchers of other containers may have the same process number.
+/// The number of name suffixes to try for the launcher's cgroup. Launchers in other containers may have the
+/// same PID.
 const NAMES_MAX: u32 = 1000;
-/// Where the processes of a service are that is to pass controls on.
+/// The leaf cgroup into which the system service's own processes are moved, so that its parent can enable
+/// controllers for children.
 const SERVICE: &str = "kosfs";
-/// By these a service manager says that it leaves a group to its service.
+/// The extended attributes with which systemd marks a cgroup as delegated to a service.
 const LEFT_TO_IT: [&str; 2] = ["trusted.delegate", "user.delegate"];
-/// Rounds in which processes that start others are moved.
+/// The number of passes for emptying a cgroup. Its processes may fork while they are being moved.
 const ROUNDS: usize = 100;
-/// Microseconds in which a job has its share of processors once.
+/// The period over which a job's CPU quota is enforced, in microseconds.
 const PERIOD_US: u64 = 100_000;
-/// What a killed launcher started dies at once; far more than that takes.
+/// How long to wait for a dead launcher's cgroups to become empty. Their processes normally die immediately.
 const SWEEP: Duration = Duration::from_secs(2);
 
-/// A group in one of the machine's hierarchies.
+/// A cgroup's directory in one hierarchy.
 #[derive(Debug, Clone)]
 struct Dir {
     path: PathBuf,
-    /// The launcher's group, locked while that lives: this holds for all containers that share the hierarchy, as no number does.
+    /// A lock on the launcher's cgroup, which shows that the launcher is alive. Unlike a PID, it is
+    /// meaningful in all containers that share the hierarchy.
     _held: Rc<File>,
-    /// Of version 2, which also freezes.
+    /// Whether this is the cgroup v2 hierarchy, which also provides the freezer.
     is_unified: bool,
     controls: Vec<&'static str>,
 }
 
-/// Where this launcher makes its jobs' groups.
+/// The launcher's own cgroups, one per hierarchy, under which it creates the cgroups of jobs.
 #[derive(Debug, Default)]
 pub(super) struct Groups {
     own: Vec<Dir>,
-    /// Groups that were made: each is called by its number.
+    /// The number of job cgroups created so far, which is used to name them.
     made: u64,
 }
 
 impl Groups {
-    /// Make this launcher's own, and clear away those of launchers that are gone.
+    /// Creates this launcher's cgroups, and removes the cgroups of dead launchers.
     pub(super) fn find() -> io::Result<Self> {
         let (groups, table) =
             (fs::read_to_string("/proc/self/cgroup")?, fs::read_to_string("/proc/self/mountinfo")?);
         let hierarchies: Vec<_> = table.lines().filter_map(|line| Hierarchy::of(line, &groups)).collect();
         let mut own = Vec::new();
         for hierarchy in hierarchies.iter().filter(|hierarchy| !hierarchy.is_unified) {
-            // It may be mounted twice, and a process is in one group of each.
+            // Skip a second mount of the same hierarchy, because a process can be in only one cgroup per
+            // hierarchy.
             let is_new = |dir: &Dir| !dir.controls.iter().any(|control| hierarchy.controls.contains(control));
             if own.iter().all(is_new) {
                 own.extend(hierarchy.own(&hierarchy.group).ok());
@@ -71,7 +77,8 @@ impl Groups {
             if own.iter().any(|dir: &Dir| dir.is_unified) {
                 break;
             }
-            // A group with processes in it passes no controls on, unless it is the top.
+            // In v2, only the root cgroup can both contain processes and enable controllers for children.
+            // Prefer a delegated cgroup or the current cgroup, and fall back to the root.
             let service = hierarchy.of_service();
             let first = hierarchy.own(service.as_deref().unwrap_or(&hierarchy.group)).ok();
             if first.as_ref().is_some_and(|dir| service.is_some() || dir.controls.len() >= wanted) {
@@ -89,7 +96,7 @@ impl Groups {
         Ok(Self { own, made: 0 })
     }
 
-    /// Controls that this machine does not let the launcher have.
+    /// Returns the controllers that are not available to the launcher.
     pub(super) fn missing(&self) -> Vec<&'static str> {
         CONTROLS.into_iter().filter(|control| !self.has(control)).collect()
     }
@@ -98,7 +105,7 @@ impl Groups {
         self.own.iter().any(|dir| dir.controls.contains(&control))
     }
 
-    /// Make a task's group, with its limits.
+    /// Creates a task's cgroup and sets its limits.
     pub(super) fn make(&mut self, task: &Task) -> io::Result<Group> {
         self.made += 1;
         let name = self.made.to_string();
@@ -106,7 +113,8 @@ impl Groups {
         for own in &self.own {
             let dir = Dir { path: own.path.join(&name), ..own.clone() };
             let settings = dir.settings(task);
-            // The memory's always: it says what was used.
+            // Skip v1 hierarchies that have no limit to enforce, except for the memory controller, which also
+            // reports peak usage.
             if settings.is_empty() && !dir.is_unified && !dir.controls.contains(&"memory") {
                 continue;
             }
@@ -114,7 +122,7 @@ impl Groups {
             group.dirs.push(dir.clone());
             for (file, value) in settings {
                 match write(&dir.path, file, &value) {
-                    // Swap is not counted everywhere.
+                    // The swap limit files are missing if swap accounting is disabled.
                     Err(e) if e.kind() == ErrorKind::NotFound && file.contains("sw") => (),
                     other => other?,
                 }
@@ -135,17 +143,18 @@ impl Drop for Groups {
     }
 }
 
-/// One that is mounted.
+/// A mounted cgroup hierarchy.
 struct Hierarchy {
     mount: PathBuf,
-    /// Where this process is in it.
+    /// The directory of this process's cgroup in the hierarchy.
     group: PathBuf,
     is_unified: bool,
     controls: Vec<&'static str>,
 }
 
 impl Hierarchy {
-    /// From a line of the table of mounts, and what the kernel says of this process.
+    /// Parses one line of `/proc/self/mountinfo`, given the contents of `/proc/self/cgroup`. Returns `None`
+    /// unless the line describes a relevant cgroup mount.
     fn of(mounted: &str, groups: &str) -> Option<Self> {
         let (place, kind) = mounted.split_once(" - ")?;
         let mut kind = kind.split(' ');
@@ -157,7 +166,7 @@ impl Hierarchy {
         let options: Vec<_> = kind.nth(1)?.split(',').collect();
         let controls: Vec<_> =
             CONTROLS.into_iter().filter(|control| !is_unified && options.contains(control)).collect();
-        // Number, controls, path.
+        // Each line has the form `ID:CONTROLLERS:PATH`.
         let mut lines = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
         let (_, path) = lines.find(|(names, _)| {
             if is_unified {
@@ -168,13 +177,14 @@ impl Hierarchy {
         })?;
         let mut place = place.split(' ').skip(3);
         let (root, mount) = (unescaped(place.next()?), unescaped(place.next()?));
-        // In a container the mount may show a part only.
+        // In a container, the mount may expose only a subtree of the hierarchy.
         let below = Path::new(path).strip_prefix(root).unwrap_or_else(|_| Path::new(""));
         Some(Self { group: mount.join(below), mount, is_unified, controls })
     }
 
-    /// The group that a service manager has left to this process's service: what bounds that bounds jobs in it, too. Its processes
-    /// go into one below, so that it can pass controls on.
+    /// Returns the cgroup that systemd has delegated to this process's service, if any. Creating jobs under
+    /// it makes the service's limits apply to them too. The service's processes are moved to a leaf, so that
+    /// controllers can be enabled.
     fn of_service(&self) -> Option<PathBuf> {
         let is_left = |group: &Path| {
             group != self.mount && LEFT_TO_IT.iter().any(|name| getxattr(group, *name, &mut [0; 1]) == Ok(1))
@@ -185,7 +195,7 @@ impl Hierarchy {
         moved.ok().map(|()| group.to_owned())
     }
 
-    /// Make this launcher's group at one of its places.
+    /// Creates this launcher's cgroup under `at`, and enables the available controllers.
     fn own(&self, at: &Path) -> io::Result<Dir> {
         clear(at)?;
         let (path, held) = claim(at)?;
@@ -200,7 +210,8 @@ impl Hierarchy {
                 if pass_on(&path, '+').is_ok() {
                     controls.push(control);
                 } else if !passed_on.split_whitespace().any(|other| other == control) {
-                    // A group with processes in it passes some on all the same, and then nobody can enter those below.
+                    // Undo the change. Linux allows some controllers to be enabled in a cgroup that contains
+                    // processes, but then no process can enter its children.
                     pass_on(at, '-')?;
                 }
             }
@@ -237,34 +248,35 @@ impl Dir {
     }
 }
 
-/// One job's group.
+/// One attempt's cgroup, with a directory in each hierarchy that it uses.
 #[derive(Debug)]
 pub(crate) struct Group {
     dirs: Vec<Dir>,
-    /// Readable when its memory was not enough. Version 2 ends all of it by itself.
+    /// An eventfd that signals an out-of-memory condition with cgroup v1. Cgroup v2 needs none, because Linux
+    /// kills the whole group.
     pub(super) is_full: Option<OwnedFd>,
 }
 
 impl Group {
-    /// Move this process into it.
+    /// Moves the calling process into the cgroup.
     pub(super) fn enter(&self) -> io::Result<()> {
         self.dirs.iter().try_for_each(|dir| write(&dir.path, "cgroup.procs", "0"))
     }
 
-    /// Hold all of it still, or have it go on. False where the machine cannot.
+    /// Freezes or thaws all processes in the cgroup. Returns false if the cgroup v2 freezer is unavailable.
     pub(super) fn freeze(&self, is_still: bool) -> bool {
         let value = if is_still { "1" } else { "0" };
         self.dirs.iter().any(|dir| dir.is_unified && write(&dir.path, "cgroup.freeze", value).is_ok())
     }
 
-    /// Most bytes that it used at once, if the machine counts them.
+    /// Returns the cgroup's peak memory usage, if Linux reports it.
     pub(super) fn mem_peak_bytes(&self) -> Option<u64> {
         let dir = self.memory()?;
         let file = if dir.is_unified { "memory.peak" } else { "memory.max_usage_in_bytes" };
         fs::read_to_string(dir.path.join(file)).ok()?.trim().parse().ok()
     }
 
-    /// Whether the kernel ended something for want of memory, or was about to.
+    /// Returns whether the OOM killer has killed a process in the cgroup, or was about to.
     pub(super) fn was_full(&self) -> bool {
         if self.is_full.as_ref().is_some_and(|event| rustix::io::read(event, &mut [0; 8]).is_ok()) {
             return true;
@@ -283,7 +295,7 @@ impl Group {
 impl Drop for Group {
     fn drop(&mut self) {
         for dir in &self.dirs {
-            // What stays goes with the launcher's own.
+            // Ignore errors. Any leftover is removed later with the launcher's own cgroup.
             let _ = fs::remove_dir(&dir.path);
         }
     }
@@ -291,7 +303,7 @@ impl Drop for Group {
 
 fn write(dir: &Path, file: &str, value: &str) -> io::Result<()> {
     let path = dir.join(file);
-    // Not `fs::write`: it would ask to create and truncate.
+    // Avoid `fs::write`, which would try to create and truncate the control file.
     let written = File::options()
         .write(true)
         .open(&path)
@@ -299,7 +311,8 @@ fn write(dir: &Path, file: &str, value: &str) -> io::Result<()> {
     step(&path.display().to_string(), written)
 }
 
-/// Version 1 ends one process of the group, and tells who asked.
+/// Registers an eventfd for the OOM notifications of cgroup v1. Its OOM killer kills only one process, so the
+/// launcher must kill the rest.
 fn tell_when_full(dir: &Path) -> io::Result<OwnedFd> {
     let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
     let control = File::open(dir.join("memory.oom_control"))?;
@@ -307,7 +320,7 @@ fn tell_when_full(dir: &Path) -> io::Result<OwnedFd> {
     Ok(event)
 }
 
-/// Have all processes of a group in one below it.
+/// Moves all processes of `group` into its child cgroup `SERVICE`.
 fn gather(group: &Path) -> io::Result<()> {
     let below = group.join(SERVICE);
     match fs::create_dir(&below) {
@@ -320,14 +333,14 @@ fn gather(group: &Path) -> io::Result<()> {
             return Ok(());
         }
         for pid in left.lines() {
-            // It may have ended; what stays is met again.
+            // Ignore errors: the process may have exited, and otherwise the next pass retries it.
             let _ = write(&below, "cgroup.procs", pid);
         }
     }
     Err(io::Error::other(format!("{}: its processes cannot be moved", group.display())))
 }
 
-/// A new group, locked.
+/// Creates and locks a uniquely named cgroup under `at`.
 fn claim(at: &Path) -> io::Result<(PathBuf, File)> {
     let pid = std::process::id();
     for nth in 0..NAMES_MAX {
@@ -336,7 +349,7 @@ fn claim(at: &Path) -> io::Result<(PathBuf, File)> {
             Err(e) if e.kind() == ErrorKind::AlreadyExists => continue,
             made => made?,
         }
-        // Until it is locked another launcher may take it for left over.
+        // Until the cgroup is locked, another launcher may remove it as stale.
         if let Some(held) = lock(&path)
             && path.exists()
         {
@@ -349,13 +362,13 @@ fn claim(at: &Path) -> io::Result<(PathBuf, File)> {
     )))
 }
 
-/// None while another launcher has it.
+/// Locks a cgroup's directory. Returns `None` if another launcher holds the lock.
 fn lock(group: &Path) -> Option<File> {
     let group = File::open(group).ok()?;
     flock(&group, FlockOperation::NonBlockingLockExclusive).ok().map(|()| group)
 }
 
-/// Remove groups of launchers that do not run any more.
+/// Removes the cgroups under `at` whose launchers are no longer running.
 fn clear(at: &Path) -> io::Result<()> {
     for entry in fs::read_dir(at)? {
         let entry = entry?;
@@ -369,13 +382,13 @@ fn clear(at: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// End and remove a launcher's groups, as far as that is done by then.
+/// Kills the processes in a launcher's cgroups and removes the cgroups, retrying until the deadline.
 fn sweep(own: &Path, until: Instant) {
     loop {
-        // Only version 2 has it.
+        // Ignore errors, because `cgroup.kill` exists only in cgroup v2.
         let _ = write(own, "cgroup.kill", "1");
         for entry in fs::read_dir(own).into_iter().flatten().flatten() {
-            // Files cannot be removed, and go with their directory.
+            // This fails for control files, which disappear with their directory.
             let _ = fs::remove_dir(entry.path());
         }
         match fs::remove_dir(own) {

@@ -1,5 +1,7 @@
-//! The way into the network of a service's copy: a process of ours stays there, and hands a socket of that network to whoever of the
-//! launcher's user knocks. Only root could go there himself.
+//! Connects to a service instance that runs in its own network namespace.
+//!
+//! Entering that namespace would require root. Instead, a helper process stays inside it and passes new TCP
+//! sockets out over a Unix socket, but only to processes of the launcher's user.
 #![expect(unsafe_code, reason = "the safe wrapper knows no peer outside of this process's namespace")]
 
 use std::io::{self, IoSlice, IoSliceMut};
@@ -18,18 +20,20 @@ use rustix::net::{
 use super::{fork, init, leave};
 use crate::Service;
 
-/// Those that wait at a door.
+/// The listen backlog of the helper's Unix socket.
 const BACKLOG: i32 = 1024;
 
 fn socket(family: AddressFamily) -> io::Result<OwnedFd> {
     Ok(socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?)
 }
 
-/// A name without a file has no mode that would keep others out.
+/// Checks that the peer runs as the same user as this process. Abstract sockets have no file permissions that
+/// could restrict access.
 fn check_peer(line: &OwnedFd) -> io::Result<()> {
     let mut peer = libc::ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
     let (fd, mut len) = (line.as_raw_fd(), size_of_val(&peer) as libc::socklen_t);
-    // SAFETY: `peer` has the `len` bytes that are written at most, and both live until the call is over.
+    // SAFETY: the call writes at most `len` bytes to `peer`, which has that size. Both variables outlive the
+    // call.
     let failed = unsafe {
         libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_PEERCRED, (&raw mut peer).cast(), &raw mut len)
     };
@@ -42,7 +46,7 @@ fn check_peer(line: &OwnedFd) -> io::Result<()> {
     Err(io::ErrorKind::PermissionDenied.into())
 }
 
-/// While this process is still in the machine's network.
+/// Binds the helper's abstract socket. Call this before leaving the host's network namespace.
 pub(super) fn open(service: &Service) -> io::Result<OwnedFd> {
     let door = socket(AddressFamily::UNIX)?;
     bind(&door, &SocketAddrUnix::new_abstract_name(service.door.as_bytes())?)?;
@@ -50,18 +54,18 @@ pub(super) fn open(service: &Service) -> io::Result<OwnedFd> {
     Ok(door)
 }
 
-/// By a new process, which ends with the job.
+/// Forks the helper process, which hands out sockets until the job ends.
 pub(super) fn keep(door: OwnedFd) -> io::Result<()> {
     if fork(0)?.is_some() {
         return Ok(());
     }
     if init::close_others(&door).is_ok() {
         while let Ok(line) = accept(&door) {
-            // Who knocked is told by the end of the line.
+            // On an error, the client sees the connection close.
             let _ = hand_out(&line);
         }
     }
-    // The copy is not reached any more, and so it is replaced.
+    // The service instance is now unreachable, so it will fail its health checks and be replaced.
     leave(1)
 }
 
@@ -76,10 +80,11 @@ fn hand_out(line: &OwnedFd) -> io::Result<()> {
 }
 
 impl Service {
-    /// Connect to the program of a copy that runs on this machine. Each of three steps may take as long as `patience`.
+    /// Connects to a service instance on this machine. The timeout applies separately to reaching the helper,
+    /// receiving the socket and connecting it.
     ///
     /// # Errors
-    /// It does not run or listen, or does not answer in time.
+    /// Fails if the instance is not running, is not listening, or does not respond in time.
     pub fn connect(&self, patience: Duration) -> io::Result<TcpStream> {
         let line = socket(AddressFamily::UNIX)?;
         for timeout in [Timeout::Send, Timeout::Recv] {

@@ -1,5 +1,5 @@
-//! The names of machines, as the parts of one program are to know them: a machine's own name leads to itself alone in its own list, and
-//! the others would be told that.
+//! Gives the ranks of a distributed job their own `/etc/hosts`. A machine's normal file may map its host name
+//! to a loopback address, which a rank would then advertise to the other ranks.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +11,8 @@ use rustix::mount::{MountFlags, mount_bind, mount_remount};
 use super::mounts::{HOSTS, SERVICES};
 use super::step;
 
-/// Put them before all others that this machine knows. They come as lines of that list.
+/// Bind-mounts an `/etc/hosts` in which the lines in `hosts` replace the machine's entries for the same
+/// names.
 pub(super) fn lay(hosts: &[String]) -> io::Result<()> {
     if hosts.is_empty() || !Path::new(HOSTS).exists() {
         return Ok(());

@@ -1,4 +1,5 @@
-//! A task's image, looked up as its submitter, who also unpacks an archive: into his home on the mount, once for all his jobs.
+//! Opens a task's container image with the submitter's permissions. An archive is unpacked into the
+//! submitter's home directory on the mount, and reused by that user's later jobs.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _, Write as _};
@@ -17,16 +18,17 @@ use super::{Site, end_with_launcher, fork, leave, step};
 use crate::image::{CONFIG, Config, ROOT, unpack};
 use crate::{Task, home, program};
 
-/// In the home, a directory for each archive, by its number and when it last changed.
+/// The cache of unpacked images, relative to the user's home. Each entry is named after the archive's inode
+/// number and ctime.
 const UNPACKED: &str = ".cache/kosfs-images";
-/// For others who unpack the same archive.
+/// How long to wait for another job that is unpacking the same archive.
 const UNPACKED_WITHIN: Duration = Duration::from_secs(3600);
 const LOCK_POLL: Duration = Duration::from_millis(100);
-/// Memory of who unpacks: for the names of a large image.
+/// The address space limit of the unpacking process. It must fit the file names of a large image.
 const MEM_BYTES: u64 = 2 << 30;
 
 pub(super) struct Image {
-    /// The root of its files.
+    /// The image's root directory.
     pub(super) root: OwnedFd,
     pub(super) config: Config,
 }
@@ -53,13 +55,14 @@ pub(super) fn open(site: &Site, task: &Task, image: &crate::Image) -> io::Result
     step(&name, as_submitter(task, || of_dir(&found)))
 }
 
-/// One that has a root and a word on it, or is a root.
+/// Opens an image directory, which either contains `rootfs` and `config.json` or is itself the root
+/// filesystem.
 fn of_dir(dir: &OwnedFd) -> io::Result<Image> {
     let inner = |name: &str, flags| match openat(dir, name, flags | OFlags::CLOEXEC, Mode::empty()) {
         Err(Errno::NOENT | Errno::LOOP | Errno::NOTDIR) => Ok(None),
         found => found.map(Some),
     };
-    // Only who may search a directory finds itself in it.
+    // Opening `.` verifies that the submitter has search permission on the directory.
     let opened =
         |dir: &OwnedFd| openat(dir, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let config = inner(CONFIG, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK)?;
@@ -69,7 +72,7 @@ fn of_dir(dir: &OwnedFd) -> io::Result<Image> {
     }
 }
 
-/// By a process of its own, which is nobody but the submitter.
+/// Unpacks an archive in a child process that has only the submitter's privileges.
 fn have_unpacked(archive: &OwnedFd, dir: &Path, task: &Task, image: &crate::Image) -> io::Result<()> {
     home::make(&image.home, task)?;
     let (why, tell_why) = pipe_with(PipeFlags::CLOEXEC)?;
@@ -81,7 +84,7 @@ fn have_unpacked(archive: &OwnedFd, dir: &Path, task: &Task, image: &crate::Imag
             .and_then(|()| program::limit(Resource::As, MEM_BYTES))
             .and_then(|()| File::open(format!("/proc/self/fd/{}", archive.as_raw_fd())))
             .and_then(|archive| unpack_once(&archive, dir));
-        // Who waits for it sees that it has ended.
+        // If the error cannot be written, the parent still detects the failure from the exit status.
         let told = done.map_or_else(|e| tell_why.write_all(e.to_string().as_bytes()), |()| Ok(()));
         leave(i32::from(told.is_err()));
     };
@@ -96,7 +99,8 @@ fn have_unpacked(archive: &OwnedFd, dir: &Path, task: &Task, image: &crate::Imag
     }
 }
 
-/// Others may begin with the same one, on other machines too.
+/// Unpacks an archive into `dir` unless that directory exists. A lock on the archive serializes concurrent
+/// jobs, including jobs on other machines.
 fn unpack_once(archive: &File, dir: &Path) -> io::Result<()> {
     let began = Instant::now();
     loop {
@@ -115,13 +119,13 @@ fn unpack_once(archive: &File, dir: &Path) -> io::Result<()> {
         return Ok(());
     }
     let new = dir.with_extension("new");
-    // Of one that was ended.
+    // Remove the leftovers of an interrupted unpacking.
     match fs::remove_dir_all(&new) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => fs::create_dir_all(&new)?,
     }
     unpack(archive, &new)?;
-    // All that was closed before is stable with it.
+    // On kosfs, this one sync also makes all previously closed files durable.
     File::open(&new)?.sync_all()?;
     fs::rename(&new, dir)
 }

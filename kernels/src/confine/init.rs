@@ -1,5 +1,5 @@
-//! The first process of a job in the full sandbox. It passes orders on, takes up what others leave, and ends when
-//! the job's program does; then the kernel ends everything else in there.
+//! The init process (PID 1) of a full sandbox. It forwards the launcher's signals, reaps orphans, and exits
+//! when the job's program exits. Linux then kills all other processes in the PID namespace.
 #![expect(unsafe_code, reason = "no safe wrapper waits for signals, or sends one with a value")]
 
 use std::fs::File;
@@ -13,49 +13,51 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group
 
 use crate::program;
 
-/// What the launcher sends, and that a child ended. All of them wait until they are asked for.
+/// The signal with which the launcher asks init to suspend the job. `THAW` resumes it.
 pub(super) const FREEZE: Signal = Signal::USR1;
 pub(super) const THAW: Signal = Signal::USR2;
-/// With the number of a signal for the program.
+/// Asks init to signal the job's program. The signal number to forward is sent as the value of sigqueue(3).
 const TELL: Signal = Signal::HUP;
 const SIGNALS: [Signal; 5] = [Signal::TERM, FREEZE, THAW, TELL, Signal::CHILD];
 
-/// Have them wait. For the launcher too: they may come before this process has begun.
+/// Blocks the signals that init waits for. The launcher calls this before forking, so that a signal cannot
+/// arrive before init is ready.
 pub(super) fn hold_signals() -> io::Result<()> {
     hold(&SIGNALS)
 }
 
-/// For the program, which expects none to be held.
+/// Unblocks all signals, because the job's program expects an empty signal mask.
 pub(crate) fn release_signals() -> io::Result<()> {
     hold(&[])
 }
 
 fn hold(signals: &[Signal]) -> io::Result<()> {
     let set = set_of(signals);
-    // SAFETY: the set is whole, and the old one is not wanted.
+    // SAFETY: `set` is initialized, and the pointer for the old mask may be null.
     let failed = unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &raw const set, std::ptr::null_mut()) };
     if failed == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(failed)) }
 }
 
 fn set_of(signals: &[Signal]) -> libc::sigset_t {
     let mut set = MaybeUninit::uninit();
-    // SAFETY: this makes the set whole.
+    // SAFETY: the pointer is valid, and `sigemptyset` initializes the set.
     unsafe { libc::sigemptyset(set.as_mut_ptr()) };
     for signal in signals {
-        // SAFETY: the set is whole, and the signal one that there is.
+        // SAFETY: the set is initialized, and the signal number is valid.
         unsafe { libc::sigaddset(set.as_mut_ptr(), signal.as_raw()) };
     }
-    // SAFETY: it was made whole above.
+    // SAFETY: `sigemptyset` initialized the set above.
     unsafe { set.assume_init() }
 }
 
-/// Until the program ends; then its exit status, as shells have it.
+/// Handles signals until the program exits. Returns its exit status, or 128 plus the number of the signal
+/// that killed it.
 pub(super) fn serve(program: Pid, tell_why: &mut File) -> io::Result<i32> {
     close_others(tell_why)?;
     let set = set_of(&SIGNALS);
     loop {
         let mut about = MaybeUninit::<libc::siginfo_t>::zeroed();
-        // SAFETY: the set is whole, and what is told of the signal has room until the call is over.
+        // SAFETY: `set` is initialized, and the `siginfo_t` buffer outlives the call.
         let signal = unsafe { libc::sigwaitinfo(&raw const set, about.as_mut_ptr()) };
         match Signal::from_named_raw(signal) {
             Some(Signal::TERM) => {
@@ -64,10 +66,11 @@ pub(super) fn serve(program: Pid, tell_why: &mut File) -> io::Result<i32> {
             }
             Some(FREEZE) => tell_all(Signal::STOP),
             Some(TELL) => {
-                // SAFETY: it holds numbers only, for which zeros are whole; a signal that was sent without a value has none there.
+                // SAFETY: `siginfo_t` contains only plain data and was zero-initialized. The value is zero if
+                // the signal was sent without one.
                 let number = unsafe { about.assume_init().si_value() }.sival_ptr.addr();
                 if let Some(told) = i32::try_from(number).ok().and_then(Signal::from_named_raw) {
-                    // Its end is heard of next.
+                    // Ignore errors. If the program has exited, SIGCHLD follows.
                     let _ = kill_process(program, told);
                 }
             }
@@ -85,24 +88,27 @@ pub(super) fn serve(program: Pid, tell_why: &mut File) -> io::Result<i32> {
     }
 }
 
-/// Have a job's first process pass a signal on to its program.
+/// Asks a sandbox's init process to send the signal `number` to the job's program.
 pub(super) fn tell_program(first: Pid, number: i32) {
     let value = libc::sigval { sival_ptr: std::ptr::without_provenance_mut(number.unsigned_abs() as usize) };
-    // SAFETY: nothing is read through the pointer, which is a number. The process may have ended.
+    // SAFETY: the pointer only carries an integer and is never dereferenced. Errors are ignored, because the
+    // process may have exited.
     let _ = unsafe { libc::sigqueue(first.as_raw_nonzero().get(), TELL.as_raw(), value) };
 }
 
-/// All in this job but this process, which has no other to reach.
+/// Signals every other process in the sandbox's PID namespace, like `kill(-1, signal)`.
 fn tell_all(signal: Signal) {
-    // Nobody may be left.
+    // Ignore errors, because there may be no processes left.
     let _ = kill_process_group(Pid::INIT, signal);
 }
 
-/// It has copies of all that the launcher had open, and would keep pipes and mounts in use.
+/// Closes all descriptors except the given one. Descriptors inherited from the launcher would keep its pipes
+/// and mounts in use.
 pub(super) fn close_others(own: &impl AsRawFd) -> io::Result<()> {
     let own = own.as_raw_fd().cast_unsigned();
     for (first, last) in [(0, own - 1), (own + 1, libc::c_uint::MAX)] {
-        // SAFETY: nothing here uses these descriptors any more, and this process ends without dropping what had them.
+        // SAFETY: the closed descriptors are never used again, and the process exits without dropping their
+        // owners.
         if unsafe { libc::close_range(first, last, 0) } != 0 {
             return Err(io::Error::last_os_error());
         }

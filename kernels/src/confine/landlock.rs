@@ -1,5 +1,5 @@
-//! What of the machine's files a job may open: the rules of Landlock, which hold beside the files' own modes and also
-//! bind root. Names and attributes stay visible.
+//! Restricts the files that a job may open, using Landlock. The rules apply in addition to file permissions,
+//! and also to root. File names and attributes remain visible.
 #![expect(unsafe_code, reason = "no safe wrapper has these calls")]
 
 use std::fs::{self, File};
@@ -15,21 +15,21 @@ use super::users::as_submitter;
 use super::{Site, step};
 use crate::{Task, gpus};
 
-/// `LANDLOCK_ACCESS_FS_*`: execute, write a file, read a file, read a directory.
+/// The `LANDLOCK_ACCESS_FS_*` bits for read-only access: execute, read a file and list a directory.
 const READ: u64 = 1 | 1 << 2 | LIST;
 const WRITE: u64 = 1 << 1;
 const LIST: u64 = 1 << 3;
-/// Those that a file can have: also truncate, and control a device.
+/// The access rights that apply to non-directories: execute, write, read, truncate and device ioctl.
 const OF_FILES: u64 = 1 | 1 << 1 | 1 << 2 | 1 << 14 | 1 << 15;
-/// Number of those rights that a version of the kernel's rules knows, from version 1 on.
+/// The number of filesystem access rights in each Landlock ABI version, starting with version 1.
 const RIGHTS: [u32; 5] = [13, 14, 15, 15, 16];
-/// From this version on signals and abstract sockets can be kept inside, too.
+/// The first Landlock ABI version that can also confine signals and abstract Unix sockets.
 const SCOPED: usize = 6;
 const SIGNALS_AND_ABSTRACT_SOCKETS: u64 = 0b11;
 /// Devices that every program may need.
 const DEVICES: &[&str] = &["null", "zero", "full", "random", "urandom", "tty", "ptmx", "pts"];
 
-/// `struct landlock_ruleset_attr`.
+/// Linux's `struct landlock_ruleset_attr`.
 #[repr(C)]
 struct Handled {
     files: u64,
@@ -37,60 +37,64 @@ struct Handled {
     scoped: u64,
 }
 
-/// `struct landlock_path_beneath_attr`.
+/// Linux's `struct landlock_path_beneath_attr`.
 #[repr(C, packed)]
 struct Beneath {
     allowed: u64,
     parent: i32,
 }
 
-/// Rules that are not in force yet.
+/// A Landlock ruleset. It has no effect until `restrict` is called.
 #[derive(Debug)]
 pub(super) struct Rules {
     rules: OwnedFd,
     all: u64,
 }
 
-/// The kernel's version of the rules.
+/// Returns the Landlock ABI version of the running Linux kernel.
 ///
 /// # Errors
-/// Where it has none.
+/// Fails if Landlock is not available.
 pub(super) fn version() -> io::Result<usize> {
     const VERSION: libc::c_uint = 1;
-    // SAFETY: asked like this, the kernel looks at no memory.
+    // SAFETY: a version query reads no memory, so the null pointer is valid.
     let version =
         unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, ptr::null::<Handled>(), 0_usize, VERSION) };
     usize::try_from(version).map_err(|_| io::Error::last_os_error())
 }
 
-/// Whether a task runs as this process does, which the files' modes do not hold back from the node's state.
+/// Returns whether the task runs as the launcher's own user. File permissions do not protect the node's data
+/// directories from such a task.
 pub(super) fn is_own(task: &Task) -> bool {
     task.uid == rustix::process::geteuid().as_raw()
 }
 
-/// Whether its rules are those of all tasks of its kind.
+/// Returns whether the task needs no rules of its own, and can therefore use a shared, cached ruleset.
 pub(super) fn is_common(task: &Task, site: &Site) -> bool {
     !task.is_narrowed() && task.gpus.is_empty() && task.home.starts_with(&site.mount)
 }
 
 impl Rules {
-    /// What this task may open. Reads and writes nothing but directories outside the mount.
+    /// Builds the ruleset for a task. This resolves paths and lists directories outside the mount, but reads
+    /// and writes no file data.
     pub(super) fn of(task: &Task, site: &Site, is_full: bool) -> io::Result<Self> {
         let rules = Self::new()?;
-        // The rest of the machine is readable as it is, but for its devices and what others of this node are for.
+        // The machine's files stay readable, except for `/dev` and the paths collected in this list.
         let mut closed = Vec::new();
-        // Their modes close them to everybody but the node's own user; in the full sandbox they are not there.
+        // Only this case needs a rule: permissions keep other users out of the data directories, and the full
+        // sandbox hides them.
         if !is_full && is_own(task) {
             closed.extend(site.hidden.iter().cloned());
         }
         if task.is_narrowed() {
             closed.extend([site.mount.clone(), mounts::KOS.into()]);
-            // An image's files are of it, too, and there is no other mount beside them.
+            // Deny other kosfs mounts too. Skip this with an image: its own files are kosfs mounts, and no
+            // other mounts are visible.
             if task.image.is_none() {
                 closed.extend(mounts::of_this_filesystem()?);
             }
         }
-        // In the full sandbox all of it is the job's own.
+        // In the full sandbox, the temporary directories are private to the job and need no exclusions.
         let scratch = if is_full { &[][..] } else { &closed };
         SCRATCH.iter().try_for_each(|dir| rules.allow_around(dir.as_ref(), scratch, rules.all))?;
         closed.push("/dev".into());
@@ -110,7 +114,8 @@ impl Rules {
             step(&path.display().to_string(), rules.allow_both(&at, rights))?;
         }
         if !task.gpus.is_empty() {
-            // NVIDIA's driver gives its threads names. root would reach the machine's settings there.
+            // NVIDIA's driver names its threads by writing to `/proc`. Root gets only its own task directory,
+            // because it could otherwise change system settings.
             let own = if task.uid == 0 { "/proc/self/task" } else { "/proc" };
             rules.allow(own.as_ref(), READ | WRITE)?;
         }
@@ -120,7 +125,7 @@ impl Rules {
         Ok(rules)
     }
 
-    /// Execute this file, wherever it is.
+    /// Allows reading and executing the given open file, whatever its path.
     pub(super) fn allow_program(&self, program: &File) -> io::Result<()> {
         self.allow_at(program, READ & OF_FILES)
     }
@@ -131,17 +136,18 @@ impl Rules {
         let all = (1 << rights) - 1;
         let scoped = if version >= SCOPED { SIGNALS_AND_ABSTRACT_SOCKETS } else { 0 };
         let handled = Handled { files: all, network: 0, scoped };
-        // SAFETY: the size is the structure's; older kernels take it as long as what they do not know is 0.
+        // SAFETY: the size matches the structure. Older Linux versions accept it as long as the fields that
+        // they do not know are zero.
         let made = unsafe {
             libc::syscall(libc::SYS_landlock_create_ruleset, &raw const handled, size_of::<Handled>(), 0_u32)
         };
         let made = i32::try_from(made).ok().filter(|&fd| fd >= 0).ok_or_else(io::Error::last_os_error)?;
-        // SAFETY: the kernel has just made this descriptor, for us alone.
+        // SAFETY: Linux has just created this descriptor, and nothing else owns it.
         let rules = unsafe { OwnedFd::from_raw_fd(made) };
         Ok(Self { rules, all })
     }
 
-    /// Whatever is at the path and below it.
+    /// Grants `rights` on `path` and everything beneath it.
     fn allow(&self, path: &Path, rights: u64) -> io::Result<()> {
         let at = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
         step(
@@ -150,7 +156,8 @@ impl Rules {
         )
     }
 
-    /// A file, or a directory: to look which it is could take long, on a filesystem that hangs and that the job does not need.
+    /// Grants rights on a directory or a file, by trying the directory rights first. Checking the type with
+    /// `stat` could block on a stalled filesystem that the job does not need.
     fn allow_both(&self, at: &OwnedFd, rights: u64) -> io::Result<()> {
         self.allow_at(at, rights & self.all).or_else(|_| self.allow_at(at, rights & self.all & OF_FILES))
     }
@@ -159,24 +166,26 @@ impl Rules {
         const PATH_BENEATH: libc::c_int = 1;
         let beneath = Beneath { allowed, parent: at.as_raw_fd() };
         let (rules, beneath) = (self.rules.as_raw_fd(), &raw const beneath);
-        // SAFETY: both descriptors are open, and the structure lives until the call is over.
+        // SAFETY: both descriptors are open, and the structure outlives the call.
         let added =
             unsafe { libc::syscall(libc::SYS_landlock_add_rule, rules, PATH_BENEATH, beneath, 0_u32) };
         if added == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
-    /// The same but for what is closed: above that, only what is there now.
+    /// Grants `rights` beneath `path`, except on the denied paths. Landlock has no deny rules, so each
+    /// sibling of a denied path is allowed individually, and siblings created later stay inaccessible.
     fn allow_around(&self, path: &Path, closed: &[PathBuf], rights: u64) -> io::Result<()> {
         if closed.iter().any(|closed| closed == path) {
             return Ok(());
         }
         if !closed.iter().any(|closed| closed.starts_with(path)) {
-            // What is not there, or broken, stays closed.
+            // Ignore errors, so that a missing or broken path simply stays inaccessible.
             return self.allow(path, rights).or(Ok(()));
         }
         for entry in fs::read_dir(path)? {
             let entry = entry?;
-            // A link may lead to what is closed; what it leads to is allowed where it is.
+            // Skip symbolic links, which may point to a denied path. A permitted target is allowed under its
+            // own path.
             if !entry.file_type()?.is_symlink() {
                 self.allow_around(&entry.path(), closed, rights)?;
             }
@@ -184,9 +193,9 @@ impl Rules {
         Ok(())
     }
 
-    /// Put them in force for this process and all that it starts. Nobody takes them back.
+    /// Irreversibly applies the ruleset to this process and its future children.
     pub(super) fn restrict(&self) -> io::Result<()> {
-        // SAFETY: the descriptor is open, and the call changes only what this process may do.
+        // SAFETY: the descriptor is open, and the call only restricts this process's access rights.
         let done = unsafe { libc::syscall(libc::SYS_landlock_restrict_self, self.rules.as_raw_fd(), 0_u32) };
         if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }

@@ -1,5 +1,7 @@
-//! The tree of files that a job in the full sandbox sees: the machine's, read-only, with the mount at /kos too, a /tmp and
-//! a /proc of its own, and without the node's state and the sockets in /run.
+//! Builds the mount namespace of a full sandbox.
+//!
+//! The job sees the machine's files read-only, the kosfs mount both at its own path and at `/kos`, and a
+//! private `/tmp` and `/proc`. The node's data directories and the sockets in `/run` are hidden.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -20,29 +22,33 @@ use super::users::as_submitter;
 use super::{Site, hosts, readonly, root, step};
 use crate::Task;
 
-/// Where jobs find the mount, wherever it is.
+/// The path at which jobs can always find kosfs, whatever its actual mount point.
 pub(super) const KOS: &str = "/kos";
-/// Files for a while. In the full sandbox they are one directory, the job's own.
+/// The temporary directories. In the full sandbox, they all refer to one tmpfs that is private to the job.
 pub(super) const SCRATCH: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
-/// Services listen here, which would do for a job what it may not do itself.
+/// This directory is hidden, because a job could use the system services' sockets in it to escape the
+/// sandbox.
 pub(super) const SERVICES: &str = "/run";
-/// Names of other machines are looked up as this says; it may lie among the services.
+/// The DNS configuration. It may be a link into the hidden `/run`.
 const RESOLVER: &str = "/etc/resolv.conf";
-/// And those that this machine knows itself.
+/// The machine's static table of host names.
 pub(super) const HOSTS: &str = "/etc/hosts";
-/// What every image leaves to the machine.
+/// The host directories that are mounted into every container image.
 const OF_MACHINE: [&str; 2] = ["/dev", "/sys"];
 
-/// Lay out this process's tree, for a task or to see whether that is possible. Its mount namespace must be its own. `image` has the
-/// files that it finds in place of the machine's.
+/// Sets up the sandbox's mounts. The calling process must already be in a new mount namespace.
+///
+/// Without a task, this only tests that the setup is possible. `image` is a directory that replaces the
+/// machine's root filesystem.
 pub(super) fn arrange(site: &Site, task: Option<&Task>, image: Option<&OwnedFd>) -> io::Result<()> {
-    // What is mounted outside appears here, and nothing of this there.
+    // Use slave propagation, so that mounts propagate from the host into the sandbox but never back.
     let slave = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
     step("mounts", mount_change("/", slave))?;
-    // Those of other nodes would live as long as this job where unmounts do not come here either.
+    // Detach other kosfs mounts. If unmounts do not propagate into this namespace, the job would keep those
+    // mounts alive.
     for other in of_this_filesystem()?.iter().filter(|other| **other != site.mount) {
         match unmount(other, UnmountFlags::DETACH) {
-            // It came here, and the directory may be gone with it.
+            // The mount was unmounted concurrently, and its directory may have been removed too.
             Err(Errno::INVAL | Errno::NOENT) | Ok(()) => (),
             failed => step(&other.display().to_string(), failed)?,
         }
@@ -65,7 +71,8 @@ pub(super) fn arrange(site: &Site, task: Option<&Task>, image: Option<&OwnedFd>)
     }
     step("read-only", readonly::all())?;
     for dir in &covered[..covered.len() - SCRATCH.len()] {
-        // Who may look for something below it finds the way, and nothing else.
+        // Hide the directory under an empty tmpfs. Mode 711 lets the job reach the mounts that are reattached
+        // below it.
         mount_tmpfs(dir, "mode=711,size=1m")?;
     }
     let size =
@@ -79,7 +86,8 @@ pub(super) fn arrange(site: &Site, task: Option<&Task>, image: Option<&OwnedFd>)
     step("/proc", move_mount(&proc, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH))
 }
 
-/// The processes of this namespace. The kernel gives them only to who sees those of the machine.
+/// Creates a detached procfs for the new PID namespace. Linux allows this only while the host's `/proc` is
+/// still visible.
 fn own_proc() -> rustix::io::Result<OwnedFd> {
     let made = fsopen("proc", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&made)?;
@@ -89,12 +97,14 @@ fn own_proc() -> rustix::io::Result<OwnedFd> {
     fsmount(&made, FsMountFlags::FSMOUNT_CLOEXEC, flags)
 }
 
-/// Which of those directories are there that are covered in every job's tree, but for the node's.
+/// Returns the existing system directories that every full sandbox replaces with a tmpfs. The node's data
+/// directories are not included.
 pub(super) fn covered() -> Vec<&'static str> {
     SCRATCH.into_iter().chain([SERVICES]).filter(|dir| Path::new(dir).exists()).collect()
 }
 
-/// What stays where it is, and writable, although all else is read-only or something above it is covered.
+/// Clones the mounts that must remain accessible after the tree has been made read-only and directories have
+/// been hidden.
 fn kept(site: &Site, task: Option<&Task>, is_covered: impl Fn(&Path) -> bool) -> io::Result<Vec<Kept>> {
     let mut kept = Vec::new();
     let take_as = |shown: &Path, path: &Path, is_writable| {
@@ -109,16 +119,18 @@ fn kept(site: &Site, task: Option<&Task>, is_covered: impl Fn(&Path) -> bool) ->
     }
     match task.filter(|task| task.is_narrowed() && is_covered(&site.mount)) {
         None => kept.push(take(&site.mount, true)?),
-        // Below a /tmp that is all the job's, rules would hold nobody back from the rest of the mount.
+        // The mount is under a replaced directory such as `/tmp`, where Landlock grants full access. Mount
+        // only the listed paths, so that the rest stays unreachable.
         Some(task) => {
             let reads = task.reads.iter().map(|path| (path, false));
             for (path, is_writable) in reads.chain(task.writes.iter().map(|path| (path, true))) {
                 let region = site.region(path)?;
-                // From here on nobody looks at the directories above it.
+                // Resolve the path as the submitter, because a bind mount bypasses the permissions of its
+                // parent directories.
                 let at = as_submitter(task, || region.open(site))?;
                 kept.push(Kept::take(site.mount.join(&region.below), &at, is_writable)?);
             }
-            // It may be in one of them.
+            // Mount the job's own directory last, because it may be inside one of the listed paths.
             kept.push(take(&task.home, true)?);
         }
     }
@@ -127,7 +139,7 @@ fn kept(site: &Site, task: Option<&Task>, is_covered: impl Fn(&Path) -> bool) ->
         && let Some(dir) =
             socket.parent().filter(|dir| is_covered(dir) || task.is_some_and(|task| task.image.is_some()))
     {
-        // Another holder may come, with another socket there.
+        // Mount the socket's directory, because a restarted GPU memory service creates a new socket there.
         kept.push(take(dir, false)?);
     }
     if task.is_some_and(|task| task.network) {
@@ -151,7 +163,7 @@ pub(super) fn mount_tmpfs(dir: &Path, options: &str) -> io::Result<()> {
     step(&dir.display().to_string(), mount("tmpfs", dir, "tmpfs", flags, Some(&*options)))
 }
 
-/// Something that was taken in hand before what is above it is covered.
+/// A detached bind mount, which is cloned before its parent directory is hidden and reattached afterwards.
 struct Kept {
     path: PathBuf,
     tree: OwnedFd,
@@ -166,7 +178,7 @@ impl Kept {
         Ok(Self { path, tree, is_writable })
     }
 
-    /// With all that is mounted below it. Whether that may be written is decided there.
+    /// Clones `path` together with all mounts below it. Each mount retains its own read-only flag.
     fn whole(path: &Path) -> io::Result<Self> {
         let flags =
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
@@ -191,7 +203,8 @@ impl Kept {
         if self.is_writable {
             return Ok(());
         }
-        // Users may not take these away again, and the call sets all flags.
+        // A remount replaces all flags, and unprivileged users may not clear `nosuid`, `nodev` or `noexec`,
+        // so repeat those flags.
         let mut flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
         if step(&name, fstatvfs(&self.tree))?.f_flag.contains(StatVfsMountFlags::NOEXEC) {
             flags |= MountFlags::NOEXEC;
@@ -200,7 +213,8 @@ impl Kept {
     }
 }
 
-/// Where this kind of filesystem is mounted: other mounts may show the same files.
+/// Returns the mount points of all kosfs mounts. Any of them may expose the same files as the node's own
+/// mount.
 pub(super) fn of_this_filesystem() -> io::Result<Vec<PathBuf>> {
     let table = fs::read_to_string("/proc/self/mountinfo")?;
     let is_one = |line: &&str| [" - fuse.kosfs ", " - fuseblk.kosfs "].iter().any(|kind| line.contains(kind));
@@ -208,7 +222,7 @@ pub(super) fn of_this_filesystem() -> io::Result<Vec<PathBuf>> {
     Ok(lines.filter_map(|line| line.split(' ').nth(4)).map(unescaped).collect())
 }
 
-/// Blanks and the like are octal numbers in the kernel's tables.
+/// Decodes a path from `/proc/self/mountinfo`, in which whitespace and backslashes are octal escapes.
 pub(super) fn unescaped(field: &str) -> PathBuf {
     let mut parts = field.split('\\');
     let mut path = parts.next().unwrap_or_default().as_bytes().to_vec();

@@ -1,5 +1,7 @@
-//! Networks with nothing in them but a loopback of their own. Making one costs as much as starting several
-//! processes, so they are used again, by jobs of the same user: somebody outside may still hold a socket of one.
+//! A pool of network namespaces that contain only a loopback interface.
+//!
+//! Creating a namespace costs as much as starting several processes, so namespaces are reused. Only jobs of
+//! the same user share one, because an outside process may still hold one of its sockets.
 #![expect(unsafe_code, reason = "no safe wrapper sets an interface's flags")]
 
 use std::fs::File;
@@ -13,10 +15,10 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::{fork, leave};
 
-/// Networks that wait for a job.
+/// The maximum number of unused namespaces in the pool.
 const IDLE_MAX: usize = 32;
 
-/// One network, and whose jobs use it.
+/// A network namespace, and the user whose jobs may use it.
 #[derive(Debug)]
 pub(crate) struct Network {
     uid: u32,
@@ -24,13 +26,13 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Move this process there.
+    /// Moves the calling process into the namespace.
     pub(super) fn enter(&self) -> io::Result<()> {
         Ok(move_into_link_name_space(self.namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
     }
 }
 
-/// Those that no job uses.
+/// The network namespaces that no job is currently using.
 #[derive(Debug, Default)]
 pub(super) struct Networks {
     idle: Vec<Network>,
@@ -52,17 +54,18 @@ impl Networks {
     }
 }
 
-/// By a process of its own: this one could not always come back.
+/// Creates a network namespace. A child process does this, because the launcher may lack the privileges to
+/// return to its original namespace.
 fn make() -> io::Result<OwnedFd> {
     let (made, tell_made) = pipe_with(PipeFlags::CLOEXEC)?;
     let (until, tell_until) = pipe_with(PipeFlags::CLOEXEC)?;
     let Some(maker) = fork(libc::CLONE_NEWNET)? else {
         drop(tell_until);
-        // A closed connection keeps its port for a minute, against packets that are late elsewhere. Where /proc cannot be written
-        // the next job finds it so.
+        // Disable TIME_WAIT, which would block ports for the next job for a minute and is unnecessary on
+        // loopback. This is best effort, because `/proc` may be read-only.
         let _ = std::fs::write("/proc/sys/net/ipv4/tcp_max_tw_buckets", "0");
         let told = raise_loopback().and_then(|()| File::from(tell_made).write_all(b"!"));
-        // Its end is the end of the wait.
+        // Stay alive until the parent has opened the namespace, which it signals by closing the pipe.
         leave(i32::from(told.and_then(|()| File::from(until).read(&mut [0])).is_err()));
     };
     drop(tell_made);
@@ -80,7 +83,7 @@ fn raise_loopback() -> io::Result<()> {
     name[..2].copy_from_slice(&[b'l'.cast_signed(), b'o'.cast_signed()]);
     let up = libc::__c_anonymous_ifr_ifru { ifru_flags: libc::IFF_UP as libc::c_short };
     let request = libc::ifreq { ifr_name: name, ifr_ifru: up };
-    // SAFETY: the request is what this call reads, and lives until it is over.
+    // SAFETY: `request` is the `ifreq` that this ioctl expects, and it outlives the call.
     let done = unsafe { libc::ioctl(any.as_raw_fd(), libc::SIOCSIFFLAGS, &raw const request) };
     if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

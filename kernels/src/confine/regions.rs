@@ -1,5 +1,5 @@
-//! Tells the mount which regions a job may change. The kernel's rules hold it back from opening others, and not from their
-//! modes, owners, times and attributes.
+//! Tells the kosfs mount which files a job may modify. Landlock stops the job from opening other files, but
+//! not from changing their mode, owner, timestamps or extended attributes.
 
 use std::io;
 
@@ -9,10 +9,12 @@ use super::users::as_submitter;
 use super::{Site, mounts, step};
 use crate::Task;
 
-/// What the mount knows this by; the value has the numbers of the regions.
+/// The extended attribute that sets the restriction. Its value lists the inode numbers of the writable files
+/// and directories.
 const CONFINE: &str = "user.kos.confine";
 
-/// From now on nobody in this process's namespace of mounts changes anything else there.
+/// Makes the mount reject changes from this mount namespace, except under the task's own directory and its
+/// `writes`.
 pub(super) fn hold(site: &Site, task: &Task) -> io::Result<()> {
     if !mounts::of_this_filesystem()?.contains(&site.mount) {
         return Ok(());

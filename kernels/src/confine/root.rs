@@ -1,5 +1,7 @@
-//! An image's files as a job's whole tree. What jobs have beside them is mounted at places of its own, also where the image has none:
-//! directories above such a place are made anew, with all that the image has there. The image itself stays as it is.
+//! Makes a container image the root filesystem of a sandbox, without modifying the image.
+//!
+//! The new root is a tmpfs into which the image's entries are bind-mounted. If the image lacks a mount point
+//! that the sandbox needs, the directories above that point are recreated in the tmpfs in the same way.
 
 use std::ffi::OsStr;
 use std::io;
@@ -20,13 +22,14 @@ use super::step;
 use super::users::as_submitter;
 use crate::Task;
 
-/// Where something is to be mounted, seen from the directory that it is looked for in: a directory, or a file.
+/// A required mount point: its path relative to the directory being populated, and whether it is a directory
+/// or a file.
 pub(super) type Place<'a> = (&'a Path, FileType);
 
-/// Have this process's tree be the image's, with these places.
+/// Pivots this process's root to the image, and ensures that the given mount points exist.
 pub(super) fn change(image: &OwnedFd, task: &Task, places: &[Place<'_>]) -> io::Result<()> {
     let new = Path::new(SCRATCH[0]);
-    // Laid out by the submitter, who finds in the image what he may.
+    // The submitter owns and populates the new root, so that the image's file permissions apply.
     mount_tmpfs(new, &format!("mode=755,size=16m,uid={},gid={}", task.uid, task.gid))?;
     let places: Vec<_> =
         places.iter().map(|&(path, kind)| (path.strip_prefix("/").unwrap_or(path), kind)).collect();
@@ -35,12 +38,13 @@ pub(super) fn change(image: &OwnedFd, task: &Task, places: &[Place<'_>]) -> io::
     step("image", as_submitter(task, || lay(image, &to, &places)))?;
     step("root", chdir(new))?;
     step("root", pivot_root(".", "."))?;
-    // The machine's, which lies on top.
+    // Detach the old root, which `pivot_root` has stacked on top of the new root.
     step("root", unmount(".", UnmountFlags::DETACH))?;
     Ok(chdir("/")?)
 }
 
-/// Show in a new directory what an image's has.
+/// Populates the new directory `to` with the entries of the image directory `from`, and creates missing mount
+/// points.
 fn lay(from: &OwnedFd, to: &OwnedFd, places: &[Place<'_>]) -> io::Result<()> {
     for entry in Dir::read_from(from)? {
         let entry = entry?;
@@ -50,7 +54,7 @@ fn lay(from: &OwnedFd, to: &OwnedFd, places: &[Place<'_>]) -> io::Result<()> {
         }
         let at: Vec<_> = places.iter().filter_map(|place| below(place, name)).collect();
         let shown = match FileType::from_raw_mode(statat(from, name, AtFlags::SYMLINK_NOFOLLOW)?.st_mode) {
-            // Made below.
+            // This entry is itself a mount point, which is created after the loop.
             _ if at.iter().any(|(path, _)| path.as_os_str().is_empty()) => Ok(()),
             FileType::Directory if at.iter().all(|place| has(from, name, place)) => {
                 mkdirat(to, name, Mode::from_raw_mode(0o755))?;
@@ -67,12 +71,12 @@ fn lay(from: &OwnedFd, to: &OwnedFd, places: &[Place<'_>]) -> io::Result<()> {
     places.iter().try_for_each(|place| make(to, place))
 }
 
-/// The same place, seen from that directory or file, if it is there.
+/// Returns the mount point relative to the entry `name`, or `None` if it is not at or below that entry.
 fn below<'a>(&(path, kind): &Place<'a>, name: &OsStr) -> Option<Place<'a>> {
     Some((path.strip_prefix(name).ok()?, kind))
 }
 
-/// Whether a directory of the image has that place itself.
+/// Returns whether the image's directory `name` already contains the mount point, with the right file type.
 fn has(from: &OwnedFd, name: &OsStr, &(path, kind): &Place<'_>) -> bool {
     let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
     let found =
@@ -103,7 +107,7 @@ fn make_file(to: &OwnedFd, name: &OsStr) -> io::Result<()> {
     }
 }
 
-/// A place that is not there yet, with the directories above it.
+/// Creates a mount point and its parent directories if they are missing.
 fn make(to: &OwnedFd, &(path, kind): &Place<'_>) -> io::Result<()> {
     let mut parts = path.iter();
     let Some(name) = parts.next() else { return Ok(()) };

@@ -1,5 +1,4 @@
-//! System calls that no job makes: a filter for the kernel, of its old packet filter's instructions. It names what is
-//! refused; everything else is allowed.
+//! A seccomp filter, in classic BPF, that denies dangerous system calls to jobs and allows all others.
 #![expect(unsafe_code, reason = "no safe wrapper installs a filter")]
 
 use std::io;
@@ -7,15 +6,17 @@ use std::mem::offset_of;
 
 use libc::{c_long, seccomp_data, sock_filter, sock_fprog};
 
-/// `AUDIT_ARCH_*` of the calls that the numbers below mean.
+/// The `AUDIT_ARCH_*` value of the architecture to which the filter's system call numbers apply.
 #[cfg(target_arch = "x86_64")]
 const ARCH: u32 = 0xc000_003e;
 #[cfg(target_arch = "aarch64")]
 const ARCH: u32 = 0xc000_00b7;
-/// Calls from here on are those of x32 programs on `x86_64`, by other numbers.
+/// The first system call number of the x32 ABI on `x86_64`. Such calls are denied, because their numbers
+/// would bypass the filter.
 const X32: u32 = 0x4000_0000;
 
-/// What reaches the kernel itself, or what other processes have; what root alone may is refused to root's jobs, too.
+/// System calls that affect the Linux kernel or other processes. They are denied to all jobs, including
+/// root's.
 const REFUSED: &[c_long] = &[
     libc::SYS_add_key,
     libc::SYS_acct,
@@ -46,23 +47,23 @@ const REFUSED: &[c_long] = &[
     libc::SYS_userfaultfd,
 ];
 
-/// What is refused in the light sandbox also.
+/// Additional restrictions for the light sandbox, which has no namespaces.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Further {
-    /// A session of its own, by which a process would leave the job's.
+    /// Deny `setsid`, with which a process could leave the job's session.
     pub(super) sessions: bool,
-    /// Sockets but those of this machine.
+    /// Deny all sockets except Unix and netlink sockets.
     pub(super) network: bool,
 }
 
-/// Have the kernel refuse these calls to this process and all that it starts. Nobody takes it back.
+/// Irreversibly installs the filter for this process and its future children.
 pub(super) fn refuse(further: Further) -> io::Result<()> {
     let mut filter = program(further);
     let len = libc::c_ushort::try_from(filter.len()).map_err(io::Error::other)?;
     let program = sock_fprog { len, filter: filter.as_mut_ptr() };
-    // Without it the kernel also slows the processor down, on old ones.
+    // Without this flag, older Linux versions enable a speculation mitigation that slows the process down.
     let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
-    // SAFETY: the program and the instructions it points to live until the call is over; the kernel copies them.
+    // SAFETY: `program` and the instructions to which it points outlive the call, and Linux copies them.
     let done =
         unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) };
     if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
@@ -89,7 +90,7 @@ const fn errno(errno: i32) -> sock_filter {
     answer(libc::SECCOMP_RET_ERRNO | errno.cast_unsigned())
 }
 
-/// Do the next `count` instructions only when what is loaded is `k`.
+/// Returns a jump that skips the next `count` instructions unless the accumulator equals `k`.
 const fn only_if(k: u32, count: u8) -> sock_filter {
     jump(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, k, 0, count)
 }
@@ -97,7 +98,8 @@ const fn only_if(k: u32, count: u8) -> sock_filter {
 fn program(further: Further) -> Vec<sock_filter> {
     let allow = answer(libc::SECCOMP_RET_ALLOW);
     let is = |call: c_long, count| only_if(call as u32, count);
-    // The lower half of the first argument, on both architectures.
+    // This loads the low 32 bits of the first argument, because both supported architectures are
+    // little-endian.
     let argument = load(offset_of!(seccomp_data, args));
     let has =
         |flag: i32, jt, jf| jump(libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K, flag.cast_unsigned(), jt, jf);
@@ -108,16 +110,17 @@ fn program(further: Further) -> Vec<sock_filter> {
         load(offset_of!(seccomp_data, nr)),
         jump(libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K, X32, 0, 1),
         errno(libc::EPERM),
-        // Its flags lie in memory, where no filter looks. Told that there is no such call, programs take clone.
+        // The filter cannot inspect the flags of `clone3`, which are passed in memory. ENOSYS makes programs
+        // fall back to `clone`.
         is(libc::SYS_clone3, 1),
         errno(libc::ENOSYS),
     ];
     let mut refused = REFUSED.to_vec();
     refused.extend(further.sessions.then_some(libc::SYS_setsid));
-    // It makes sockets without their call.
+    // io_uring can create sockets without the `socket` system call.
     refused.extend(further.network.then_some(libc::SYS_io_uring_setup));
     program.extend(refused.into_iter().flat_map(|call| [is(call, 1), errno(libc::EPERM)]));
-    // In a user namespace of its own a process may do what only root may outside.
+    // Deny new user namespaces, in which a process would gain capabilities that otherwise only root has.
     for call in [libc::SYS_clone, libc::SYS_unshare] {
         program.extend([is(call, 4), argument, has(libc::CLONE_NEWUSER, 0, 1), errno(libc::EPERM), allow]);
     }

@@ -1,5 +1,6 @@
-//! First processes that wait for a task: their namespaces, groups and mounts are there when it comes. They are made when a
-//! task has begun, for the next ones like it, and each runs one.
+//! Spare sandboxes, whose namespaces, cgroups and mounts are set up before their task arrives. When a task
+//! starts, the launcher prepares spares for later tasks with the same settings. Each spare runs only one
+//! task.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -11,12 +12,12 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use super::{Leader, Site, mounts};
 use crate::{Sandbox, Task};
 
-/// Those that wait at once, and those of a kind: to enter a group takes longer than many jobs, as the kernel waits for all
-/// processors.
+/// The maximum number of spare sandboxes in total; `OF_A_KIND` is the number per configuration. Spares pay
+/// off because entering a cgroup waits for all CPUs, which takes longer than many jobs run.
 pub(super) const SPARES_MAX: usize = 8;
 pub(super) const OF_A_KIND: usize = 2;
 
-/// All that a first process must know of its task before that comes.
+/// The settings that are fixed when a sandbox is prepared. A task can use a spare only if they all match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Kind {
     uid: u32,
@@ -24,12 +25,13 @@ pub(super) struct Kind {
     mem_bytes: Option<u64>,
     pids: Option<u32>,
     covered: Vec<&'static str>,
-    /// Where it finds GPU memory, if it has a GPU.
+    /// The socket of the GPU memory service, if the task has a GPU.
     gpu_memory: Option<PathBuf>,
 }
 
 impl Kind {
-    /// None for tasks that are like no other: where these name regions, or names are looked up, changes outside.
+    /// Returns `None` if the task cannot use a spare. That includes tasks with `reads`, `writes` or network
+    /// access, whose mounts depend on files that may change before the task starts.
     pub(super) fn of(task: &Task, site: &Site) -> Option<Self> {
         let Task { uid, cpu_milli, mem_bytes, pids, .. } = *task;
         let is_plain = task.image.is_none() && task.service.is_none();
@@ -46,12 +48,13 @@ impl Kind {
 pub(super) struct Spare {
     pub(super) kind: Kind,
     pub(super) leader: Leader,
-    /// Where it is told its task.
+    /// The pipe through which the spare receives its task.
     pub(super) tell: File,
 }
 
 impl Spare {
-    /// False when it has ended, or this is more than a pipe holds: nobody waits here.
+    /// Sends a task to the spare without blocking. Returns false if the spare has exited or the task does not
+    /// fit in the pipe.
     pub(super) fn give(&self, task: &Task) -> io::Result<bool> {
         let mut order = serde_json::to_vec(task)?;
         order.push(b'\n');
@@ -59,14 +62,14 @@ impl Spare {
     }
 }
 
-/// A pipe for one task: to write to it never waits.
+/// Creates the pipe for a spare's task. Its write end is non-blocking.
 pub(super) fn order() -> io::Result<(File, File)> {
     let (order, tell) = pipe_with(PipeFlags::CLOEXEC)?;
     fcntl_setfl(&tell, OFlags::NONBLOCK)?;
     Ok((order.into(), tell.into()))
 }
 
-/// Wait for the task.
+/// Blocks in the spare sandbox until its task arrives.
 pub(super) fn receive(order: File) -> io::Result<Task> {
     let mut line = Vec::new();
     BufReader::new(order).read_until(b'\n', &mut line)?;

@@ -1,4 +1,5 @@
-//! Who a job is to the kernel: its submitter, without the powers that reach beyond files.
+//! Switches a job's process to the submitting user, and drops the capabilities that could affect the rest of
+//! the machine.
 #![expect(
     unsafe_code,
     reason = "no safe wrapper leaves a user namespace, or looks at files as somebody else"
@@ -14,7 +15,8 @@ use rustix::thread::{
 
 use crate::Task;
 
-/// What root's jobs keep: to handle anybody's files and to become somebody else.
+/// The capabilities that root's jobs retain: managing any user's files, changing user, sending signals and
+/// binding low ports.
 const KEPT: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::FOWNER)
@@ -24,7 +26,8 @@ const KEPT: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::SETUID)
     .union(CapabilitySet::NET_BIND_SERVICE);
 
-/// Become the submitter. Who is not root is that already, or refused.
+/// Permanently switches to the task's user and groups. If the launcher is not root, this fails unless it
+/// already runs as that user.
 pub(super) fn become_submitter(task: &Task) -> io::Result<()> {
     let uid = Uid::from_raw(task.uid);
     let own = rustix::process::geteuid();
@@ -36,7 +39,7 @@ pub(super) fn become_submitter(task: &Task) -> io::Result<()> {
             continue;
         }
         match remove_capability_from_bounding_set(capability) {
-            // The last one was before.
+            // EINVAL means that the number is beyond the last capability that Linux knows.
             Err(rustix::io::Errno::INVAL) => break,
             other => other?,
         }
@@ -47,7 +50,8 @@ pub(super) fn become_submitter(task: &Task) -> io::Result<()> {
     Ok(set_thread_res_uid(uid, uid, uid)?)
 }
 
-/// Look something up as the submitter, whom the directories on the way may hold back. The process has one thread.
+/// Runs `look_up` with the submitter's filesystem IDs and groups, so that directory permissions apply. The
+/// process must have only one thread.
 pub(super) fn as_submitter<T>(task: &Task, look_up: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let own = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     if own.0 != 0 || task.uid == 0 {
@@ -56,7 +60,8 @@ pub(super) fn as_submitter<T>(task: &Task, look_up: impl FnOnce() -> io::Result<
     let become_one = |groups: &[u32], (uid, gid): (u32, u32)| {
         let groups: Vec<_> = groups.iter().map(|&gid| Gid::from_raw(gid)).collect();
         set_thread_groups(&groups)?;
-        // SAFETY: only whose rights count for files changes. Both answer who it was, and root is refused nothing.
+        // SAFETY: these calls change only the IDs used for file access. They return the previous IDs, and
+        // cannot fail for root.
         unsafe {
             libc::setfsgid(gid);
             libc::setfsuid(uid);
@@ -69,11 +74,11 @@ pub(super) fn as_submitter<T>(task: &Task, look_up: impl FnOnce() -> io::Result<
     found
 }
 
-/// For who is not root: a user namespace with nobody but this user in it, where this process may have the other
-/// namespaces. What it starts has no such powers.
+/// Enters a user namespace that maps only the current user, so that a non-root launcher can create other
+/// namespaces. Job programs lose the resulting capabilities at exec.
 pub(super) fn leave_others() -> io::Result<()> {
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    // SAFETY: descriptors stay as they are, and there is one thread.
+    // SAFETY: the descriptor table is not unshared, and the process has only one thread.
     unsafe { unshare_unsafe(UnshareFlags::NEWUSER) }?;
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("{uid} {uid} 1"))?;

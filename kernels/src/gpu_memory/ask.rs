@@ -1,4 +1,4 @@
-//! What the node asks of its holder, and never waits long for.
+//! The node's client for the GPU memory service. Every request has a timeout.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -16,31 +16,31 @@ use super::packet::{Packet, receive, send};
 use super::place::{short, socket};
 use super::{ANSWER_LIMIT, LOADS_MAX, STACK_BYTES};
 
-/// How a GPU's memory is used.
+/// The usage of one GPU's memory tier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// N of `/dev/nvidia<N>`.
+    /// The GPU's minor device number, the N in `/dev/nvidia<N>`.
     pub minor: u32,
-    /// Bytes that files may have there.
+    /// The bytes of GPU memory that files may occupy.
     pub bytes_total: u64,
-    /// Bytes that they have.
+    /// The bytes of GPU memory that files currently occupy.
     pub bytes_used: u64,
-    /// It takes nothing more: it is to be let go.
+    /// Whether the GPU has been drained, and therefore accepts no files.
     pub is_drained: bool,
-    /// What lies there, the largest first.
+    /// The files that are resident on the GPU, largest first.
     pub files: Vec<Held>,
 }
 
-/// A file in GPU memory.
+/// A file that is resident in GPU memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Held {
-    /// Bytes that it takes.
+    /// The size of the file's GPU allocation.
     pub bytes: u64,
-    /// Whose it is.
+    /// The user ID of the file's owner.
     pub owner: u32,
-    /// How many programs have it.
+    /// The number of client connections that are using the file.
     pub programs: usize,
-    /// What it was called when it was taken.
+    /// The path that the file had when it was loaded.
     pub name: String,
 }
 
@@ -60,25 +60,26 @@ fn exchange(socket: &Path, order: &str, limit: Duration) -> io::Result<Packet> {
     }
 }
 
-/// Give the holder at a socket an order that needs no file: `drain GPU` lets everything on one go, and `undrain GPU` lets it
-/// take something again.
+/// Sends the service a request that carries no descriptor. For example, `drain GPU` releases all memory on a
+/// GPU, and `undrain GPU` makes the GPU usable again.
 ///
 /// # Errors
-/// Why it was not done.
+/// Fails if the service is unreachable or rejects the request.
 pub fn ask(socket: &Path, order: &str) -> io::Result<()> {
     exchange(socket, order, ANSWER_LIMIT).map(drop)
 }
 
-/// Where a mount of the node with this state tells of files that were just sealed and are to be loaded. Nobody waits for that.
+/// Starts a thread that asks the service to preload newly sealed files. Returns the queue to which the mount
+/// sends their inode numbers. `state` is the node's data directory.
 ///
 /// # Errors
-/// When there is no thread for them.
+/// Fails if the thread cannot be started.
 pub fn loads(state: &Path, mount: &Path) -> io::Result<SyncSender<Ino>> {
     let (wanted, files) = mpsc::sync_channel::<Ino>(LOADS_MAX);
     let (state, mount) = (state.to_owned(), std::path::absolute(mount)?);
     let pass_on = move || {
         for Ino(ino) in files {
-            // Without a holder they are read from the mount alone.
+            // If the service is not running, skip the file. It remains readable through the mount.
             let socket = socket(&state).ok().filter(|socket| socket.exists());
             let told =
                 socket.map_or(Ok(()), |socket| ask(&socket, &format!("load {ino} {}", mount.display())));
@@ -93,10 +94,10 @@ pub fn loads(state: &Path, mount: &Path) -> io::Result<SyncSender<Ino>> {
     Ok(wanted)
 }
 
-/// How all GPUs' memory is used.
+/// Returns the memory usage of all GPUs.
 ///
 /// # Errors
-/// When nobody answers within `limit`.
+/// Fails if the service does not respond within `limit`.
 pub fn status(socket: &Path, limit: Duration) -> io::Result<Vec<Status>> {
     let answer = exchange(socket, "status", limit)?;
     let file = answer

@@ -1,5 +1,7 @@
-//! What the descriptor that a program has sent is of: only files of this node's mounts have GPU memory. Others may lie where
-//! somebody answers who never will, so they are not asked for anything.
+//! Validates the file descriptors that clients send to the GPU memory service.
+//!
+//! Only files on the node's own kosfs mounts are accepted. No request is made to any other filesystem,
+//! because a hostile or stalled filesystem could block forever.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,25 +17,26 @@ use super::table::{FileId, Version, Wanted};
 
 const SEAL: &str = "user.kos.seal";
 const MOUNTS: &str = "/proc/self/mountinfo";
-/// Bytes of a name that is kept.
+/// The length in bytes to which a file's path is truncated for status reports.
 const NAME_MAX: usize = 512;
-/// For whoever has sent a file to close it.
+/// How long to wait for a client to close its writable descriptor, so that the file can be sealed.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(5);
 
-/// A file of a mount, open as it was asked for.
+/// A kosfs file that a client has sent, verified to be open in the required access mode.
 #[derive(Debug)]
 pub(super) struct Region {
     pub(super) file: File,
     pub(super) id: FileId,
     pub(super) owner: u32,
     pub(super) size: u64,
-    /// What it has while its seal lasts; none where it has none.
+    /// The version of the file's contents if it is sealed, or `None` otherwise.
     pub(super) sealed: Option<Version>,
 }
 
 impl Region {
-    /// What was sent, if it is open for reading, or for writing.
+    /// Validates a client's descriptor. It must refer to a kosfs file, and be open for writing if `writes` is
+    /// set or for reading otherwise.
     pub(super) fn of(file: OwnedFd, writes: bool) -> io::Result<Self> {
         let flags = fcntl_getfl(&file)?;
         let way = flags & OFlags::RWMODE;
@@ -42,7 +45,7 @@ impl Region {
             let way = if writes { "writing" } else { "reading" };
             return Err(io::Error::other(format!("the file must be open for {way}")));
         }
-        // As the kernel knows it: nobody else is asked.
+        // Use only cached attributes, so that an untrusted filesystem receives no request.
         let known = statx(&file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?;
         let device = (known.stx_dev_major, known.stx_dev_minor);
         if !is_own(&fs::read_to_string(MOUNTS)?, device, rustix::process::geteuid().as_raw()) {
@@ -53,7 +56,7 @@ impl Region {
 
     fn look(file: File, device: (u32, u32)) -> io::Result<Self> {
         let is_sealed = is_sealed(&file)?;
-        // The kernel may know it as it was before its seal.
+        // Force a refresh, because the cached attributes may predate the seal.
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
         let found = statx(&file, "", flags, StatxFlags::BASIC_STATS)?;
         let (id, size) = (FileId { device, ino: found.stx_ino }, found.stx_size);
@@ -62,12 +65,12 @@ impl Region {
         Ok(Self { file, id, owner: found.stx_uid, size, sealed })
     }
 
-    /// The same file as it is now.
+    /// Reads the file's attributes and seal state again.
     pub(super) fn again(&self) -> io::Result<Self> {
         Self::look(self.file.try_clone()?, self.id.device)
     }
 
-    /// What its copy is to have.
+    /// Describes the GPU allocation to request for this file.
     pub(super) fn wanted(&self, version: Option<Version>, size: u64) -> Wanted {
         let name = fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd()));
         let mut name = name.map_or_else(|_| String::new(), |name| printable(&name));
@@ -75,7 +78,7 @@ impl Region {
         Wanted { file: self.id, version, size, owner: self.owner, name }
     }
 
-    /// Open it once more, to be read. It stays open when the descriptor that writes it is closed.
+    /// Reopens the file read-only, so that it remains accessible after the writable descriptor is closed.
     pub(super) fn reader(&self) -> io::Result<File> {
         File::open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))
     }
@@ -85,13 +88,13 @@ fn is_sealed(file: &File) -> io::Result<bool> {
     let mut value = [0; 16];
     match fgetxattr(file, SEAL, &mut value[..]) {
         Ok(len) => Ok(value[..len] == *b"1"),
-        // A file of the mount's own, or a pipe there.
+        // Control files and FIFOs on the mount have no seal attribute.
         Err(Errno::NODATA) => Ok(false),
         Err(e) => Err(e.into()),
     }
 }
 
-/// Seal a file that nobody writes any more, and look at what it is now.
+/// Seals a file, waiting briefly for its writers to close it. Returns the file with its new attributes.
 pub(super) fn seal(reader: File, device: (u32, u32)) -> io::Result<Region> {
     let began = Instant::now();
     loop {
@@ -110,15 +113,17 @@ pub(super) fn seal(reader: File, device: (u32, u32)) -> io::Result<Region> {
     }
 }
 
-/// On one line, whatever it is called.
+/// Replaces control characters, so that any path fits on one line.
 fn printable(name: &Path) -> String {
     name.to_string_lossy().chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
-/// Whether a device is a mount of kosfs that this user has made. Anybody may mount something that calls itself so.
+/// Returns whether a device number belongs to a kosfs mount that `user` created. The type alone proves
+/// nothing, because any user can mount a FUSE filesystem named kosfs.
 fn is_own(mounts: &str, (major, minor): (u32, u32), user: u32) -> bool {
     let (device, made_by) = (format!("{major}:{minor}"), format!("user_id={user}"));
-    // Fields: id, parent, major:minor, root, directory, options, optional ones, `-`, type, source, options.
+    // The fields of mountinfo are: ID, parent, major:minor, root, mount point, options, optional fields, `-`,
+    // type, source and filesystem options.
     mounts.lines().any(|line| {
         let Some((mount, filesystem)) = line.split_once(" - ") else { return false };
         let mut filesystem = filesystem.split(' ');

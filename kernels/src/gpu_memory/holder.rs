@@ -1,4 +1,4 @@
-//! What programs and the node ask of the holder, and what they are answered.
+//! The request handlers of the GPU memory service.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -15,27 +15,28 @@ use super::packet::Packet;
 use super::table::{ClientId, CopyId, Table, Wanted};
 use crate::Gpu;
 
-/// How those of GPUs begin.
+/// The prefix of every GPU UUID.
 const UUID: &str = "GPU-";
 
-/// Memory, once somebody has made it: the first who needs it does, and others wait for that.
+/// A lazily initialized GPU allocation. The first client that needs it creates it, and concurrent clients
+/// wait for the result.
 type Slot = Arc<OnceLock<Result<Memory, String>>>;
 
-/// Who asks.
+/// A client connection and the user ID of its peer.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Client {
     pub(super) id: ClientId,
     pub(super) user: u32,
 }
 
-/// A line, and the descriptor beside it.
+/// A response: one line of text and an optional file descriptor.
 pub(super) type Answer = (String, Option<OwnedFd>);
 
-/// All GPU memory that a node holds.
+/// The state of the GPU memory service: the node's GPUs and their allocations.
 pub(super) struct Holder {
     devices: Vec<Arc<Device>>,
     table: Mutex<Table<Slot>>,
-    /// Who started it, and may order what concerns all.
+    /// The user who runs the service. Only this user and root may send administrative requests.
     user: u32,
 }
 
@@ -44,7 +45,7 @@ fn wrong(what: impl Into<String>) -> io::Error {
 }
 
 impl Holder {
-    /// With so many bytes of each GPU.
+    /// Creates a service that uses at most `bytes` of each GPU's memory.
     pub(super) fn new(gpus: Vec<Gpu>, bytes: u64) -> Self {
         let budgets = gpus.iter().map(|gpu| if gpu.mem_bytes > 0 { bytes.min(gpu.mem_bytes) } else { bytes });
         let table = Mutex::new(Table::new(budgets, COPIES_MAX));
@@ -52,7 +53,7 @@ impl Holder {
         Self { devices, table, user: rustix::process::geteuid().as_raw() }
     }
 
-    /// What made way is closed once others may go on.
+    /// Runs `act` with the table locked. Evicted memory is freed after unlocking, because that can be slow.
     fn decide<T>(&self, act: impl FnOnce(&mut Table<Slot>) -> T) -> T {
         let (answer, gone) = {
             let mut table = lock(&self.table);
@@ -66,7 +67,7 @@ impl Holder {
         self.decide(|table| table.leave(client));
     }
 
-    /// Do what a line says.
+    /// Parses and executes one request.
     pub(super) fn answer(&self, client: Client, Packet { text, files }: Packet) -> io::Result<Answer> {
         let words: Vec<_> = text.split(' ').collect();
         let mut files = files.into_iter();
@@ -98,12 +99,13 @@ impl Holder {
         }
     }
 
-    /// By its uuid, or N of `/dev/nvidia<N>`.
+    /// Returns the index of the GPU that `name` identifies, either by UUID or as the N in `/dev/nvidia<N>`.
     fn gpu(&self, name: &str) -> io::Result<usize> {
         let is_it = |device: &Arc<Device>| device.gpu.uuid == name || device.gpu.minor.to_string() == name;
         match self.devices.iter().position(is_it) {
             Some(at) => Ok(at),
-            // The driver does not tell its uuid before somebody has used it.
+            // The driver may not report a GPU's UUID before its first use. If there is only one GPU, accept
+            // any UUID for it.
             None if name.starts_with(UUID)
                 && self.devices.len() == 1
                 && !self.devices[0].gpu.uuid.starts_with(UUID) =>
@@ -114,7 +116,8 @@ impl Holder {
         }
     }
 
-    /// Whether this concerns the whole node, and who asks is the node.
+    /// Checks that the client may send administrative requests, which requires root or the service's own
+    /// user.
     pub(super) fn check_order(&self, client: Client) -> io::Result<()> {
         if client.user == 0 || client.user == self.user {
             Ok(())
@@ -123,7 +126,8 @@ impl Holder {
         }
     }
 
-    /// Who gets memory may write it, whatever is his to read.
+    /// Validates a client's file, and requires the client to be its owner or root. Read permission is not
+    /// enough, because any process that receives the GPU memory can write to it.
     fn region(client: Client, file: OwnedFd, writes: bool) -> io::Result<Region> {
         let region = Region::of(file, writes)?;
         if client.user != 0 && client.user != region.owner {
@@ -132,7 +136,8 @@ impl Holder {
         Ok(region)
     }
 
-    /// `again` when what was given before cannot be used: the GPU has lost it.
+    /// Returns the GPU memory of a sealed file, or the writable buffer of an unsealed file. A client sets
+    /// `again` to force a reload if the GPU has lost the memory that it received earlier.
     fn take(&self, client: Client, gpu: usize, file: OwnedFd, again: bool) -> io::Result<Answer> {
         let region = Self::region(client, file, false)?;
         if region.sealed.is_some() {
@@ -156,7 +161,7 @@ impl Holder {
         self.memory((client.id, gpu), &wanted, gone, || Err(io::Error::other("the buffer no longer exists")))
     }
 
-    /// Memory with the bytes of a sealed file, which is loaded if need be.
+    /// Returns GPU memory with the contents of a sealed file, loading the file if necessary.
     fn copy(&self, client: ClientId, gpu: usize, region: &Region) -> io::Result<Answer> {
         let version = region.sealed.ok_or_else(|| wrong("the file is no longer sealed"))?;
         if version.size == 0 {
@@ -164,7 +169,7 @@ impl Holder {
         }
         let load = || {
             let memory = self.devices[gpu].make(&Order::Load(&region.file, version.size))?;
-            // Somebody may have taken its seal off meanwhile.
+            // The file may have been unsealed and modified while it was loading.
             if region.again()?.sealed == Some(version) {
                 Ok(memory)
             } else {
@@ -188,7 +193,7 @@ impl Holder {
         Ok((format!("memory {bytes} {} {is}", wanted.size), Some(memory.try_clone()?)))
     }
 
-    /// What is in a slot, by whoever comes first.
+    /// Returns the memory in a slot, calling `make` if this client is the first to need it.
     fn made<'a>(
         &self,
         id: CopyId,
@@ -196,13 +201,14 @@ impl Holder {
         make: impl FnOnce() -> io::Result<Memory>,
     ) -> io::Result<&'a Memory> {
         slot.get_or_init(|| make().map_err(|e| e.to_string())).as_ref().map_err(|why| {
-            // The next one tries again.
+            // Remove the failed entry, so that the next request retries.
             self.decide(|table| table.remove(id));
             io::Error::other(why.clone())
         })
     }
 
-    /// New memory for a file that is empty until it is given.
+    /// Allocates a writable GPU buffer for an empty file. The file stays empty until a "give" request saves
+    /// the buffer.
     fn create(&self, client: Client, gpu: usize, file: OwnedFd, size: u64) -> io::Result<Answer> {
         let region = Self::region(client, file, true)?;
         if region.size > 0 || region.sealed.is_some() {
@@ -221,7 +227,8 @@ impl Holder {
         Ok((format!("memory {bytes} {size} open"), Some(memory.try_clone()?)))
     }
 
-    /// Write memory to a new file, and seal that. The memory is its copy from then on.
+    /// Writes a client's GPU memory to an empty file and seals the file. The memory then serves as the file's
+    /// cached contents.
     fn give(
         &self,
         client: Client,
@@ -235,7 +242,7 @@ impl Holder {
         }
         let (reader, id) = (region.reader()?, region.id);
         let memory = self.devices[gpu].save(&region.file, memory, size)?;
-        // Nothing that is open for writing is sealed.
+        // Close the writable descriptor, because a file cannot be sealed while it is open for writing.
         drop(region);
         let region = seal(reader, id.device)?;
         let version = region.sealed.filter(|version| version.size == size);
@@ -244,23 +251,24 @@ impl Holder {
         let wanted = region.wanted(Some(version), size);
         self.decide(|table| {
             table.remove_file(id);
-            // The file is whole. Without room for its copy that is loaded when somebody takes it.
+            // Ignore a failure to cache the memory. The file is complete, and can be loaded on its next use.
             _ = table.take((client.id, gpu), &wanted, || Arc::new(OnceLock::from(Ok(memory))));
         });
         Ok(())
     }
 
-    /// Load a file that was just sealed, if no GPU has it.
+    /// Preloads a newly sealed file onto the GPU with the most free memory, unless it is already resident.
     pub(super) fn load(&self, client: ClientId, file: File) -> io::Result<()> {
         let region = Region::of(file.into(), false)?;
-        // It may have been unsealed, or emptied and removed.
+        // The file may have been unsealed or emptied since the request was queued.
         let Some(version) = region.sealed.filter(|version| version.size > 0) else { return Ok(()) };
         let wanted = region.wanted(Some(version), version.size);
         let gpu = self.decide(|table| if table.has(&wanted) { None } else { table.emptiest() });
         gpu.map_or(Ok(()), |gpu| self.copy(client, gpu, &region).map(drop))
     }
 
-    /// A text of any length, in a file: for each GPU how it is used, and what lies there. Users are told of their own files alone.
+    /// Reports each GPU's usage and resident files. The report is returned in a memfd, because it may exceed
+    /// the packet size. Ordinary users see only their own files.
     fn status(&self, client: Client) -> io::Result<Answer> {
         let sees_all = self.check_order(client).is_ok();
         let mut text = String::new();

@@ -1,5 +1,12 @@
-//! GPU memory that outlives programs. One process of a node holds it by descriptors: copies of sealed files, and buffers that
-//! programs write. It gives them to the files' owners and never loads CUDA, which movers do for it.
+//! The GPU memory service, which keeps data in GPU memory between the programs that use it.
+//!
+//! One process per node holds the memory through file descriptors. Each allocation is either the cached
+//! contents of a sealed file or a buffer that programs write. The service passes a descriptor only to the
+//! file's owner or to root. It never loads CUDA itself: short-lived helper processes make all CUDA calls
+//! (`mover`).
+//!
+//! `serve` accepts connections, `holder` handles requests, `table` decides what to evict, and `ask` is the
+//! node's client.
 
 mod ask;
 mod file;
@@ -17,15 +24,15 @@ pub use serve::{Listener, listen};
 
 use std::time::Duration;
 
-/// Connections at once, each of which has a thread.
+/// The maximum number of client connections. Each connection has a thread.
 const CLIENTS_MAX: usize = 1024;
-/// Those of one user but root, so that others find some.
+/// The maximum number of connections per non-root user, so that one user cannot lock out the others.
 const CLIENTS_OF_ONE_MAX: usize = 512;
-/// Pieces of memory at once, each of which has a descriptor.
+/// The maximum number of GPU allocations. Each allocation holds a file descriptor.
 const COPIES_MAX: usize = 16_384;
-/// Files that wait to be loaded unasked; further ones are loaded when somebody takes them.
+/// The capacity of the preload queue. Files that do not fit are loaded on first use instead.
 const LOADS_MAX: usize = 4096;
-/// Of a thread that passes things on.
+/// The stack size of the connection and forwarding threads, which only pass messages.
 const STACK_BYTES: usize = 256 << 10;
-/// For the holder to answer what needs no GPU.
+/// The timeout for requests to the service that involve no GPU work.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);

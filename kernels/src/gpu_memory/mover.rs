@@ -1,5 +1,5 @@
-//! The program that calls CUDA. It is given one order, answers it and ends, so that no CUDA context stays. One runs on a GPU at
-//! a time.
+//! Runs `kos-kernel --gpu-memory`, the helper process that makes CUDA calls for the service. Each helper
+//! handles one request and exits, so that no CUDA context remains. At most one helper runs per GPU.
 
 use std::fs::File;
 use std::io;
@@ -19,43 +19,43 @@ use super::packet::{receive, send};
 use super::table::whole;
 use crate::{Gpu, KERNEL};
 
-/// For CUDA to begin, however little is copied.
+/// The fixed part of a request's timeout, which allows for CUDA's initialization.
 const BEGIN_LIMIT: Duration = Duration::from_secs(60);
-/// Bytes in a second that any way to a GPU has, also from files that lie on other machines.
+/// The slowest transfer rate that timeouts allow for, including reads from other machines.
 const BYTES_PER_SECOND_LEAST: u64 = 32 << 20;
-/// For one that has answered to end.
+/// How long a helper may take to exit after it has responded.
 const END_LIMIT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(5);
 
-/// Memory of a GPU: it is there as long as this.
+/// A GPU allocation, which its descriptor keeps alive.
 #[derive(Debug)]
 pub(super) struct Memory {
     pub(super) memory: OwnedFd,
     pub(super) bytes: u64,
-    /// A GPU that nobody has open is reset.
+    /// Keeps `/dev/nvidia<N>` open, because the driver resets a GPU that no process has open.
     _node: Arc<File>,
 }
 
-/// What a mover is to do, with so many bytes.
+/// A request to the helper process. The `u64` in each variant is the size in bytes.
 pub(super) enum Order<'a> {
-    /// New memory with what is in a file.
+    /// Allocates GPU memory and uploads the file into it.
     Load(&'a File, u64),
-    /// New memory with zeros.
+    /// Allocates zeroed GPU memory.
     Make(u64),
-    /// Write memory to a file, which is synced.
+    /// Writes GPU memory to the file and syncs the file.
     Save(&'a File, BorrowedFd<'a>, u64),
 }
 
-/// A GPU, and whoever works there.
+/// A GPU, with the lock that lets only one helper process use it at a time.
 pub(super) struct Device {
     pub(super) gpu: Gpu,
     node: Mutex<Weak<File>>,
-    /// Until when who works there now may.
+    /// The deadline of the running helper, or `None` if no helper is running.
     busy: Mutex<Option<Instant>>,
     free: Condvar,
 }
 
-/// Nobody else works on the GPU until it is dropped.
+/// The exclusive right to run a helper on a GPU, released on drop.
 struct Turn(Arc<Device>);
 
 impl Drop for Turn {
@@ -70,9 +70,10 @@ impl Device {
         Arc::new(Self { gpu, node: Mutex::default(), busy: Mutex::new(None), free: Condvar::new() })
     }
 
-    /// Have new memory made.
+    /// Runs a helper for a request that allocates memory, and returns the allocation.
     pub(super) fn make(self: &Arc<Self>, order: &Order<'_>) -> io::Result<Memory> {
-        // Before there is a context, or the GPU would be reset with that.
+        // Open the device first. Otherwise the driver would reset the GPU when the helper's CUDA context is
+        // destroyed.
         let node = self.hold()?;
         let (said, memory) = self.ask(order)?;
         let bytes = said.strip_prefix("memory ").and_then(|bytes| bytes.parse().ok());
@@ -82,7 +83,7 @@ impl Device {
         }
     }
 
-    /// Have memory that a program made written to a file. It stays.
+    /// Writes a client's GPU memory to a file, and returns the memory so that it can stay resident.
     pub(super) fn save(self: &Arc<Self>, file: &File, memory: OwnedFd, size: u64) -> io::Result<Memory> {
         let node = self.hold()?;
         let (said, _) = self.ask(&Order::Save(file, memory.as_fd(), size))?;
@@ -105,7 +106,8 @@ impl Device {
         Ok(held)
     }
 
-    /// Each before this one has a limit of its own.
+    /// Waits for exclusive use of the GPU, for an operation that may take up to `limit`. Fails if an earlier
+    /// operation overruns its own deadline.
     fn turn(self: &Arc<Self>, limit: Duration) -> io::Result<Turn> {
         let mut busy = lock(&self.busy);
         while let Some(until) = *busy {
@@ -137,23 +139,23 @@ impl Device {
         command.stdin(theirs).stdout(Stdio::null());
         let started = command.spawn();
         let mover = started.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", program.display())))?;
-        // It has the other end, which the command would keep open.
+        // Drop the command to close this process's copy of the helper's socket end.
         drop(command);
         let answer = send(ours.as_fd(), &text, &files).and_then(|()| answer(&ours, limit));
         let is_late = answer.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::TimedOut);
         let end = move || end(mover, if is_late { Duration::ZERO } else { END_LIMIT }, turn);
         if matches!(order, Order::Save(..)) && !is_late {
-            // Until then it has the file open.
+            // Wait for the helper to exit, because it has the file open for writing until then.
             end();
         } else {
-            // Nobody who waits for memory waits for this.
+            // Reap the helper in the background, so that the client gets its memory sooner.
             thread::Builder::new().name("mover".into()).spawn(end)?;
         }
         answer
     }
 }
 
-/// The one that belongs to this program, also when both were replaced.
+/// Returns the path of the `kos-kernel` executable next to this one.
 fn program() -> io::Result<PathBuf> {
     std::env::current_exe().map(|own| own.with_file_name(KERNEL))
 }
@@ -179,12 +181,12 @@ fn answer(socket: &OwnedFd, limit: Duration) -> io::Result<(String, Option<Owned
     Ok((said.text, said.files.into_iter().next()))
 }
 
-/// Nobody else works on the GPU before it has ended.
+/// Waits for a helper to exit, killing it after `limit`, and then releases the GPU.
 fn end(mut mover: Child, limit: Duration, turn: Turn) {
     let began = Instant::now();
     while matches!(mover.try_wait(), Ok(None)) {
         if began.elapsed() >= limit {
-            // One that the driver holds ends when that lets go.
+            // If the helper is stuck in the driver, this blocks until the driver lets it exit.
             if let Err(e) = mover.kill().and_then(|()| mover.wait()) {
                 kos_types::log!("kos-kernels: GPU memory: cannot stop {KERNEL}: {e}");
             }

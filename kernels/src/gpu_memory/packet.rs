@@ -1,4 +1,5 @@
-//! Packets between processes of one machine: a line of text, with descriptors beside it.
+//! The message format of the GPU memory service: each packet holds one line of text and may carry file
+//! descriptors.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -10,19 +11,19 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 
-/// Bytes of a line.
+/// The maximum length of a packet's text.
 pub(super) const BYTES_MAX: usize = 4096;
-/// Descriptors beside it.
+/// The maximum number of file descriptors in a packet.
 const FILES_MAX: usize = 2;
 
-/// A line, and what came with it.
+/// A received line of text and its attached file descriptors.
 #[derive(Debug)]
 pub(super) struct Packet {
     pub(super) text: String,
     pub(super) files: Vec<OwnedFd>,
 }
 
-/// Wait for the next one. None when the other end is closed.
+/// Waits for the next packet. Returns `None` if the peer has closed the connection.
 pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<Option<Packet>> {
     let mut text = vec![0; BYTES_MAX];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
@@ -50,14 +51,14 @@ pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<Option<Packet>> {
     Ok(Some(Packet { text: text.trim_end().to_owned(), files }))
 }
 
-/// Send one. It fails where the other end does not read what it was sent before.
+/// Sends a packet without blocking. Fails if the socket buffer is full because the peer is not reading.
 pub(super) fn send(socket: BorrowedFd<'_>, text: &str, files: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !files.is_empty() && !control.push(SendAncillaryMessage::ScmRights(files)) {
         return Err(io::Error::other(format!("more than {FILES_MAX} descriptors")));
     }
-    // An error may name a path of any length.
+    // Truncate the text, because an error message may contain a path of any length.
     let text = &text.as_bytes()[..text.len().min(BYTES_MAX)];
     let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
     Ok(sendmsg(socket, &[IoSlice::new(text)], &mut control, flags).map(drop)?)

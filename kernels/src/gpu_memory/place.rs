@@ -1,4 +1,4 @@
-//! Where the holder of a node's GPU memory is found.
+//! The location of the GPU memory service's socket.
 
 use std::fs::{self, File};
 use std::io;
@@ -6,19 +6,22 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Tells jobs where it is.
+/// The environment variable that gives jobs the socket's path.
 pub const VARIABLE: &str = "KOS_GPU_MEMORY";
-/// Tells all programs, below each mount: of that machine, whoever has the other files there.
+/// The control file that gives any program the socket's path. Its contents describe the local machine,
+/// wherever the leader runs.
 pub const FILE: &str = "sys/gpu-memory";
-/// Programs of all users come here, and none of them into a state.
+/// The base directory for sockets if root runs the node. All users can reach it, unlike the data directory.
 const OF_ROOT: &str = "/run/kosfs";
-/// In the state of another user, whose programs alone come there.
+/// The socket's directory within the data directory if an ordinary user runs the node. Only that user needs
+/// to reach it.
 const OF_USER: &str = "gpu-memory";
 
-/// The socket of the node with this state, whether anybody listens there or not. The same user must ask as has started it.
+/// Returns the socket path for the node with the data directory `state`, whether or not the service is
+/// running. The caller must be the user who started the node.
 ///
 /// # Errors
-/// When there is no such state.
+/// Fails if the data directory does not exist.
 pub fn socket(state: &Path) -> io::Result<PathBuf> {
     let found = fs::metadata(state)?;
     let dir = if rustix::process::geteuid().is_root() {
@@ -29,14 +32,16 @@ pub fn socket(state: &Path) -> io::Result<PathBuf> {
     Ok(dir.join("socket"))
 }
 
-/// What [`FILE`] has on the machine with this state: where the socket is, or nothing where nobody holds GPU memory.
+/// Returns the contents of [`FILE`] for the node with the data directory `state`: the socket's path, or an
+/// empty string if there is no socket.
 #[must_use]
 pub fn line(state: &Path) -> String {
     let socket = socket(state).ok().filter(|socket| socket.exists());
     socket.map_or_else(String::new, |socket| format!("{}\n", socket.display()))
 }
 
-/// A name of something in an open directory that is not longer than a socket's address.
+/// Returns a `/proc/self/fd` path for a file in the open directory `dir`. Unlike the full path, it is short
+/// enough for a Unix socket address.
 pub(super) fn short(dir: &File, path: &Path) -> PathBuf {
     Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(path.file_name().unwrap_or_default())
 }

@@ -1,4 +1,5 @@
-//! The holder's socket. Each connection has a thread, so that a program or a file that hangs holds nobody else up.
+//! The socket server of the GPU memory service. Each connection has its own thread, so that a stalled client
+//! or file does not block other clients.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -25,12 +26,12 @@ use super::table::ClientId;
 use super::{CLIENTS_MAX, CLIENTS_OF_ONE_MAX, LOADS_MAX, STACK_BYTES};
 use crate::Gpu;
 
-/// Connections that wait to be taken.
+/// The listen backlog of the socket.
 const BACKLOG: i32 = 128;
-/// After a connection that could not be taken, for want of descriptors or memory.
+/// The delay after `accept` fails, for example for lack of descriptors or memory.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A socket at which programs find the holder. Nobody else listens there.
+/// The service's listening socket. A lock file ensures that only one service uses its path.
 #[derive(Debug)]
 pub struct Listener {
     path: PathBuf,
@@ -38,20 +39,20 @@ pub struct Listener {
     _lock: File,
 }
 
-/// Listen there.
+/// Creates the service's socket at `path`.
 ///
 /// # Errors
-/// `WouldBlock` when another holder does; what the filesystem says.
+/// Fails with `WouldBlock` if another service is using the path, or with the error of a filesystem operation.
 pub fn listen(path: &Path) -> io::Result<Listener> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    // Programs of all users come here.
+    // All users must be able to reach the socket.
     DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
     let lock = File::options().create(true).truncate(false).write(true).open(dir.join("lock"))?;
     rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
     let draft = path.with_extension("new");
     gone(fs::remove_file(&draft))?;
     let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-    // A path may be longer than a socket's address.
+    // Bind through a descriptor of the directory, because the full path may be too long for a socket address.
     bind(&socket, &SocketAddrUnix::new(short(&File::open(dir)?, &draft))?)?;
     fs::set_permissions(&draft, Permissions::from_mode(0o666))?;
     rustix::net::listen(&socket, BACKLOG)?;
@@ -59,10 +60,10 @@ pub fn listen(path: &Path) -> io::Result<Listener> {
     Ok(Listener { path: path.to_owned(), socket, _lock: lock })
 }
 
-/// Connections of each user.
+/// The number of open connections per user ID.
 type Users = Arc<Mutex<BTreeMap<u32, usize>>>;
 
-/// One that counts until it is dropped.
+/// Counts one connection against the connection limits until it is dropped.
 struct Seat(Users, u32);
 
 impl Seat {
@@ -90,10 +91,11 @@ impl Drop for Seat {
 }
 
 impl Listener {
-    /// Hold memory of these GPUs, so many bytes of each, for as long as this process lives.
+    /// Starts the service's threads, which run until the process exits. The service uses at most `bytes` of
+    /// each GPU's memory.
     ///
     /// # Errors
-    /// When there are no threads for that.
+    /// Fails if a thread cannot be started.
     pub fn serve(&self, gpus: Vec<Gpu>, bytes: u64) -> io::Result<()> {
         let holder = Arc::new(Holder::new(gpus, bytes));
         let (loads, waiting) = mpsc::sync_channel(LOADS_MAX);
@@ -101,7 +103,7 @@ impl Listener {
         thread::Builder::new().name("loads".into()).spawn(move || load_all(&loader, &waiting))?;
         let (socket, users) = (self.socket.try_clone()?, Users::default());
         let accept = move || {
-            // 0 is whom files are loaded for unasked.
+            // Client ID 0 is reserved for preloading.
             for number in 1.. {
                 match accept_with(&socket, SocketFlags::CLOEXEC) {
                     Ok(connection) => begin(connection, ClientId(number), (&holder, &users, &loads)),
@@ -116,10 +118,10 @@ impl Listener {
         thread::Builder::new().name("accept".into()).spawn(accept).map(drop)
     }
 
-    /// Nobody finds it any more.
+    /// Removes the socket, so that no new clients can connect.
     ///
     /// # Errors
-    /// When the socket cannot be removed.
+    /// Fails if the socket cannot be removed.
     pub fn close(self) -> io::Result<()> {
         fs::remove_file(&self.path)
     }
@@ -138,7 +140,7 @@ fn begin(connection: OwnedFd, id: ClientId, (holder, users, loads): Shared<'_>) 
     };
     let (holder, loads, client) = (Arc::clone(holder), loads.clone(), Client { id, user });
     let serve = move || {
-        // It ends where the program does not listen, or is gone.
+        // An error only means that the client has disconnected or stopped reading.
         _ = converse(&connection, client, &holder, &loads);
         holder.leave(id);
         drop(seat);
@@ -150,7 +152,7 @@ fn begin(connection: OwnedFd, id: ClientId, (holder, users, loads): Shared<'_>) 
 }
 
 fn refuse(connection: &OwnedFd, why: &io::Error) {
-    // It may have gone already.
+    // Ignore errors, because the client may have disconnected.
     _ = send(connection.as_fd(), &format!("error {why}"), &[]);
 }
 
@@ -192,12 +194,12 @@ fn answer(
     Ok(("done".to_owned(), None))
 }
 
-/// One after the other: nobody waits for them.
+/// Preloads the queued files one at a time. No client waits for these loads.
 fn load_all(holder: &Holder, waiting: &Receiver<Handle>) {
     let nobody = ClientId(0);
     for file in waiting {
         match handle::open(&file).and_then(|file| holder.load(nobody, file)) {
-            // It was removed since.
+            // The file was deleted after it was queued.
             Err(e) if e.raw_os_error() == Some(Errno::STALE.raw_os_error()) => {}
             Err(e) => kos_types::log!(
                 "kos-kernels: GPU memory: inode {} of {}: {e}",

@@ -1,57 +1,57 @@
-//! Decides what lies in GPU memory: which copies there are, which programs have them, and which make way for others. It opens
-//! nothing and waits for nobody.
+//! Tracks GPU allocations and the clients that use them, and decides which allocations to evict. This module
+//! performs no I/O and never blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// GPUs give memory in units of this size.
+/// The granularity of GPU allocations.
 pub(super) const UNIT_BYTES: u64 = 2 << 20;
 
-/// A file, as the kernel of this machine numbers it.
+/// Identifies a file on this machine by its device and inode number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FileId {
     pub(super) device: (u32, u32),
     pub(super) ino: u64,
 }
 
-/// Which bytes a sealed file has: it has others where one of these differs.
+/// Identifies the contents of a sealed file. If either field differs, the contents may have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Version {
     pub(super) size: u64,
-    /// Seconds and nanoseconds of its last change.
+    /// The file's ctime, in seconds and nanoseconds.
     pub(super) changed: (i64, u32),
 }
 
-/// A connection of a program. None has the number of an earlier one.
+/// Identifies a client connection. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ClientId(pub(super) u64);
 
-/// A piece of memory. None has the number of an earlier one.
+/// Identifies a GPU allocation. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CopyId(u64);
 
-/// What memory is to have.
+/// Describes the file contents that a GPU allocation holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Wanted {
     pub(super) file: FileId,
-    /// That of a sealed file; none for a buffer, which programs write.
+    /// The version of a sealed file, or `None` for a writable buffer.
     pub(super) version: Option<Version>,
     pub(super) size: u64,
-    /// Whose the file is, and what it was called: for people.
+    /// The user ID of the file's owner. Like `name`, it is used only for status reports.
     pub(super) owner: u32,
     pub(super) name: String,
 }
 
-/// Why there is no memory.
+/// The reason why GPU memory cannot be allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refused {
-    /// The GPU is to be let go.
+    /// The GPU has been drained and accepts no allocations.
     Drained,
-    /// The tier is smaller than that.
+    /// The file is larger than the whole GPU memory tier.
     TooLarge { wanted: u64, budget: u64 },
-    /// Programs have what would have to make way.
+    /// Too little memory can be evicted, because clients are using the other allocations.
     InUse { wanted: u64, free: u64 },
-    /// There are as many pieces as there may be, all in use.
+    /// The limit on the number of allocations has been reached, and none can be evicted.
     TooMany,
 }
 
@@ -91,30 +91,30 @@ struct Gpu {
     is_drained: bool,
 }
 
-/// Memory `M`, or what it will be.
+/// One allocation in the table. `M` is a handle to its memory, which may still be loading.
 struct Copy<M> {
     gpu: usize,
     what: Wanted,
     memory: M,
-    /// How many connections have it.
+    /// The number of client connections that are using the allocation.
     clients: usize,
-    /// When it was last asked for, as a number that grows.
+    /// The logical time of the last use, for LRU eviction.
     used: u64,
 }
 
 impl<M> Copy<M> {
-    /// What it takes of the GPU.
+    /// Returns the size that counts against the GPU's budget.
     const fn bytes(&self) -> u64 {
         whole(self.what.size)
     }
 }
 
-/// Bytes in whole units.
+/// Rounds `size` up to the allocation granularity.
 pub(super) const fn whole(size: u64) -> u64 {
     size.div_ceil(UNIT_BYTES).saturating_mul(UNIT_BYTES)
 }
 
-/// How a GPU is used.
+/// The budget and usage of one GPU, in bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Usage {
     pub(super) budget: u64,
@@ -122,7 +122,7 @@ pub(super) struct Usage {
     pub(super) is_drained: bool,
 }
 
-/// What is known of a piece, for people.
+/// One allocation in a status report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Piece {
     pub(super) what: Wanted,
@@ -130,21 +130,22 @@ pub(super) struct Piece {
     pub(super) clients: usize,
 }
 
-/// All memory that is held.
+/// All GPU allocations of the service, and the clients that use them.
 pub(super) struct Table<M> {
     gpus: Vec<Gpu>,
     copies: BTreeMap<CopyId, Copy<M>>,
-    /// The newest of each file on each GPU.
+    /// The current allocation for each file and GPU index. Stale allocations that clients still use are not
+    /// listed here.
     newest: BTreeMap<(FileId, usize), CopyId>,
     clients: BTreeMap<ClientId, BTreeSet<CopyId>>,
     copies_max: usize,
-    /// The last number that was given to a piece, or to a use.
+    /// The last value of the counter that provides both allocation IDs and LRU timestamps.
     last: u64,
     gone: Vec<M>,
 }
 
 impl<M: Clone> Table<M> {
-    /// For GPUs with these budgets.
+    /// Creates an empty table, with one budget in bytes per GPU.
     pub(super) fn new(budgets: impl Iterator<Item = u64>, copies_max: usize) -> Self {
         let gpus = budgets.map(|budget| Gpu { budget, used: 0, is_drained: false }).collect();
         let (copies, newest, clients) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
@@ -156,7 +157,8 @@ impl<M: Clone> Table<M> {
         self.last
     }
 
-    /// The memory that this has on a GPU. Where none has it, `make` says what will be it, and others make way.
+    /// Returns a file's allocation on a GPU, and marks it as used by the client. On a miss, evicts idle
+    /// allocations as needed and calls `make` for the new handle.
     pub(super) fn take(
         &mut self,
         (client, gpu): (ClientId, usize),
@@ -171,7 +173,7 @@ impl<M: Clone> Table<M> {
         let id = match same {
             Some(id) => id,
             None => {
-                // Its bytes are of no use to anybody who asks from now on.
+                // Any existing allocation holds another version of the file, so invalidate it.
                 found.into_iter().for_each(|id| self.forget(id));
                 self.make_room(gpu, whole(wanted.size))?;
                 self.add(gpu, wanted.clone(), make())
@@ -185,20 +187,20 @@ impl<M: Clone> Table<M> {
         Ok((id, copy.memory.clone()))
     }
 
-    /// The buffer that a file has, and on which GPU.
+    /// Returns the GPU index and description of a file's writable buffer, if it has one.
     pub(super) fn buffer(&self, file: FileId) -> Option<(usize, Wanted)> {
         let mut found = self.newest.range((file, 0)..=(file, usize::MAX));
         let (&(_, gpu), id) = found.find(|(_, id)| self.copies[id].what.version.is_none())?;
         Some((gpu, self.copies[id].what.clone()))
     }
 
-    /// Whether any GPU has this.
+    /// Returns whether this version of the file is resident on any GPU.
     pub(super) fn has(&self, wanted: &Wanted) -> bool {
         let found = self.newest.range((wanted.file, 0)..=(wanted.file, usize::MAX));
         found.into_iter().any(|(_, id)| self.copies[id].what.version == wanted.version)
     }
 
-    /// The GPU with the most room, if any takes something.
+    /// Returns the GPU with the most free memory, or `None` if all GPUs are drained.
     pub(super) fn emptiest(&self) -> Option<usize> {
         let open = self.gpus.iter().enumerate().filter(|(_, gpu)| !gpu.is_drained);
         open.max_by_key(|(at, gpu)| (gpu.budget.saturating_sub(gpu.used), usize::MAX - at)).map(|(at, _)| at)
@@ -212,7 +214,8 @@ impl<M: Clone> Table<M> {
         id
     }
 
-    /// Have that much free, and a place in the table. Nothing makes way in vain.
+    /// Evicts idle allocations until `bytes` bytes and one table entry are free. Evicts nothing if that
+    /// cannot be achieved.
     fn make_room(&mut self, gpu: usize, bytes: u64) -> Result<(), Refused> {
         let Gpu { budget, used, .. } = self.gpus[gpu];
         if bytes > budget {
@@ -224,7 +227,7 @@ impl<M: Clone> Table<M> {
             return Ok(());
         }
         let idle = self.copies.iter().filter(|(_, copy)| copy.gpu == gpu && copy.clients == 0);
-        // A copy can be loaded again, a buffer cannot.
+        // Evict sealed files before writable buffers, because a buffer's contents cannot be reloaded.
         let mut idle: Vec<_> =
             idle.map(|(&id, copy)| ((copy.what.version.is_none(), copy.used), id, copy.bytes())).collect();
         let most = free + idle.iter().map(|(_, _, bytes)| bytes).sum::<u64>();
@@ -245,14 +248,14 @@ impl<M: Clone> Table<M> {
         Ok(())
     }
 
-    /// What a file has on a GPU is of no use.
+    /// Invalidates a file's allocation on a GPU, because the GPU has lost its contents.
     pub(super) fn lost(&mut self, file: FileId, gpu: usize) {
         if let Some(&id) = self.newest.get(&(file, gpu)) {
             self.forget(id);
         }
     }
 
-    /// Nobody is given this any more. It goes when no program has it.
+    /// Stops handing out an allocation. It is removed as soon as no client uses it.
     fn forget(&mut self, id: CopyId) {
         let Some(copy) = self.copies.get(&id) else { return };
         let (key, is_idle) = ((copy.what.file, copy.gpu), copy.clients == 0);
@@ -264,7 +267,7 @@ impl<M: Clone> Table<M> {
         }
     }
 
-    /// It goes at once, whoever has it: programs keep what they have mapped.
+    /// Removes an allocation immediately, even if it is in use. Existing mappings in clients remain valid.
     pub(super) fn remove(&mut self, id: CopyId) {
         let Some(copy) = self.copies.remove(&id) else { return };
         let key = (copy.what.file, copy.gpu);
@@ -275,13 +278,13 @@ impl<M: Clone> Table<M> {
         self.gone.push(copy.memory);
     }
 
-    /// What a file has on any GPU goes.
+    /// Removes a file's current allocations from all GPUs.
     pub(super) fn remove_file(&mut self, file: FileId) {
         let all: Vec<_> = self.newest.range((file, 0)..=(file, usize::MAX)).map(|(_, &id)| id).collect();
         all.into_iter().for_each(|id| self.remove(id));
     }
 
-    /// A connection ended, and what it was given may make way.
+    /// Releases a disconnected client's allocations, so that they can be evicted.
     pub(super) fn leave(&mut self, client: ClientId) {
         for id in self.clients.remove(&client).unwrap_or_default() {
             let Some(copy) = self.copies.get_mut(&id) else { continue };
@@ -293,7 +296,8 @@ impl<M: Clone> Table<M> {
         }
     }
 
-    /// Let go of all that is on a GPU and give it nothing more, or give it something again.
+    /// If `drains` is true, removes all allocations from a GPU and rejects new ones. Otherwise makes the GPU
+    /// usable again.
     pub(super) fn drain(&mut self, gpu: usize, drains: bool) {
         self.gpus[gpu].is_drained = drains;
         if drains {
@@ -303,7 +307,8 @@ impl<M: Clone> Table<M> {
         }
     }
 
-    /// What was let go since the last call. To drop it may take long.
+    /// Returns the memory handles removed since the last call. The caller should drop them without holding a
+    /// lock, because that can be slow.
     pub(super) fn gone(&mut self) -> Vec<M> {
         std::mem::take(&mut self.gone)
     }
@@ -313,7 +318,7 @@ impl<M: Clone> Table<M> {
         Usage { budget, used, is_drained }
     }
 
-    /// What is on a GPU, the largest first.
+    /// Lists the allocations on a GPU, largest first.
     pub(super) fn pieces(&self, gpu: usize) -> Vec<Piece> {
         let here = self.copies.values().filter(|copy| copy.gpu == gpu);
         let piece =
@@ -330,7 +335,8 @@ mod tests {
 
     const GPU: usize = 0;
 
-    /// A table for two GPUs with room for so many units each. Memory is a number.
+    /// Creates a table for two GPUs with a budget of `units` allocation units each. Integers stand in for
+    /// memory handles.
     fn table(units: u64) -> Table<u64> {
         Table::new([units * UNIT_BYTES; 2].into_iter(), 100)
     }
@@ -341,7 +347,7 @@ mod tests {
         Wanted { file: FileId { device: (0, 9), ino }, version, size, owner: 7, name: ino.to_string() }
     }
 
-    /// For a program, of which each number is one.
+    /// Acquires an allocation on the first GPU for the client with the ID `program`.
     fn take(table: &mut Table<u64>, program: u64, wanted: &Wanted) -> Result<u64, Refused> {
         let ino = wanted.file.ino;
         table.take((ClientId(program), GPU), wanted, || ino).map(|(_, memory)| memory)
@@ -355,7 +361,7 @@ mod tests {
         }
         let refused = Refused::InUse { wanted: UNIT_BYTES, free: 0 };
         assert_eq!(take(&mut table, 9, &wanted(4, 1)), Err(refused));
-        // Another program has it, too.
+        // A second client starts using file 1.
         assert_eq!(take(&mut table, 8, &wanted(1, 1)), Ok(1));
         (1..=3).for_each(|program| table.leave(ClientId(program)));
         assert_eq!(take(&mut table, 9, &wanted(4, 1)), Ok(4));
@@ -390,7 +396,7 @@ mod tests {
         assert_eq!((memory, table.gone(), table.usage(GPU).used), (10, vec![], 2 * UNIT_BYTES));
         table.leave(ClientId(1));
         assert_eq!((table.gone(), table.usage(GPU).used), (vec![1], UNIT_BYTES), "nobody asks for it again");
-        // One that could not be loaded.
+        // Simulate a failed load.
         table.remove(id);
         table.leave(ClientId(2));
         assert_eq!((table.gone(), table.usage(GPU).used), (vec![10], 0));
@@ -436,7 +442,8 @@ mod tests {
         assert_eq!((take(&mut table, 4, &wanted(4, 1)), table.gone()), (Ok(4), vec![2]));
     }
 
-    /// Whatever happens, what is used is what is there, and nothing that a program has is gone but by a drain.
+    /// Under random operations, the accounted usage must equal the sum of the allocations, and no allocation
+    /// in use may be evicted.
     #[test]
     fn sums_hold_in_any_order() {
         let (mut table, mut state) = (table(8), 1_u64);

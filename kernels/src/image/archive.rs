@@ -1,5 +1,6 @@
-//! An archive of one image, as `docker save` or `skopeo copy` make it: a tar file with layers and what is said of them. Any other
-//! tar file is a root in one layer, as `docker export` makes it.
+//! Reads an image archive from `docker save` or `skopeo copy`, which is a tar file of layers and JSON
+//! metadata. Any other tar file, such as the output of `docker export`, is treated as a root filesystem with
+//! one layer.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -12,16 +13,16 @@ use serde::de::DeserializeOwned;
 
 use super::config::machine;
 
-/// Files of an archive that are layers or texts.
+/// The maximum number of layers and metadata files in an archive.
 const PARTS_MAX: usize = 10_000;
-/// Indices that lead from one to the next.
+/// The maximum nesting depth of OCI image indexes.
 const INDICES_MAX: usize = 4;
-/// Bytes that are read of a layer at once.
+/// The buffer size for reading a layer.
 const READ_BYTES: usize = 1 << 20;
 const GZIP: &[u8] = b"\x1f\x8b";
 const ZSTD: &[u8] = b"\x28\xb5\x2f\xfd";
 
-/// Where a file of the archive begins, and its size.
+/// The offset and size of a file within the archive.
 type Part = (u64, u64);
 
 pub(super) struct Archive<'a> {
@@ -31,7 +32,7 @@ pub(super) struct Archive<'a> {
     config: Option<Part>,
 }
 
-/// `manifest.json` of docker.
+/// One entry of Docker's `manifest.json`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Saved {
@@ -39,7 +40,7 @@ struct Saved {
     layers: Vec<String>,
 }
 
-/// `index.json` of OCI, or what it leads to.
+/// An OCI image index, such as `index.json`, or an OCI image manifest.
 #[derive(Deserialize)]
 struct Manifest {
     #[serde(default)]
@@ -60,7 +61,7 @@ struct Platform {
     architecture: String,
 }
 
-/// A part, to be read by itself.
+/// A reader for one file within the archive.
 struct Window<'a> {
     file: &'a File,
     part: Part,
@@ -90,13 +91,14 @@ impl Seek for Window<'_> {
 }
 
 impl Blob {
-    /// Where the archive has it.
+    /// Returns the blob's path within the archive.
     fn name(&self) -> String {
         format!("blobs/{}", self.digest.replace(':', "/"))
     }
 }
 
-/// Names of the parts that there may be; others are files of a root, and many.
+/// Returns whether `name` can be a layer or a metadata file. Other entries are not indexed, because a plain
+/// root filesystem has very many.
 fn is_part(name: &str) -> bool {
     let is_text = name.ends_with(".json") && !name.contains('/');
     is_text || name.starts_with("blobs/") || name.ends_with("/layer.tar")
@@ -126,7 +128,7 @@ impl<'a> Archive<'a> {
                 )));
             }
             match entry.link_name_bytes() {
-                // A layer that is there twice.
+                // A duplicate layer is stored as a link to the first occurrence.
                 Some(other) => links.push((name, String::from_utf8_lossy(&other).replace("../", ""))),
                 None => drop(archive.parts.insert(name, (entry.raw_file_position(), entry.size()))),
             }
@@ -198,12 +200,12 @@ impl<'a> Archive<'a> {
         Err(io::Error::other("the archive's indexes do not refer to an image"))
     }
 
-    /// From below.
+    /// Returns the layers, starting with the base layer.
     pub(super) fn layers(&self) -> &[Part] {
         &self.layers
     }
 
-    /// What it says of its program.
+    /// Returns the image's JSON configuration, or an empty object if it has none.
     pub(super) fn config(&self) -> io::Result<Vec<u8>> {
         self.config.map_or_else(|| Ok(b"{}".to_vec()), |part| super::text(self.window(part)))
     }
@@ -212,7 +214,7 @@ impl<'a> Archive<'a> {
         Window { file: self.file, part, at: 0 }
     }
 
-    /// A layer, as it was before it was compressed.
+    /// Opens a layer's tar stream, decompressing it if necessary.
     pub(super) fn open(&self, layer: Part) -> io::Result<Box<dyn Read + 'a>> {
         let mut begin = [0; 4];
         let read = self.file.read_at(&mut begin, layer.0)?;

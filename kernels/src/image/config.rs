@@ -1,4 +1,5 @@
-//! What an image says of the program in it: the configuration of an image, or that of a bundle for an engine.
+//! Parses an image's `config.json`, which is either an OCI image configuration or the configuration of an OCI
+//! runtime bundle.
 
 use std::io;
 use std::path::Path;
@@ -8,23 +9,25 @@ use serde::Deserialize;
 use crate::{Image, Task};
 
 const PATH: &str = "PATH";
-/// How images call the machines that we call otherwise.
+/// Maps Rust's architecture names to OCI's names, for the architectures where they differ.
 const MACHINES: [(&str, &str); 2] = [("x86_64", "amd64"), ("aarch64", "arm64")];
 
-/// As images call this one.
+/// Returns this machine's architecture as OCI images name it.
 pub(super) fn machine() -> &'static str {
     let own = std::env::consts::ARCH;
     MACHINES.iter().find(|(name, _)| *name == own).map_or(own, |(_, name)| name)
 }
 
-/// See the module. Empty for a directory that says nothing.
+/// An image's default command, environment and working directory. All are empty for an image without
+/// `config.json`.
 #[derive(Debug, Default)]
 pub(crate) struct Config {
     env: Vec<String>,
     entrypoint: Vec<String>,
     cmd: Vec<String>,
     dir: String,
-    /// What starts a program that a task names, with the image's variables.
+    /// A wrapper script that sets the image's environment and then runs the task's own command. Apptainer
+    /// images use this.
     starter: Option<String>,
 }
 
@@ -79,7 +82,7 @@ impl Config {
         })
     }
 
-    /// Add to a task what it leaves to its image.
+    /// Fills in a task's command, working directory and environment from the image's defaults.
     pub(crate) fn complete(&self, image: &Image, task: &mut Task) -> io::Result<()> {
         if let Some(at) = image.program_at {
             let has_args = task.argv.len() > at;
@@ -100,7 +103,7 @@ impl Config {
         let pairs = self.env.iter().filter_map(|pair| pair.split_once('='));
         for (name, value) in pairs {
             match task.env.iter_mut().rev().find(|(known, _)| known == name) {
-                // What the machine's programs are in is often there, too.
+                // Append the task's `PATH`, because its directories often exist in the image too.
                 Some((_, path)) if name == PATH => *path = format!("{value}:{path}"),
                 Some(_) => {}
                 None => task.env.push((name.to_owned(), value.to_owned())),

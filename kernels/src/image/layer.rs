@@ -1,5 +1,5 @@
-//! One layer of an image is laid on those below it. Whatever a name or a link says, it is looked up as if the image were all the files
-//! that there are, so nothing is written elsewhere.
+//! Extracts one image layer on top of the layers below it. All paths and links are resolved as if the image's
+//! root were `/`, so a hostile layer cannot write outside the image.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -16,18 +16,20 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tar::EntryType;
 
-/// Of a whole image: far above those that people build, and a compressed file may hold any number of zeros.
+/// The limit on an image's unpacked size. It is far above real images, and guards against decompression
+/// bombs.
 const BYTES_MAX: u64 = 256 << 30;
 const NAMES_MAX: u64 = 4_000_000;
-/// Bytes that are written of a file at once.
+/// The buffer size for writing a file.
 const WRITE_BYTES: usize = 1 << 20;
-/// Directories in each other that are taken away.
+/// The maximum directory depth for recursive removal.
 const DEPTH_MAX: usize = 1024;
-/// What a layer takes away of those below it begins like this; alone, with a second one, it is all of its directory.
+/// The name prefix of a whiteout, which deletes a file of the lower layers. An `OPAQUE` entry deletes all of
+/// their files in its directory.
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
 
-/// What the layers of an image have taken.
+/// The bytes and entries unpacked so far, which are checked against the limits for one image.
 #[derive(Default)]
 pub(super) struct Room {
     bytes: u64,
@@ -35,7 +37,7 @@ pub(super) struct Room {
 }
 
 impl Room {
-    /// For a name, with so many bytes.
+    /// Accounts for one more entry of the given size, and fails if a limit is exceeded.
     pub(super) fn take(&mut self, bytes: u64) -> io::Result<()> {
         self.names += 1;
         self.take_bytes(bytes)
@@ -56,21 +58,22 @@ impl Room {
     }
 }
 
-/// A file of any kind, as an image has it.
+/// The attributes of a file, directory or link to create.
 pub(super) struct New {
     pub(super) kind: EntryType,
     pub(super) mode: u32,
-    /// Seconds since 1970.
+    /// The modification time in Unix seconds.
     pub(super) mtime: u64,
-    /// Where it leads, if it is a link.
+    /// The target of a symbolic or hard link.
     pub(super) link: Option<Vec<u8>>,
 }
 
 pub(super) struct Layer {
     root: OwnedFd,
-    /// What this layer has: whiteouts are for those below.
+    /// The paths that this layer has created. Whiteouts skip them, because they apply only to lower layers.
     own: HashSet<PathBuf>,
-    /// The directory that was looked up last: its files follow each other.
+    /// The most recently opened directory. It is cached because consecutive entries usually share a
+    /// directory.
     last: Option<(PathBuf, OwnedFd)>,
     buffer: Vec<u8>,
 }
@@ -81,7 +84,7 @@ pub(super) fn lay(from: impl Read, root: &Path, room: &mut Room) -> io::Result<(
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = inside(&entry.path_bytes())?;
-        // The root itself.
+        // Skip the entry for the root directory.
         let Some(name) = path.file_name().map(OsStr::to_owned) else { continue };
         room.take(entry.size())?;
         layer
@@ -91,12 +94,12 @@ pub(super) fn lay(from: impl Read, root: &Path, room: &mut Room) -> io::Result<(
     Ok(())
 }
 
-/// In the root of an image, for a name that is not there yet.
+/// Creates a directory within the image's root if it does not exist.
 pub(super) fn make_dir(root: &Path, name: &str) -> io::Result<()> {
     Layer::new(root)?.dir(Path::new(name)).map(drop)
 }
 
-/// The same of an empty file.
+/// Creates an empty file within the image's root if it does not exist.
 pub(super) fn make_file(root: &Path, name: &str) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     match openat2(open_dir(root)?, name, flags, Mode::from_raw_mode(0o644), ResolveFlags::IN_ROOT) {
@@ -109,7 +112,7 @@ fn open_dir(path: &Path) -> io::Result<OwnedFd> {
     Ok(open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-/// A name of the archive, from the image's root on.
+/// Converts an archive entry's name to a path relative to the image's root. Rejects names that contain `..`.
 fn inside(name: &[u8]) -> io::Result<PathBuf> {
     let mut path = PathBuf::new();
     for part in Path::new(OsStr::from_bytes(name)).components() {
@@ -127,7 +130,7 @@ fn inside(name: &[u8]) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// The directory that a name of the image is in.
+/// Returns the parent directory of a path within the image.
 fn above(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
 }
@@ -143,14 +146,14 @@ impl Layer {
         openat2(&self.root, path, flags | OFlags::CLOEXEC, Mode::empty(), inside)
     }
 
-    /// A directory, which is made where it is missing, with those above it.
+    /// Opens a directory of the image, creating it and its parents if necessary.
     fn dir(&mut self, path: &Path) -> io::Result<&OwnedFd> {
         if self.last.as_ref().is_none_or(|(last, _)| last != path) {
             let found = match self.open(path, OFlags::PATH | OFlags::DIRECTORY) {
                 Err(Errno::NOENT) => {
                     let name = path.file_name().ok_or(Errno::NOENT)?.to_owned();
                     let dir = self.dir(above(path))?;
-                    // A link that leads nowhere.
+                    // EEXIST can occur here if the name is a dangling symbolic link.
                     ignore(mkdirat(dir, &name, Mode::from_raw_mode(0o755)), Errno::EXIST)?;
                     self.open(path, OFlags::PATH | OFlags::DIRECTORY)
                 }
@@ -171,7 +174,7 @@ impl Layer {
             if gone.is_empty() || [".", ".."].iter().any(|dots| gone == *dots) {
                 return Err(io::Error::other("a layer has a whiteout entry with an invalid name"));
             }
-            // It has another one in its place.
+            // Do not remove a replacement that this layer has already created.
             let is_own = self.own.contains(&at.join(gone));
             return if is_own { Ok(()) } else { remove(self.dir(at)?, gone, 0) };
         }
@@ -182,16 +185,18 @@ impl Layer {
         self.make(path, New { kind, mode: entry.header().mode()?, mtime, link }, entry)
     }
 
-    /// In the place of whatever has that name, but for a directory in that of another one.
+    /// Creates an entry, replacing any existing entry at `path`. If both entries are directories, the
+    /// existing contents are preserved.
     pub(super) fn make(&mut self, path: &Path, new: New, mut data: impl Read) -> io::Result<()> {
-        // The root is there.
+        // The root directory exists already.
         let Some(name) = path.file_name() else { return Ok(()) };
         let New { kind, mode, mtime, link } = new;
         let (at, mode) = (above(path), Mode::from_raw_mode(mode & 0o777));
         match kind {
             EntryType::Directory => {
                 let dir = self.dir(at)?;
-                // Whose it is may always change it: all of it is his.
+                // Always give the owner full access, because the unpacking user owns every directory and must
+                // be able to fill it.
                 let mode = mode | Mode::RWXU;
                 match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
                     Ok(found) if FileType::from_raw_mode(found.st_mode) == FileType::Directory => {
@@ -217,7 +222,7 @@ impl Layer {
                         read => file.write_all(&self.buffer[..read])?,
                     }
                 }
-                // Python compiles again what is newer than it was.
+                // Preserve the mtime. Otherwise Python would consider its cached bytecode stale.
                 let time = Timespec { tv_sec: mtime.cast_signed(), tv_nsec: 0 };
                 futimens(&file, &Timestamps { last_access: time, last_modification: time })?;
             }
@@ -235,17 +240,17 @@ impl Layer {
                 remove(dir, name, 0)?;
                 linkat(&there, other, dir, name, AtFlags::empty())?;
             }
-            // Devices and pipes: a job has the machine's own, and is given no others.
+            // Skip devices and FIFOs. Jobs use only the host's devices.
             _ => return Ok(()),
         }
-        // With the directories that it has for that.
+        // Record the entry and its parent directories as belonging to this layer.
         let new = path.ancestors().take_while(|path| !self.own.contains(*path)).map(Path::to_owned);
         let new: Vec<_> = new.collect();
         self.own.extend(new);
         Ok(())
     }
 
-    /// Take away what layers below have in a directory.
+    /// Applies an opaque whiteout: removes everything under `path` that came from lower layers.
     fn clear(&mut self, path: &Path, depth: usize) -> io::Result<()> {
         if depth > DEPTH_MAX {
             return Err(io::Error::other("directories are nested too deeply"));
@@ -292,7 +297,7 @@ fn list(dir: &OwnedFd) -> io::Result<Vec<(std::ffi::OsString, FileType)>> {
     Ok(names)
 }
 
-/// Whatever has that name, if anything.
+/// Removes the entry `name` recursively, if it exists.
 fn remove(dir: &OwnedFd, name: &OsStr, depth: usize) -> io::Result<()> {
     match unlinkat(dir, name, AtFlags::empty()) {
         Err(Errno::ISDIR) if depth <= DEPTH_MAX => {

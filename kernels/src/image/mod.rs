@@ -1,5 +1,8 @@
-//! Images of containers, without an engine: what an image says of its program, and archives of images, whose layers are laid on
-//! each other in a directory. They come from anywhere: every name, link and size is taken for hostile.
+//! Unpacks container images without a container engine.
+//!
+//! `archive` reads Docker and OCI archives, and `sif` and `squash` read Apptainer images. `layer` extracts
+//! their files into one directory, and `config` parses the image's default command and environment. Images
+//! are untrusted, so every name, link and size is validated.
 
 mod archive;
 mod config;
@@ -13,13 +16,14 @@ use std::path::Path;
 
 pub(crate) use config::Config;
 
-/// In a directory that has both, the image's root, and what else is said of it: as `umoci unpack` makes it, and this.
+/// The subdirectory that holds an unpacked image's root filesystem, next to `CONFIG`. `umoci unpack` uses the
+/// same layout.
 pub(crate) const ROOT: &str = "rootfs";
 pub(crate) const CONFIG: &str = "config.json";
-/// Bytes of what an image says of itself: those that are built today have some tens of thousands.
+/// The size limit for an image's JSON metadata files, which typically have tens of kilobytes.
 const TEXT_BYTES_MAX: u64 = 4 << 20;
 
-/// Unpack an archive into a new directory.
+/// Unpacks an image archive into the empty directory `dir`.
 pub(crate) fn unpack(archive: &File, dir: &Path) -> io::Result<()> {
     let root = dir.join(ROOT);
     fs::create_dir(&root)?;
@@ -34,7 +38,8 @@ pub(crate) fn unpack(archive: &File, dir: &Path) -> io::Result<()> {
         }
         archive.config()?
     };
-    // Every container has them, and its engine writes them. Here they are mounted.
+    // Create the mount points that the sandbox needs. Images may omit them, because a container engine
+    // normally provides them.
     for name in ["proc", "dev", "sys", "tmp", "run", "var/tmp", "etc"] {
         layer::make_dir(&root, name)?;
     }

@@ -1,4 +1,5 @@
-//! An image of Apptainer or Singularity: a list of parts, one of which is its root, as a SquashFS.
+//! Parses SIF, the image format of Apptainer and Singularity. A SIF file has a table of data objects, one of
+//! which is the root filesystem in SquashFS format.
 
 use std::fs::File;
 use std::io;
@@ -7,24 +8,26 @@ use std::os::unix::fs::FileExt as _;
 use super::config::machine;
 use super::squash::number;
 
-/// Behind a line that makes it a program.
+/// The magic string, which follows the file's 32-byte shebang line.
 const MAGIC: &[u8] = b"SIF_MAGIC";
 const HEAD_BYTES: usize = 128;
 const PART_BYTES: usize = 585;
-/// Parts that are looked at; Apptainer leaves room for 48.
+/// The maximum number of object descriptors that are examined. Apptainer allocates 48.
 const PARTS_MAX: u64 = 4096;
-/// Of a part: that it is a filesystem, which kind of those, and that it is the root.
+/// The object type of a filesystem partition. The root partition also has the format `SQUASH` and the role
+/// `PRIMARY`.
 const PARTITION: u64 = 0x4004;
 const SQUASH: u64 = 1;
 const PRIMARY: u64 = 2;
-/// Machines by their numbers there.
+/// SIF's architecture codes and the corresponding OCI names.
 const MACHINES: [(&[u8], &str); 5] =
     [(b"01", "386"), (b"02", "amd64"), (b"03", "arm"), (b"04", "arm64"), (b"06", "ppc64le")];
-/// Where such an image has the scripts that set its variables and start a program: its own, or any.
+/// The script that sets an Apptainer image's environment and runs its default command. `EXEC` does the same
+/// for any other command.
 pub(super) const RUN: &str = "/.singularity.d/actions/run";
 pub(super) const EXEC: &str = "/.singularity.d/actions/exec";
 
-/// Where its root begins; none for a file of another kind.
+/// Returns the offset of the root SquashFS, or `None` if the file is not a SIF image.
 pub(super) fn root(file: &File) -> io::Result<Option<u64>> {
     let mut head = [0; HEAD_BYTES];
     if file.read_at(&mut head, 0)? < HEAD_BYTES || !head[32..].starts_with(MAGIC) {

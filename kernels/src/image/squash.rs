@@ -1,5 +1,5 @@
-//! Reads the files of a SquashFS 4 that is compressed by gzip, as Apptainer makes it. To mount one takes root and a loop device, and
-//! has the kernel read what anybody has made.
+//! Extracts a gzip-compressed SquashFS 4 filesystem, as created by Apptainer. Mounting it instead would
+//! require root and a loop device, and would expose the Linux kernel to untrusted data.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -15,18 +15,19 @@ use tar::EntryType;
 use super::layer::{Layer, New, Room};
 
 const GZIP: u64 = 1;
-/// Of a block of a table, and of the largest one of a file.
+/// The uncompressed size of a SquashFS metadata block.
 const TABLE_BLOCK_BYTES: u64 = 8192;
 const BLOCK_BYTES_MAX: u64 = 1 << 20;
-/// In the sizes of such blocks: it is not compressed.
+/// The flag in a metadata block's size field that marks the block as uncompressed. `PLAIN` is the flag for
+/// data blocks.
 const TABLE_PLAIN: u64 = 1 << 15;
 const PLAIN: u64 = 1 << 24;
-/// Ends of files lie together in fragments, each with so many bytes in their table.
+/// The size of an entry in the fragment table. A fragment is a block that holds the tails of several files.
 const FRAGMENT_BYTES: u64 = 16;
 const NO_FRAGMENT: u64 = u32::MAX as u64;
 const PATH_BYTES_MAX: u64 = 4095;
 
-/// Of up to eight bytes, the lowest first.
+/// Decodes a little-endian integer of up to eight bytes.
 pub(super) fn number(bytes: &[u8]) -> u64 {
     bytes.iter().rev().fold(0, |number, &byte| number << 8 | u64::from(byte))
 }
@@ -35,7 +36,7 @@ fn damaged(what: &str) -> io::Error {
     io::Error::other(format!("its SquashFS is damaged: {what}"))
 }
 
-/// The next numbers, of so many bytes each.
+/// Reads consecutive little-endian integers with the given sizes in bytes.
 fn numbers<const N: usize>(from: &mut impl Read, sizes: [usize; N]) -> io::Result<[u64; N]> {
     let mut all = [0; N];
     for (one, size) in all.iter_mut().zip(sizes) {
@@ -58,31 +59,31 @@ struct Squash<'a> {
     file: &'a File,
     begin: u64,
     block_bytes: u64,
-    /// Where its tables begin.
+    /// The offset of the inode table. The next two fields locate the directory table and the fragment table.
     inodes: u64,
     dirs: u64,
     fragments: u64,
 }
 
-/// A table from some place on.
+/// A sequential reader for a SquashFS metadata table.
 struct Table<'a> {
     of: &'a Squash<'a>,
     block: Cursor<Vec<u8>>,
     next: u64,
 }
 
-/// The bytes of a file.
+/// A sequential reader for the contents of one file.
 struct Data<'a> {
-    /// Goes on with the sizes of its blocks.
+    /// The inode table, positioned at the file's list of block sizes.
     sizes: Table<'a>,
     block: Cursor<Vec<u8>>,
     next: u64,
     left: u64,
-    /// Which one has its end, and where.
+    /// The index of the fragment that holds the file's tail, and the tail's offset within it.
     fragment: (u64, u64),
 }
 
-/// Lay all its files into a directory. It begins at that byte of the file.
+/// Extracts the SquashFS at offset `begin` of `file` into the directory `root`.
 pub(super) fn lay(file: &File, begin: u64, root: &Path, room: &mut Room) -> io::Result<()> {
     let mut head = [0; 96];
     file.read_exact_at(&mut head, begin)?;
@@ -113,24 +114,26 @@ pub(super) fn lay(file: &File, begin: u64, root: &Path, room: &mut Room) -> io::
 struct Walk<'a> {
     layer: Layer,
     room: &'a mut Room,
-    /// Those that were seen: none has two names.
+    /// The directory inodes visited so far. A repeat means that the image is corrupted, and could cause a
+    /// loop.
     dirs: HashSet<u64>,
-    /// The first name of each file that has several.
+    /// The first extracted path of each inode that has several hard links.
     linked: HashMap<u64, PathBuf>,
 }
 
 impl Walk<'_> {
-    /// Answers what is in it, if it is a directory.
+    /// Extracts one inode to `path`. For a directory, returns the paths and inode references of its entries.
     fn put(&mut self, squash: &Squash<'_>, path: &Path, inode: u64) -> io::Result<Vec<(PathBuf, u64)>> {
         let mut table = squash.table(squash.inodes.saturating_add(inode >> 16), inode & 0xffff)?;
         let [kind, mode, _, mtime, _] = numbers(&mut table, [2, 2, 4, 4, 4])?;
-        // Of two bytes.
+        // The cast is lossless, because `mode` was read from two bytes.
         let new = |kind, link| New { kind, mode: mode as u32, mtime, link };
         if let Some(first) = self.linked.get(&inode) {
             let link = new(EntryType::Link, Some(first.as_os_str().as_bytes().to_vec()));
             return self.layer.make(path, link, io::empty()).map(|()| Vec::new());
         }
-        // Each kind has a short form and a long one.
+        // Each inode type has a basic and an extended form: 1 and 8 are directories, 2 and 9 files, and 3 and
+        // 10 symbolic links.
         match kind {
             1 | 8 => {
                 let [block, len, at] = if kind == 1 {
@@ -142,7 +145,7 @@ impl Walk<'_> {
                     return Err(damaged("a directory appears twice"));
                 }
                 self.layer.make(path, new(EntryType::Directory, None), io::empty())?;
-                // It counts three bytes for . and ..
+                // The stored directory size includes three extra bytes for `.` and `..`.
                 if len > 3 {
                     return self
                         .list(path, squash.table(squash.dirs.saturating_add(block), at)?.take(len - 3));
@@ -164,7 +167,7 @@ impl Walk<'_> {
                 let [_, len] = numbers(&mut table, [4, 4])?;
                 self.layer.make(path, new(EntryType::Symlink, Some(name(&mut table, len)?)), io::empty())?;
             }
-            // Devices and pipes: a job has the machine's own.
+            // Skip devices and FIFOs. Jobs use only the host's devices.
             _ => {}
         }
         Ok(Vec::new())
@@ -190,12 +193,13 @@ impl Walk<'_> {
 
 impl Squash<'_> {
     fn bytes(&self, at: u64, len: u64) -> io::Result<Vec<u8>> {
-        // Callers ask for a block at most.
+        // The allocation is bounded, because callers request at most one block.
         let mut bytes = vec![0; len as usize];
         self.file.read_exact_at(&mut bytes, self.begin.saturating_add(at)).map(|()| bytes)
     }
 
-    /// The block there, which has from 1 to `max` bytes, and where the next one is. `plain` is the bit of its size that says so.
+    /// Reads the block at offset `at`, which must decompress to between 1 and `max` bytes. `plain` is the bit
+    /// in `size` that marks it as uncompressed. Returns the data and the next block's offset.
     fn block(&self, at: u64, (size, plain): (u64, u64), max: u64) -> io::Result<(Vec<u8>, u64)> {
         let len = size & !plain;
         if len > max {
@@ -243,7 +247,8 @@ impl Read for Table<'_> {
 }
 
 impl Data<'_> {
-    /// The next block, which has so many bytes.
+    /// Reads the file's next block or tail fragment. `len` is the expected length, which is needed for sparse
+    /// blocks.
     fn more(&mut self, len: usize) -> io::Result<Vec<u8>> {
         let (squash, (index, at)) = (self.sizes.of, self.fragment);
         if self.left < squash.block_bytes && index != NO_FRAGMENT {
@@ -262,7 +267,7 @@ impl Data<'_> {
 impl Read for Data<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         if is_read(&self.block) && self.left > 0 {
-            // A block at most.
+            // The cast is lossless, because the value is at most the block size.
             let len = self.left.min(self.sizes.of.block_bytes) as usize;
             let mut block = self.more(len)?;
             if block.len() < len {

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// Type, name, and text or target.
+/// A tar entry: its type, its name, and its contents or link target.
 type Entry<'a> = (EntryType, &'a str, &'a str);
 
 const FILE: EntryType = EntryType::Regular;
@@ -24,7 +24,7 @@ fn tar(entries: &[Entry<'_>]) -> Vec<u8> {
         header.set_entry_type(kind);
         header.set_mode(if kind == DIR { 0o755 } else { 0o4710 });
         header.set_mtime(1_000_000);
-        // As nobody's library writes it.
+        // Write the name directly, because the `tar` crate rejects the hostile paths that these tests need.
         header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
         let text = if matches!(kind, EntryType::Symlink | EntryType::Link) {
             header.as_old_mut().linkname[..text.len()].copy_from_slice(text.as_bytes());
@@ -45,7 +45,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     out.finish().expect("compressed")
 }
 
-/// As docker saves it, with its texts behind the layers.
+/// Builds an OCI archive like `docker save` does, with the metadata files after the layers.
 fn saved(layers: &[Vec<u8>], config: &str) -> Vec<u8> {
     let mut archive = Builder::new(Vec::new());
     let mut put = |name: &str, bytes: &[u8]| {
@@ -131,7 +131,7 @@ fn nothing_is_written_outside() {
     fs::create_dir(&outside).expect("directory");
     symlink(&outside, &linked).expect("link");
     let target = outside.to_str().expect("text");
-    // The image has a directory of that name, too.
+    // The image contains a directory with the same path, so the links also resolve inside it.
     let (up, inner) = ("../".repeat(6) + target, &target[1..]);
     for target in [target, &up] {
         let layers = [
@@ -175,7 +175,7 @@ fn what_is_no_image_says_so() {
         let refused = place.refused(&archive);
         assert!(refused.contains(why), "{why}: {refused}");
     }
-    // A few bytes that say that they are many.
+    // A tiny layer whose header claims a file of 1 TiB.
     let mut huge = Header::new_gnu();
     huge.set_path("zeros").expect("a name");
     huge.set_size(1 << 40);
@@ -252,7 +252,7 @@ fn task(argv: Vec<String>, env: Vec<(String, String)>) -> crate::Task {
     }
 }
 
-/// A directory as Apptainer packs it, by `mksquashfs` with these options.
+/// Packs a directory into a SIF image, passing `options` to `mksquashfs`.
 fn sif(dir: &Path, options: &[&str]) -> Vec<u8> {
     const BEGIN: usize = 8192;
     let packed = dir.with_extension("squash");
@@ -264,14 +264,14 @@ fn sif(dir: &Path, options: &[&str]) -> Vec<u8> {
     put(32, b"SIF_MAGIC");
     put(88, &2_u64.to_le_bytes());
     put(96, &4096_u64.to_le_bytes());
-    // The second part.
+    // The second descriptor describes the root partition.
     put(4096 + 585, &[4, 0x40, 0, 0, 1]);
     put(4096 + 585 + 17, &BEGIN.to_le_bytes());
     put(4096 + 585 + 201, &[1, 0, 0, 0, 2]);
     [file, fs::read(packed).expect("its work")].concat()
 }
 
-/// Files that have each form which a SquashFS has.
+/// Creates a directory tree that exercises the different ways in which SquashFS stores files.
 fn tree(dir: &Path, many: usize) {
     let noise = (0..300_000_u32).map(|n| (n.wrapping_mul(n).wrapping_mul(2_654_435_761) >> 24) as u8);
     for inner in ["empty", "many/inner"] {
@@ -294,7 +294,7 @@ fn an_image_of_apptainer_has_the_files_that_were_packed() {
     let place = Place::new();
     let dir = place.0.path().join("tree");
     tree(&dir, 700);
-    // The second one has more fragments than one block of their table.
+    // The second set of options produces a fragment table that spans several metadata blocks.
     for options in [&[][..], &["-b", "4096", "-always-use-fragments"], &["-noI", "-noD", "-no-fragments"]] {
         let root = place.unpacked(&sif(&dir, options)).expect("unpacked");
         let mut diff = Command::new("diff");

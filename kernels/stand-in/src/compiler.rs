@@ -1,4 +1,5 @@
-//! The compiler: clang, for processors. Text becomes a library in which each kernel is a [`crate::device::Kernel`].
+//! The simulated NVRTC. It compiles CUDA source for the CPU with clang, into a shared library that exports a
+//! [`crate::device::Kernel`] for each entry function.
 
 use std::ffi::{CStr, CString, c_char, c_int};
 use std::fs;
@@ -10,14 +11,15 @@ use cudarc::nvrtc::sys::nvrtcResult::{self, *};
 
 use crate::{fails, put, wish};
 
-/// What code for this device begins with: its length follows, which the driver is not told.
+/// The magic bytes at the start of simulated GPU code. The code's length follows, because `cuModuleLoadData`
+/// receives no length.
 pub(crate) const MARK: [u8; 8] = *b"no GPU!\n";
 
 const WORDS: &str = include_str!("kernel.h");
 const FLAGS: [&str; 9] =
     ["-std=c++17", "-O1", "-w", "-fPIC", "-shared", "-nostdinc", "-nostdinc++", "-xc++", "-"];
 
-/// A text, and what became of it.
+/// An NVRTC program: its source and the results of compiling it.
 struct Program {
     text: String,
     headers: Vec<String>,
@@ -28,25 +30,25 @@ struct Program {
 }
 
 fn text(at: *const c_char) -> String {
-    // SAFETY: the caller gives a text that ends with a zero.
+    // SAFETY: the caller passes a NUL-terminated string.
     unsafe { CStr::from_ptr(at) }.to_string_lossy().into_owned()
 }
 
 fn texts(at: *const *const c_char, count: c_int) -> Vec<String> {
-    // SAFETY: the caller gives so many texts.
+    // SAFETY: the caller passes an array of `count` string pointers.
     let all = unsafe { slice::from_raw_parts(at, count as usize) };
     all.iter().copied().map(text).collect()
 }
 
-/// The answer of one function.
+/// Runs the body of the API function `function`, unless the test injects a failure for this call.
 fn answer(function: &str, work: impl FnOnce() -> nvrtcResult) -> nvrtcResult {
     if fails(function) { NVRTC_ERROR_INTERNAL_ERROR } else { work() }
 }
 
-/// The answer of one that is about a program.
+/// Runs the body of an API function that operates on a program handle, unless the test injects a failure.
 fn with(function: &str, program: *mut Program, work: impl FnOnce(&mut Program)) -> nvrtcResult {
     answer(function, || {
-        // SAFETY: the caller has it from `nvrtcCreateProgram`, and gives it to one function at a time.
+        // SAFETY: the pointer comes from `nvrtcCreateProgram`, and the caller does not use it concurrently.
         work(unsafe { &mut *program });
         NVRTC_SUCCESS
     })
@@ -99,7 +101,7 @@ extern "C" fn nvrtcCreateProgram(
 #[unsafe(no_mangle)]
 extern "C" fn nvrtcDestroyProgram(program: *mut *mut Program) -> nvrtcResult {
     answer("nvrtcDestroyProgram", || {
-        // SAFETY: the caller has it from `nvrtcCreateProgram`, and does not use it again.
+        // SAFETY: the pointer comes from `nvrtcCreateProgram`, and the caller does not use it again.
         drop(unsafe { Box::from_raw(*program) });
         NVRTC_SUCCESS
     })
@@ -159,12 +161,12 @@ extern "C" fn nvrtcGetCUBIN(program: *mut Program, code: *mut u8) -> nvrtcResult
 }
 
 fn copy(from: &[u8], to: *mut u8) {
-    // SAFETY: the caller has asked how much room it takes.
+    // SAFETY: the caller has queried the size and provides a buffer of that size.
     unsafe { to.copy_from_nonoverlapping(from.as_ptr(), from.len()) }
 }
 
 impl Program {
-    /// Whether it compiles.
+    /// Compiles the program with clang, and returns whether that succeeded.
     fn compile(&mut self) -> io::Result<bool> {
         let dir = std::env::temp_dir().join(format!("kosfs-no-gpu-{}", std::process::id()));
         fs::create_dir_all(&dir)?;
@@ -184,7 +186,7 @@ impl Program {
         let fed = clang.stdin.take().map(|mut pipe| pipe.write_all(text.as_bytes()));
         let output = clang.wait_with_output()?;
         fed.transpose()?;
-        // As the real one: a text that ends with a zero.
+        // The log is NUL-terminated, as in the real NVRTC.
         self.said = [&*output.stderr, &[0]].concat();
         if output.status.success() {
             let library = fs::read(&library)?;

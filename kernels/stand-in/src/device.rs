@@ -1,4 +1,4 @@
-//! The device: memory, queues of work, and kernels on processors.
+//! The simulated GPU: its memory, its streams, and kernel execution on the CPU.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CStr, CString, c_int, c_void};
@@ -14,10 +14,10 @@ use cudarc::driver::sys::CUresult::{self, *};
 
 use crate::memory::Memory;
 
-/// Numbers of threads and blocks: which thread, which block, and how many of each there are.
+/// The values of `threadIdx`, `blockIdx`, `blockDim` and `gridDim`, in that order.
 type Place = [[u32; 3]; 4];
 
-/// What `kernel.h` says of one.
+/// Describes a compiled kernel. The layout matches `kos_kernel` in `kernel.h`.
 #[repr(C)]
 pub(crate) struct Kernel {
     thread: extern "C" fn(*const Place, *const *const u64),
@@ -32,10 +32,10 @@ pub(crate) enum Work {
 }
 
 pub(crate) struct Device {
-    /// By address.
+    /// The allocations from `cuMemAlloc_v2`, keyed by address.
     pub(crate) memory: BTreeMap<usize, Vec<u64>>,
     pub(crate) shared: Memory,
-    /// Of kernels' texts.
+    /// The address ranges of global variables in loaded kernels.
     pub(crate) variables: Vec<Range<usize>>,
     pub(crate) registered: BTreeSet<usize>,
     pub(crate) refused: usize,
@@ -51,7 +51,7 @@ static DEVICE: Mutex<Device> = Mutex::new(Device {
     lanes: Vec::new(),
 });
 
-/// Where threads of the block that runs wait for each other.
+/// The barrier that implements `__syncthreads()` for the block that is currently running.
 static MEETING: RwLock<Option<Barrier>> = RwLock::new(None);
 
 extern "C" fn meet() {
@@ -64,7 +64,7 @@ impl Device {
         DEVICE.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What may be done with so much of the device's memory from an address on; none when it is no such memory.
+    /// Returns the `PROT_*` permissions of an address range, or `None` if it is not within GPU memory.
     fn rights(&self, at: usize, bytes: usize) -> Option<c_int> {
         let found = self.memory.range(..=at).next_back();
         let is_own = found.is_some_and(|(start, words)| at + bytes <= start + words.len() * 8)
@@ -72,7 +72,8 @@ impl Device {
         if is_own { Some(libc::PROT_READ | libc::PROT_WRITE) } else { self.shared.rights(at, bytes) }
     }
 
-    /// Whether a copy can be made; `inside` says which ends are in the device's memory.
+    /// Validates a copy. `inside` says whether the source and the destination are each expected to be GPU
+    /// memory.
     pub(crate) fn check(&self, (from, to): (usize, usize), inside: [bool; 2], bytes: usize) -> CUresult {
         let (from, to) = (self.rights(from, bytes), self.rights(to, bytes));
         let lets = |rights: Option<c_int>, right| rights.is_none_or(|rights| rights & right != 0);
@@ -96,18 +97,20 @@ impl Device {
 impl Work {
     pub(crate) fn happen(self) {
         match self {
-            // SAFETY: one end is memory of the device, the other is the caller's word.
+            // SAFETY: the GPU ranges were validated when the copy was queued, and the API's caller vouches
+            // for any host range.
             Self::Copy { from, to, bytes } => unsafe {
                 ptr::copy_nonoverlapping(from as *const u8, to as *mut u8, bytes);
             },
-            // SAFETY: it is memory of the device.
+            // SAFETY: the range was checked to be GPU memory when the work was queued.
             Self::Clear { at, bytes } => unsafe { ptr::write_bytes(at as *mut u8, 0, bytes) },
             Self::Launch { kernel, grid, block, arguments } => run(kernel, grid, block, &arguments),
         }
     }
 }
 
-/// At the end of the program: whoever used the device has given everything back and waited for everything.
+/// An exit handler that aborts if the program leaked GPU memory, left host memory pinned or did not wait for
+/// queued work.
 pub(crate) extern "C" fn check() {
     let device = Device::lock();
     let is_idle = device.lanes.iter().all(Vec::is_empty);
@@ -141,22 +144,23 @@ fn run(kernel: &Kernel, grid: [u32; 3], block: [u32; 3], arguments: &[u64]) {
     }
 }
 
-/// A file in memory that no directory has.
+/// Creates an anonymous in-memory file.
 pub(crate) fn unnamed(title: &str) -> File {
     let title = CString::new(title).expect("a text without zeros");
-    // SAFETY: the title ends with a zero.
+    // SAFETY: `title` is NUL-terminated.
     let fd = unsafe { libc::memfd_create(title.as_ptr(), libc::MFD_CLOEXEC) };
     assert!(fd >= 0, "a file in memory");
-    // SAFETY: it was opened above.
+    // SAFETY: the descriptor was just created, and nothing else owns it.
     unsafe { File::from_raw_fd(fd) }
 }
 
-/// A compiled text in this process, for good. None when it is not for this device.
+/// Loads a compiled library, which is never unloaded. Returns `None` if it was not built for the simulated
+/// GPU.
 pub(crate) fn load(library: &[u8]) -> Option<*mut c_void> {
     let mut file = unnamed("no GPU");
     file.write_all(library).expect("a file in memory");
     let path = format!("/proc/self/fd/{}\0", file.as_raw_fd());
-    // SAFETY: the path ends with a zero. What lies there runs no code when it is loaded.
+    // SAFETY: the path is NUL-terminated, and the library runs no code when it is loaded.
     unsafe {
         let module = libc::dlopen(path.as_ptr().cast(), libc::RTLD_NOW | libc::RTLD_LOCAL);
         let barrier = find(module, c"kos_barrier")?;
@@ -166,7 +170,7 @@ pub(crate) fn load(library: &[u8]) -> Option<*mut c_void> {
 }
 
 pub(crate) fn find(module: *mut c_void, name: &CStr) -> Option<*mut c_void> {
-    // SAFETY: the module was loaded, and the name ends with a zero.
+    // SAFETY: `module` comes from `dlopen`, and `name` is NUL-terminated.
     let found = unsafe { libc::dlsym(module, name.as_ptr()) };
     (!found.is_null()).then_some(found)
 }

@@ -1,4 +1,4 @@
-//! The driver's functions, with the signatures of NVIDIA's `cuda.h`.
+//! The simulated CUDA driver API, with the signatures from NVIDIA's `cuda.h`.
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_char, c_int, c_uint, c_void};
@@ -14,10 +14,11 @@ use crate::{fails, put, wish};
 
 pub(crate) const NAME: &CStr = c"a stand-in for tests, which is no GPU";
 const FREE_BYTES: usize = 1 << 30;
-/// A library does not tell; the only variable that anybody asks for is the place of a part: two of `uint3`.
+/// The size reported for every global variable, because `dlsym` provides none. The only variable that is
+/// looked up is `kos_part`, which holds two `uint3` values.
 const VARIABLE_BYTES: usize = 24;
 
-/// The answer of one function.
+/// Runs the body of the API function `function`, unless the test injects a failure or simulates a lost GPU.
 pub(crate) fn answer(function: &str, work: impl FnOnce(&mut Device) -> CUresult) -> CUresult {
     if wish::<PathBuf>("lost").is_some_and(|file| file.exists()) {
         return CUDA_ERROR_NO_DEVICE;
@@ -25,7 +26,7 @@ pub(crate) fn answer(function: &str, work: impl FnOnce(&mut Device) -> CUresult)
     if fails(function) { CUDA_ERROR_UNKNOWN } else { work(&mut Device::lock()) }
 }
 
-/// The answer of one that always can.
+/// Runs the body of an API function that fails only if the test injects a failure.
 pub(crate) fn done(function: &str, work: impl FnOnce(&mut Device)) -> CUresult {
     answer(function, |device| {
         work(device);
@@ -37,7 +38,8 @@ pub(crate) fn free_bytes() -> usize {
     wish("free").unwrap_or(FREE_BYTES)
 }
 
-/// Add a copy to a lane, or make it now. `inside` says which ends are in the device's memory.
+/// Queues a copy on `stream`, or performs it immediately if there is no stream. `inside` says whether the
+/// source and the destination are each GPU memory.
 fn copy(
     function: &str,
     stream: Option<*mut c_void>,
@@ -62,7 +64,7 @@ thread_local! {
     static CONTEXT: Cell<*mut c_void> = const { Cell::new(std::ptr::null_mut()) };
 }
 
-/// Streams are numbers from 1 on.
+/// Converts a stream handle, which counts from 1, to an index.
 fn lane(stream: *mut c_void) -> usize {
     (stream as usize).checked_sub(1).expect("a stream")
 }
@@ -70,7 +72,7 @@ fn lane(stream: *mut c_void) -> usize {
 #[unsafe(no_mangle)]
 extern "C" fn cuInit(_flags: c_uint) -> CUresult {
     done("cuInit", |_| {
-        // SAFETY: the function stays, as this library does from now on.
+        // SAFETY: the handler remains valid, because this library is not unloaded after initialization.
         unsafe { libc::atexit(device::check) };
     })
 }
@@ -102,12 +104,12 @@ extern "C" fn cuDeviceGetName(name: *mut c_char, bytes: c_int, _device: c_int) -
     done("cuDeviceGetName", |_| {
         let said = NAME.to_bytes_with_nul();
         assert!(said.len() <= bytes as usize, "there is room");
-        // SAFETY: the caller has said how much room there is.
+        // SAFETY: the assertion above checks that the name fits in the caller's buffer.
         unsafe { name.cast::<u8>().copy_from_nonoverlapping(said.as_ptr(), said.len()) }
     })
 }
 
-/// That of the first GPU which the program is to see, if it is said in full.
+/// Reports the first UUID in `CUDA_VISIBLE_DEVICES`, or zeros if that variable does not start with a UUID.
 #[unsafe(no_mangle)]
 extern "C" fn cuDeviceGetUuid(uuid: *mut [u8; 16], _device: c_int) -> CUresult {
     done("cuDeviceGetUuid", |_| {
@@ -173,7 +175,7 @@ extern "C" fn cuStreamSynchronize(stream: *mut c_void) -> CUresult {
     let wait = |device: &mut Device| device.wait(lane(stream));
     let result = done("cuStreamSynchronize", wait);
     if result != CUDA_SUCCESS {
-        // What has failed is over, too.
+        // A failed synchronization also discards the stream's pending work.
         Device::lock().lanes[lane(stream)].clear();
     }
     result
@@ -183,11 +185,12 @@ extern "C" fn cuStreamSynchronize(stream: *mut c_void) -> CUresult {
 extern "C" fn cuModuleLoadData(module: *mut *mut c_void, image: *const u8) -> CUresult {
     answer("cuModuleLoadData", |_| {
         assert!(image.cast::<u64>().is_aligned(), "the driver reads words");
-        // SAFETY: all code is longer than that.
+        // SAFETY: every code image is longer than the magic bytes.
         if unsafe { slice::from_raw_parts(image, MARK.len()) } != MARK {
             return CUDA_ERROR_NO_BINARY_FOR_GPU;
         }
-        // SAFETY: the compiler has put the length behind the mark, and so many bytes behind that.
+        // SAFETY: the simulated compiler writes the length after the magic bytes, followed by that many bytes
+        // of code.
         let library = unsafe {
             let bytes = image.add(MARK.len()).cast::<usize>().read();
             slice::from_raw_parts(image.add(MARK.len() + size_of::<usize>()), bytes)
@@ -205,7 +208,7 @@ extern "C" fn cuModuleGetFunction(
     name: *const c_char,
 ) -> CUresult {
     answer("cuModuleGetFunction", |_| {
-        // SAFETY: the caller gives a text that ends with a zero.
+        // SAFETY: the caller passes a NUL-terminated string.
         let Some(kernel) = device::find(module, unsafe { CStr::from_ptr(name) }) else {
             return CUDA_ERROR_NOT_FOUND;
         };
@@ -222,7 +225,7 @@ extern "C" fn cuModuleGetGlobal_v2(
     name: *const c_char,
 ) -> CUresult {
     answer("cuModuleGetGlobal_v2", |device| {
-        // SAFETY: the caller gives a text that ends with a zero.
+        // SAFETY: the caller passes a NUL-terminated string.
         let Some(found) = device::find(module, unsafe { CStr::from_ptr(name) }) else {
             return CUDA_ERROR_NOT_FOUND;
         };
@@ -255,7 +258,8 @@ extern "C" fn cuLaunchKernel(
         }
         let others = device.lanes.iter().enumerate().filter(|(at, _)| *at != lane(stream));
         assert!(others.into_iter().all(|(_, work)| work.is_empty()), "all regions are there when it runs");
-        // SAFETY: the caller gives as many as the kernel takes, each in a word of its own, which is read now.
+        // SAFETY: the caller passes one pointer to a `u64` for each of the kernel's parameters. The values
+        // are copied here.
         let arguments = unsafe {
             slice::from_raw_parts(arguments, kernel.count).iter().map(|&argument| *argument).collect()
         };
@@ -275,7 +279,7 @@ extern "C" fn cuMemGetInfo_v2(free: *mut usize, total: *mut usize) -> CUresult {
 #[unsafe(no_mangle)]
 extern "C" fn cuMemAlloc_v2(memory: *mut u64, bytes: usize) -> CUresult {
     done("cuMemAlloc_v2", |device| {
-        // Something that nobody has asked for lies there.
+        // Fill the allocation with non-zero bytes to simulate uninitialized memory.
         let words = vec![u64::MAX; bytes.div_ceil(8)];
         put(memory, words.as_ptr() as u64);
         device.memory.insert(words.as_ptr() as usize, words);

@@ -1,16 +1,20 @@
-//! No GPU: a library that tests have programs open in place of NVIDIA's driver, compiler and monitor (NVML). It has those of
-//! their functions that kosfs and its examples call. Kernels run on processors, the device's memory is this process's, and what is asked for happens only
-//! when somebody waits for it, so that who does not wait is found out. Nobody finds it by accident: it has neither's name.
+//! A simulated GPU for tests, which programs load in place of NVIDIA's libraries.
 //!
-//! A test says by `STAND_IN` what is to be different, in words:
+//! It implements the parts of the CUDA driver (`driver`, `memory`), NVRTC (`compiler`) and NVML (`monitor`)
+//! that kosfs and its examples use. Kernels run on the CPU, and GPU memory is process memory. Asynchronous
+//! work runs only when its stream is synchronized, which exposes missing synchronization. The library's file
+//! name differs from NVIDIA's, so it is never loaded by accident.
 //!
-//! - `fail=cuMemAlloc_v2:3`: the third call of that function fails
-//! - `free=1000`: so many bytes of memory are free
-//! - `refused=2`: the first two regions cannot be registered
-//! - `architecture=80`, `version=12`: what the device is, and up to which version its driver takes code
-//! - `makes=75`: what the compiler makes code for
-//! - `lost=PATH`: while there is such a file, there is no GPU
-//! - `parts=1`: the GPU is divided (MIG)
+//! Tests configure it with space-separated settings in the environment variable `STAND_IN`:
+//!
+//! - `fail=cuMemAlloc_v2:3`: the third call of that function fails.
+//! - `free=1000`: the number of free bytes of GPU memory.
+//! - `refused=2`: the first two attempts to pin host memory fail.
+//! - `architecture=80`: the GPU's compute capability.
+//! - `version=12`: the newest major CUDA version that the driver supports.
+//! - `makes=75`: the architecture that the compiler supports.
+//! - `lost=PATH`: the GPU is unavailable while this file exists.
+//! - `parts=1`: the GPU is partitioned with MIG.
 #![expect(unsafe_code, reason = "it is called by C's rules")]
 
 mod compiler;
@@ -22,13 +26,13 @@ mod monitor;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// What the test wants of this.
+/// Returns the value of the setting `name` in `STAND_IN`.
 fn wish<T: FromStr>(name: &str) -> Option<T> {
     let all = std::env::var("STAND_IN").ok()?;
     all.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
 }
 
-/// Whether this call of a function is the one that is to fail.
+/// Returns whether the `fail` setting selects this call of `function`.
 fn fails(function: &str) -> bool {
     static CALLS: AtomicU32 = AtomicU32::new(0);
     let Some(wish) = wish::<String>("fail") else { return false };
@@ -36,8 +40,8 @@ fn fails(function: &str) -> bool {
     name == function && CALLS.fetch_add(1, Ordering::Relaxed) + 1 == number.parse().unwrap_or(1)
 }
 
-/// Answer by an address that the caller gave for it.
+/// Stores a result through an output pointer of the C API.
 fn put<T>(at: *mut T, value: T) {
-    // SAFETY: the caller has room for one there, as the vendor's header says.
+    // SAFETY: NVIDIA's API requires the caller to pass a pointer that is valid for writing one `T`.
     unsafe { at.write(value) }
 }

@@ -1,5 +1,5 @@
-//! Memory that programs give each other, and that outlives who made it: the driver's functions for it, with the signatures of
-//! NVIDIA's `cuda.h`. It is a file without a name, whose descriptor keeps it.
+//! The simulated driver's functions for shareable GPU memory, with the signatures from NVIDIA's `cuda.h`.
+//! Each allocation is a memfd, so its descriptor keeps it alive after its creator exits.
 
 use std::collections::BTreeMap;
 use std::ffi::{c_int, c_uint, c_ulonglong, c_void};
@@ -18,25 +18,25 @@ use crate::device::{Device, unnamed};
 use crate::driver::{answer, done, free_bytes};
 use crate::put;
 
-/// Memory is made, and mapped, in whole ones of these.
+/// The granularity of allocations and mappings.
 const UNIT_BYTES: usize = 2 << 20;
 const NAME: &str = "memory of no GPU";
-/// The kind of descriptor that it is exported as.
+/// The value of `CU_MEM_HANDLE_TYPE_POSIX_FILE_DESCRIPTOR`, the only supported handle type.
 const FILE: c_uint = 1;
 
-/// What this process has of such memory.
+/// This process's shareable allocations, address reservations and mappings.
 pub(crate) struct Memory {
-    /// By handle.
+    /// The memfd of each allocation, keyed by handle.
     made: BTreeMap<u64, File>,
     next: u64,
-    /// Addresses that something may be mapped to: from where on, and how many.
+    /// The length of each reserved address range, keyed by start address.
     reserved: BTreeMap<usize, usize>,
     mapped: BTreeMap<usize, Mapped>,
 }
 
 struct Mapped {
     bytes: usize,
-    /// As `mmap` names them.
+    /// The mapping's `PROT_*` flags.
     rights: c_int,
 }
 
@@ -51,13 +51,13 @@ impl Memory {
         self.next
     }
 
-    /// What may be done with so much from an address on; none where nothing is mapped.
+    /// Returns the `PROT_*` flags of an address range, or `None` if it is not within one mapping.
     pub(crate) fn rights(&self, at: usize, bytes: usize) -> Option<c_int> {
         let (start, mapped) = self.mapped.range(..=at).next_back()?;
         (at + bytes <= start + mapped.bytes).then_some(mapped.rights)
     }
 
-    /// Whether so much is reserved, and nothing mapped there.
+    /// Returns whether an address range is reserved and contains no mapping.
     fn is_free(&self, at: usize, bytes: usize) -> bool {
         let reserved = self.reserved.range(..=at).next_back();
         reserved.is_some_and(|(start, reserved)| at + bytes <= start + reserved)
@@ -65,14 +65,15 @@ impl Memory {
     }
 }
 
-/// Have addresses that are reserved be those of a file, or of nothing.
+/// Maps a file at a reserved address range, or replaces the range with an empty reservation if `file` is
+/// `None`. Returns whether that succeeded.
 fn map(at: usize, bytes: usize, file: Option<(&File, usize)>) -> bool {
     let (fd, offset, kind) = file
         .map_or((-1, 0, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS), |(file, offset)| {
             (file.as_raw_fd(), offset as i64, libc::MAP_SHARED)
         });
     let flags = kind | libc::MAP_FIXED | libc::MAP_NORESERVE;
-    // SAFETY: the addresses are reserved for what is mapped here.
+    // SAFETY: the range is reserved for this mapping, so `MAP_FIXED` replaces no unrelated memory.
     let found = unsafe { libc::mmap(at as *mut c_void, bytes, libc::PROT_NONE, flags, fd, offset) };
     found as usize == at
 }
@@ -105,7 +106,7 @@ extern "C" fn cuMemCreate(
             return CUDA_ERROR_OUT_OF_MEMORY;
         }
         let mut file = unnamed(NAME);
-        // Something that nobody has asked for lies there.
+        // Fill the allocation with non-zero bytes to simulate uninitialized memory.
         let unit = vec![u8::MAX; UNIT_BYTES];
         if (0..bytes / UNIT_BYTES).any(|_| file.write_all(&unit).is_err()) {
             return CUDA_ERROR_OUT_OF_MEMORY;
@@ -142,7 +143,8 @@ extern "C" fn cuMemImportFromShareableHandle(
         if kind != FILE || !path.to_string_lossy().starts_with(&format!("/memfd:{NAME}")) {
             return CUDA_ERROR_INVALID_VALUE;
         }
-        // SAFETY: the descriptor is open, as its name could be read, and the caller keeps it so during the call.
+        // SAFETY: reading its link showed that the descriptor is open, and the caller keeps it open during
+        // the call.
         let Ok(copy) = unsafe { BorrowedFd::borrow_raw(fd) }.try_clone_to_owned() else {
             return CUDA_ERROR_INVALID_VALUE;
         };
@@ -151,7 +153,7 @@ extern "C" fn cuMemImportFromShareableHandle(
     })
 }
 
-/// What is mapped stays.
+/// Releases an allocation's handle. Existing mappings remain valid.
 #[unsafe(no_mangle)]
 extern "C" fn cuMemRelease(handle: u64) -> CUresult {
     let found = |device: &mut Device| device.shared.made.remove(&handle);
@@ -171,7 +173,7 @@ extern "C" fn cuMemAddressReserve(
             return CUDA_ERROR_INVALID_VALUE;
         }
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-        // SAFETY: the kernel chooses addresses that nobody has.
+        // SAFETY: no address is given, so Linux chooses an unused range.
         let at = unsafe { libc::mmap(std::ptr::null_mut(), bytes, libc::PROT_NONE, flags, -1, 0) };
         if at == libc::MAP_FAILED {
             return CUDA_ERROR_OUT_OF_MEMORY;
@@ -190,13 +192,13 @@ extern "C" fn cuMemAddressFree(address: u64, bytes: usize) -> CUresult {
             return CUDA_ERROR_INVALID_VALUE;
         }
         shared.reserved.remove(&at);
-        // SAFETY: it was reserved as one piece, and nothing is mapped there.
+        // SAFETY: the range is exactly one reservation, and contains no mapping.
         unsafe { libc::munmap(at as *mut c_void, bytes) };
         CUDA_SUCCESS
     })
 }
 
-/// Nobody may touch it yet.
+/// Maps an allocation. It is inaccessible until `cuMemSetAccess` is called.
 #[unsafe(no_mangle)]
 extern "C" fn cuMemMap(
     address: u64,
@@ -226,7 +228,7 @@ extern "C" fn cuMemSetAccess(
     count: usize,
 ) -> CUresult {
     answer("cuMemSetAccess", |device| {
-        // SAFETY: the caller gives so many.
+        // SAFETY: the caller passes an array of `count` access descriptors.
         let [wanted] = (unsafe { slice::from_raw_parts(wanted, count) }) else {
             return CUDA_ERROR_INVALID_DEVICE;
         };
@@ -240,7 +242,8 @@ extern "C" fn cuMemSetAccess(
             return CUDA_ERROR_INVALID_VALUE;
         };
         mapped.rights = rights;
-        // SAFETY: it is memory of the device, which programs touch by its functions.
+        // SAFETY: the range is a mapping of simulated GPU memory, which programs access only through this
+        // API.
         let set = unsafe { libc::mprotect(address as *mut c_void, bytes, rights) };
         if set == 0 { CUDA_SUCCESS } else { CUDA_ERROR_INVALID_VALUE }
     })

@@ -1,4 +1,4 @@
-//! What NVIDIA's library for monitoring (NVML) tells: there is a GPU for each `/dev/nvidia<N>`.
+//! The simulated NVML, NVIDIA's monitoring library. It reports one GPU for each `/dev/nvidia<N>`.
 
 use std::ffi::{CStr, c_char, c_int, c_uint, c_ulonglong, c_void};
 use std::fs;
@@ -9,7 +9,7 @@ use crate::{put, wish};
 const DONE: c_int = 0;
 const NOT_FOUND: c_int = 6;
 
-/// `nvmlMemory_v2_t`.
+/// NVML's `nvmlMemory_v2_t`.
 #[repr(C)]
 struct Memory {
     version: c_uint,
@@ -19,7 +19,7 @@ struct Memory {
     used: c_ulonglong,
 }
 
-/// In order.
+/// Returns the minor numbers of all `/dev/nvidia<N>` devices, in ascending order.
 fn minors() -> Vec<c_uint> {
     let entries = fs::read_dir("/dev").into_iter().flatten().flatten();
     let minor = |entry: fs::DirEntry| entry.file_name().to_str()?.strip_prefix("nvidia")?.parse().ok();
@@ -30,7 +30,7 @@ fn minors() -> Vec<c_uint> {
 
 fn say(text: &str, to: *mut c_char, bytes: c_uint) -> c_int {
     assert!(text.len() < bytes as usize, "there is room");
-    // SAFETY: the caller has said how much room there is.
+    // SAFETY: the assertion above checks that the text and its NUL terminator fit in the caller's buffer.
     unsafe {
         to.cast::<u8>().copy_from_nonoverlapping(text.as_ptr(), text.len());
         to.add(text.len()).write(0);
@@ -59,7 +59,7 @@ extern "C" fn nvmlDeviceGetCount_v2(count: *mut c_uint) -> c_int {
     DONE
 }
 
-/// A device's handle is its minor number and 1.
+/// Returns a device handle, which is the GPU's minor number plus one.
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetHandleByIndex_v2(index: c_uint, device: *mut *mut c_void) -> c_int {
     let Some(minor) = minors().get(index as usize).copied() else { return NOT_FOUND };
@@ -73,7 +73,7 @@ fn minor(device: *mut c_void) -> usize {
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetHandleByUUID(uuid: *const c_char, device: *mut *mut c_void) -> c_int {
-    // SAFETY: the caller gives a text that ends with a zero.
+    // SAFETY: the caller passes a NUL-terminated string.
     let wanted = unsafe { CStr::from_ptr(uuid) }.to_string_lossy();
     let Some(minor) = minors().into_iter().find(|&minor| name(minor as usize) == wanted) else {
         return NOT_FOUND;
@@ -88,7 +88,7 @@ extern "C" fn nvmlDeviceGetMinorNumber(device: *mut c_void, number: *mut c_uint)
     DONE
 }
 
-/// As `cuDeviceGetUuid` has it of the first.
+/// Returns a GPU's UUID. For GPU 0, it equals the default of `cuDeviceGetUuid`.
 fn name(minor: usize) -> String {
     format!("GPU-00000000-0000-0000-0000-{minor:012x}")
 }
@@ -116,7 +116,7 @@ extern "C" fn nvmlDeviceGetTemperature(_device: *mut c_void, _sensor: c_uint, de
     DONE
 }
 
-/// Percent of the time in which it computed, and in which its memory was busy.
+/// Reports fixed percentages for the GPU's compute and memory utilization.
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetUtilizationRates(_device: *mut c_void, rates: *mut [c_uint; 2]) -> c_int {
     put(rates, [30, 20]);

@@ -1,4 +1,4 @@
-//! Jobs that reach for what is not theirs.
+//! Tests that jobs cannot access files, processes or system calls outside their sandbox.
 
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ use kos_types::lacks_linux;
 
 use crate::room::{Room, USER, read};
 
-/// A program that tries things, where jobs find it.
+/// Copies the `intruder` example to the mount, and returns a task that attempts the given operations.
 fn intruder(room: &Room, tries: &[String]) -> Task {
     let program = room.region("intruder");
     let copied = Command::new("cp").arg(example("intruder")).arg(&program).status().expect("cp");
@@ -21,7 +21,7 @@ fn intruder(room: &Room, tries: &[String]) -> Task {
     room.task(&argv)
 }
 
-/// A program of this crate's examples, which cargo builds for its tests.
+/// Returns the path of one of this crate's example programs, which Cargo builds together with the tests.
 pub(crate) fn example(name: &str) -> std::path::PathBuf {
     let own = std::env::current_exe().expect("own path");
     let path = own.ancestors().nth(2).expect("a target directory").join("examples").join(name);
@@ -45,7 +45,7 @@ pub(crate) fn others_files_and_unnamed_regions_are_closed(room: &Room) {
         mv $MOUNT/named/file file && mv file $MOUNT/named/file && echo moved
         echo x > /var/lib/kos-test || echo x > /etc/kos-test || cat /dev/vda /dev/sda /dev/mem || echo the machine is as it was";
     for sandbox in [Sandbox::Full, Sandbox::Light] {
-        // The light one has nothing at /kos of its own.
+        // The light sandbox does not bind the mount at `/kos`, so all accesses there fail.
         let doubled = |once: &str| {
             if sandbox == Sandbox::Full { once.repeat(2) } else { format!("{once}{}", " ".repeat(4)) }
         };
@@ -57,7 +57,7 @@ pub(crate) fn others_files_and_unnamed_regions_are_closed(room: &Room) {
         task.sandbox = sandbox;
         (task.writes, task.reads) = (vec![room.region("named")], vec![room.region("read")]);
         assert_eq!(room.output(&task), doubled("  rw r ") + rest, "{}", read(&task.stderr));
-        // Nor does root's job read what it did not name.
+        // The restrictions in `reads` and `writes` also apply to root's jobs.
         (task.uid, task.gid) = (0, 0);
         task.argv[2] = "cat $MOUNT/theirs/file || cat $MOUNT/read/file".into();
         fs::write(&task.stdout, "").expect("clear");
@@ -65,7 +65,8 @@ pub(crate) fn others_files_and_unnamed_regions_are_closed(room: &Room) {
     }
 }
 
-/// By a path of its own, through a link, or into a directory that is closed to its user.
+/// A path in `reads` must not give access outside the mount, directly or through a link, or to a directory
+/// that the user cannot search.
 pub(crate) fn regions_are_of_the_mount_and_of_who_may_reach_them(room: &Room) {
     let state = room.dirs().state();
     let link = room.region("way-out");
@@ -92,13 +93,13 @@ pub(crate) fn regions_are_of_the_mount_and_of_who_may_reach_them(room: &Room) {
 
 pub(crate) fn other_processes_are_out_of_reach(room: &Room) {
     let mut other = Command::new("setpriv");
-    // It ends by itself where this fails.
+    // The target process exits on its own if the test fails before killing it.
     other.args(["--reuid", &USER.to_string(), "--clear-groups", "sleep", "60"]);
     let mut other = other.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("sleep");
     let pid = other.id();
     for (sandbox, uid) in [(Sandbox::Full, USER), (Sandbox::Light, USER), (Sandbox::Light, 0)] {
         let mut tries = vec!["trace", "signal"];
-        // Version 6 of Landlock is the first that keeps signals inside.
+        // Landlock confines signals only from ABI version 6, which came with Linux 6.12.
         if sandbox == Sandbox::Light && lacks_linux((6, 12)) {
             tries.pop();
         }
@@ -157,11 +158,12 @@ pub(crate) fn the_kernel_refuses_what_no_job_needs(room: &Room) {
     }
     let mut task = room.script("grep -E 'CapEff|NoNewPrivs' /proc/self/status");
     task.uid = 0;
-    // Chown, override, owner, set-id, kill, setgid, setuid, bind: nothing that reaches beyond files.
+    // The mask contains only CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID and NET_BIND_SERVICE.
     assert_eq!(room.output(&task), "CapEff:\t00000000000004fb\nNoNewPrivs:\t1\n");
 }
 
-/// Modes, times and attributes, which the kernel's rules for files leave out, of a file that is the job's user's own.
+/// Tests changes to the mode, timestamps and attributes of a host file that the job's user owns. Landlock
+/// does not restrict such changes.
 pub(crate) fn the_machines_files_stay_as_they_are(room: &Room) {
     let outside = tempfile::tempdir_in("/var/lib").expect("directory");
     fs::set_permissions(outside.path(), Permissions::from_mode(0o755)).expect("chmod");
@@ -184,7 +186,8 @@ pub(crate) fn the_machines_files_stay_as_they_are(room: &Room) {
         if sandbox == Sandbox::Full {
             assert_eq!(output, "done\nwords\n", "as {uid}");
         } else {
-            // As docs/JOBS.md says of it. Truncating is refused from Linux 6.2 on.
+            // The light sandbox allows metadata changes, which is a documented limitation. It denies
+            // truncation from Linux 6.2 on.
             assert!(output.starts_with("chmod 600\nchgrp"), "{output}");
             assert!(lacks_linux((6, 2)) || output.ends_with("\ndone\nwords\n"), "{output}");
         }

@@ -1,4 +1,4 @@
-//! Tasks that find an image's files in place of the machine's.
+//! Tests of tasks that run in a container image.
 
 use std::fs;
 use std::os::unix::fs::chown;
@@ -11,7 +11,7 @@ use crate::room::{Room, USER, read};
 
 const PROGRAMS: [&str; 6] = ["/bin/sh", "/bin/cat", "/bin/ls", "/usr/bin/id", "/bin/touch", "/bin/sleep"];
 
-/// A root with a shell and the libraries that it needs, and nothing else.
+/// Creates a minimal root filesystem with a shell, a few utilities and their libraries.
 fn root(at: &Path) {
     let script = format!(
         "mkdir -p {0}/bin {0}/data {0}/tmp && cp {1} {0}/bin/ && for lib in $(ldd {1} | grep -o '/[^ :]*' | sort -u); do \
@@ -82,7 +82,7 @@ pub(crate) fn an_archive_is_unpacked_once(room: &Room) {
     assert_eq!(first.len(), 1, "{first:?}");
     fs::write(first[0].join("rootfs/data/whose"), "unpacked\n").expect("write");
     let mut task = with_image(room, archive.clone(), "cat /whose");
-    // It opens no other file of the mount.
+    // The unpacked image must be usable even if `reads` excludes the rest of the mount.
     task.reads = vec![room.region("image.tar")];
     assert_eq!(room.output(&task), "unpacked\n");
     fs::write(at.join("data/whose"), "next\n").expect("write");

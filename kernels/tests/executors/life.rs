@@ -1,4 +1,4 @@
-//! How programs begin, are stopped, and end.
+//! Tests of starting, suspending and terminating tasks.
 
 use std::fs;
 use std::time::Duration;
@@ -41,7 +41,8 @@ pub(crate) fn stops_reach_all_of_it(room: &Room) {
     for sandbox in [Sandbox::Full, Sandbox::Light] {
         let mut polite =
             room.script(&format!("trap 'echo bye; exit 0' TERM; touch begun; sleep {sleep} & wait"));
-        // One child in the job's group, one in a group of its own, and all deaf to SIGTERM.
+        // This task ignores SIGTERM. It has one child in its own process group and one child in a separate
+        // group.
         let mut deaf =
             room.script(&format!("trap '' TERM; sleep {sleep} & set -m; sleep {sleep} & touch begun; wait"));
         for task in [&mut polite, &mut deaf] {
@@ -75,7 +76,7 @@ pub(crate) fn it_stands_still_and_goes_on(room: &Room) {
         room.start(&task);
         wait_for("begin", || written() > 0);
         room.stop(&task, Stop::Freeze);
-        // It may write until the order has arrived.
+        // The task can still write until the freeze takes effect, so wait for its output to stop growing.
         let mut before = 0;
         wait_for("the standstill", || {
             let had = std::mem::replace(&mut before, written());
@@ -84,7 +85,7 @@ pub(crate) fn it_stands_still_and_goes_on(room: &Room) {
         });
         room.stop(&task, Stop::Thaw);
         wait_for("that it goes on", || written() > before);
-        // Whoever stands still is ended, too.
+        // A frozen task must also be terminated by SIGTERM.
         room.stop(&task, Stop::Freeze);
         room.stop(&task, Stop::Ask);
         assert_eq!(room.end(&task).exit, 143);
@@ -93,11 +94,11 @@ pub(crate) fn it_stands_still_and_goes_on(room: &Room) {
 
 pub(crate) fn its_end_is_that_of_all_it_started(room: &Room) {
     let sleep = unusual(2);
-    // A daemon as they are made: a child of a child, in a session of its own.
+    // Start a daemon in the usual way, with a double fork and a new session.
     let ended = room.run(&room.script(&format!("(setsid sleep {sleep} & ) & wait; exit 0")));
     assert_eq!((ended.exit, &*ended.reason), (0, ""));
     assert!(!runs(&sleep), "a daemon is left");
-    // The light sandbox lets nobody leave the session.
+    // The light sandbox denies `setsid`, so the background process stays in the job's session.
     let mut task = room.script(&format!("set -m; (setsid sleep {sleep} || sleep {sleep}) & exit 0"));
     task.sandbox = Sandbox::Light;
     assert_eq!(room.run(&task).exit, 0);
@@ -118,7 +119,8 @@ pub(crate) fn it_sees_its_own_tree(room: &Room) {
 }
 
 pub(crate) fn each_begins_like_the_first(room: &Room) {
-    // By words of its own: another program of a pipe may have begun by then, or not.
+    // List the processes with a shell glob, because the other processes of a pipeline would appear
+    // nondeterministically.
     let script = "echo $$; id; umask; ulimit -a; env; ls /proc/self/fd; cd /proc; echo [0-9]*; cd - >/dev/null; cat /proc/net/tcp
         grep -E '^(Sig[^Q]|Cap|NoNew|Seccomp|Threads)' /proc/self/status; cut -d ' ' -f 5-7 /proc/self/stat
         grep -oE ' /(tmp|var/tmp|dev/shm|run|proc|kos) .*' /proc/self/mountinfo; ls -A /tmp /var/tmp /dev/shm; echo mine > /tmp/mine; sleep 60 &";
@@ -126,7 +128,8 @@ pub(crate) fn each_begins_like_the_first(room: &Room) {
     let first = room.output(&task);
     assert!(first.contains("NoNewPrivs:\t1") && !first.contains("mine"), "{first}");
     for n in 2..6 {
-        // Others of its kind, whose words are not for it.
+        // Run another task with the same sandbox settings in between. Its environment and files must not
+        // leak.
         let mut other = room.script("sleep 60 & echo mine > /tmp/mine");
         other.env.push(("OTHER".into(), "mine".into()));
         room.output(&other);
@@ -157,7 +160,7 @@ pub(crate) fn parts_of_a_program_know_each_other(room: &Room) {
         said.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
     let hosts = ["10.1.2.3 other other-1", "10.1.2.4 here"];
     assert_eq!(words, [hosts, hosts].concat(), "{}", read(&task.stderr));
-    // For the next attempt, which has others.
+    // A later attempt with a different host list must replace the file's contents.
     task.hosts.pop();
     room.run(&task);
     assert_eq!(read(&task.home.join("hosts")), "10.1.2.3 other other-1\n");

@@ -1,4 +1,4 @@
-//! Jobs that want more than they may have, while others go on.
+//! Tests that resource limits are enforced without affecting other jobs.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ pub(crate) fn memory_is_bounded_for_all_of_it(room: &Room) {
     let sleep = unusual(3);
     let neighbour = room.script("until [ -e go ]; do sleep 0.01; done");
     room.start(&neighbour);
-    // No process wants much, and all of them together do; the one that asks is not the only one to go.
+    // Each process stays below the limit, but together they exceed it. All of them must be killed.
     let hog = "x=$(head -c 20M /dev/zero | tr '\\0' x); sleep";
     let mut task =
         room.script(&format!("for i in 1 2 3 4 5; do ({hog} {sleep}) & done; sleep {sleep}; echo survived"));
@@ -21,7 +21,7 @@ pub(crate) fn memory_is_bounded_for_all_of_it(room: &Room) {
     assert!(ended.usage.mem_bytes <= 64 << 20, "{:?}", ended.usage);
     std::fs::write(neighbour.cwd.join("go"), "").expect("go");
     assert_eq!(room.end(&neighbour).exit, 0);
-    // In the light one each process is told itself.
+    // In the light sandbox, the limit applies per process and makes allocations fail.
     task.sandbox = Sandbox::Light;
     task.argv[2] = "x=$(head -c 200M /dev/zero | tr '\\0' x) && echo survived".into();
     assert_ne!(room.run(&task).exit, 0);
@@ -49,7 +49,7 @@ pub(crate) fn processors_are_bounded(room: &Room) {
     let began = Instant::now();
     let used = room.run(&task).usage.cpu_ms;
     let could = began.elapsed().as_millis();
-    // A quarter of a core, and what was under way when it was over.
+    // Allow a quarter of a core, plus a margin for the last quota period.
     assert!(u128::from(used) < could / 4 + 150, "{used} ms of {could}");
 }
 
@@ -60,14 +60,14 @@ pub(crate) fn scratch_files_are_bounded_and_its_own(room: &Room) {
         task.mem_bytes = Some(64 << 20);
         let ended = room.run(&task);
         let said = read(&task.stderr);
-        // Whichever bound it meets first.
+        // Either the tmpfs size limit or the memory limit may be reached first.
         assert!(said.contains("No space left") || ended.reason.contains("of memory"), "{ended:?} {said}");
         assert!(!std::path::Path::new(dir).join(&name).exists());
         assert_ne!(room.run(&room.script(&format!("cat {dir}/{name}"))).exit, 0, "another job sees it");
     }
 }
 
-/// There need be none: what is given to whom is told by a variable.
+/// This test needs no real GPU, because it only checks `CUDA_VISIBLE_DEVICES`.
 pub(crate) fn gpus_have_one_task_at_a_time(room: &Room) {
     let gpu = |minor| Gpu { minor, uuid: format!("GPU-{minor}"), model: "none".to_owned(), mem_bytes: 0 };
     let task = |gpu_count, then: &str| {

@@ -1,4 +1,7 @@
-//! What every executor of programs must do: a suite of functions that take one, and the executors that run it.
+//! The conformance suite for executors.
+//!
+//! `life`, `limits`, `hostile` and `images` contain checks that take a fixture from `room`. `native` runs
+//! them against the native executor, and adds tests that are specific to it.
 
 mod hostile;
 mod images;
@@ -7,7 +10,7 @@ mod limits;
 mod native;
 mod room;
 
-/// A test for each function of the suite, with an executor of its own.
+/// Defines one test per conformance check. Each test evaluates `$make` to get a fresh executor.
 macro_rules! conformance {
     ($make:expr) => {
         conformance!($make; life: it_runs_as_it_was_asked_to, what_cannot_begin_says_so, stops_reach_all_of_it,

@@ -1,4 +1,5 @@
-//! The executor of programs: as root and as a user has it, what only it has, and what it costs.
+//! Tests of the native executor: the conformance suite as root and as an ordinary user, launcher-specific
+//! behaviour, and job startup cost.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -15,7 +16,8 @@ use crate::conformance;
 use crate::hostile::example;
 use crate::room::{Dirs, Room, USER, read, runs, unusual, wait_for};
 
-/// Jobs whose cost is measured, and those that run at once.
+/// The number of jobs in each measurement or stress test. The throughput measurement runs `AT_ONCE` of them
+/// concurrently.
 const JOBS: usize = 200;
 const AT_ONCE: usize = 4;
 
@@ -37,7 +39,7 @@ fn room() -> Room {
 
 conformance!(room());
 
-/// Without control groups, and in namespaces of their own making.
+/// Runs part of the suite with a non-root launcher, which has no cgroups and uses a user namespace.
 mod of_a_user {
     use super::*;
 
@@ -59,9 +61,10 @@ mod of_a_user {
     conformance!(room(); images: an_image_is_all_that_it_sees, an_archive_is_unpacked_once);
 }
 
-/// The launcher's process: jobs, and what waits for them, are its children.
+/// Returns the launcher's PID. Its children are the running jobs and the spare sandboxes.
 fn launcher(room: &Room) -> Pid {
-    // It has no other argument that ends like this.
+    // This tag is unique to the launcher's command line. Its forked children share the tag, so pick the
+    // oldest match.
     let word = word(room.dirs()).display().to_string();
     let found = Command::new("pgrep").args(["--oldest", "--full", &word]).output().expect("pgrep");
     let pid = String::from_utf8_lossy(&found.stdout).trim().parse().expect("the launcher");
@@ -76,7 +79,8 @@ fn children(parent: Pid) -> Vec<Pid> {
         .collect()
 }
 
-/// Have the launcher prepare for more tasks, as it does when one has begun. Whatever is mounted beside this test has it begin anew.
+/// Runs tasks until the launcher has spare sandboxes, and returns their PIDs. Retries are needed because any
+/// concurrent mount discards the spares.
 fn have_spares(room: &Room, launcher: Pid) -> Vec<Pid> {
     let mut spares = Vec::new();
     wait_for("those that wait", || {
@@ -109,7 +113,7 @@ fn a_killed_launcher_leaves_neither_processes_nor_groups() {
     assert_eq!(groups(launcher), "");
 }
 
-/// In a container that shares the machine's control groups, and sees no process outside.
+/// Starts a launcher in its own PID namespace, like a container that shares the host's cgroups.
 fn in_own_processes() -> Room {
     let program = example("launcher");
     let before =
@@ -133,7 +137,7 @@ fn launchers_of_other_containers_are_not_left_over() {
         assert!(room.is_quiet());
         fs::write(task.cwd.join("go"), "").expect("go");
         assert_eq!((room.end(task).exit, room.run(&room.script("true")).exit), (0, 0));
-        // It is held to its limits.
+        // Cgroup limits must still be enforced.
         let mut hog = room.script("x=$(head -c 200M /dev/zero | tr '\\0' x)");
         hog.mem_bytes = Some(64 << 20);
         assert_eq!(room.run(&hog).reason, "used more than its 64M of memory");
@@ -146,7 +150,7 @@ fn what_waits_for_tasks_may_be_killed() {
     let launcher = launcher(&room);
     for _ in 0..3 {
         let spares = have_spares(&room, launcher);
-        // Those that the launcher let go have ended already.
+        // Ignore errors, because the launcher may have discarded some spares already.
         for &pid in &spares {
             let _ = kill_process(pid, Signal::KILL);
         }
@@ -161,7 +165,8 @@ fn what_waits_for_tasks_may_be_killed() {
     assert_eq!(groups(launcher), "");
 }
 
-/// As in a container: nothing that is mounted or unmounted later reaches a tree that was copied before.
+/// Starts a launcher with private mount propagation, as in a container, so that later mounts and unmounts do
+/// not reach existing sandboxes.
 fn in_own_mounts() -> (Room, Pid) {
     let program = example("launcher");
     let before = ["--mount", "--propagation=private", program.to_str().expect("text")];
@@ -171,7 +176,7 @@ fn in_own_mounts() -> (Room, Pid) {
     (room, launcher)
 }
 
-/// A script that sees the launcher's mounts.
+/// Builds a command that runs a shell script in the launcher's mount namespace.
 fn beside(launcher: Pid, script: &str, argument: &Path) -> Command {
     let id = launcher.as_raw_nonzero().to_string();
     let mut enter = Command::new("nsenter");
@@ -203,7 +208,7 @@ fn what_is_mounted_meanwhile_is_there_and_let_go() {
 #[test]
 fn other_nodes_may_end_while_it_begins() {
     let (room, launcher) = in_own_mounts();
-    // Nobody needs to serve it.
+    // Repeatedly mount and unmount a fake kosfs. The test needs no FUSE server for it.
     let script = "exec 3<> /dev/fuse
         while mkdir $1/other; do
             mount -i -t fuse.kosfs -o fd=3,rootmode=40000,user_id=0,group_id=0 none $1/other
@@ -218,7 +223,8 @@ fn other_nodes_may_end_while_it_begins() {
     assert_eq!(ends.iter().find(|ended| ended.exit != 0), None);
 }
 
-/// Nothing is asserted: machines differ. docs/PERFORMANCE.md has figures.
+/// Prints the startup latency and throughput of jobs. It asserts nothing, because machines differ; see
+/// docs/PERFORMANCE.md for results.
 #[test]
 fn what_a_job_costs() {
     let room = room();

@@ -1,4 +1,4 @@
-//! A place with an executor in it, and what tests ask of it.
+//! The test fixture: an executor, its temporary directories, and helpers for running tasks.
 
 use std::cell::Cell;
 use std::fs::{self, File, Permissions};
@@ -11,32 +11,32 @@ use std::time::{Duration, Instant};
 use kos_kernels::{Attempt, Ended, Event, Executor, Sandbox, Stop, Task};
 use tempfile::TempDir;
 
-/// Far more than anything here takes, on a busy machine.
+/// A timeout that is generous even on a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
-/// Somebody who is nobody else here.
+/// An otherwise unused user ID under which the test tasks run.
 pub(crate) const USER: u32 = 4321;
 
 pub(crate) struct Room {
-    /// Dropped first: it ends what runs in the directories below.
+    /// This field is declared first, so that running tasks are killed before `dirs` is removed.
     executor: Box<dyn Executor>,
     events: Receiver<Event>,
     dirs: Dirs,
     attempts: Cell<u64>,
 }
 
-/// Where an executor works.
+/// The temporary directories that stand in for a node's mount and data directory.
 pub(crate) struct Dirs {
     root: TempDir,
     _service: UnixListener,
 }
 
 impl Dirs {
-    /// The regions' mount.
+    /// Returns the directory that stands in for the kosfs mount.
     pub(crate) fn mount(&self) -> PathBuf {
         self.root.path().join("mnt")
     }
 
-    /// What no job sees.
+    /// Returns the node's data directory, which must be hidden from jobs.
     pub(crate) fn state(&self) -> PathBuf {
         self.root.path().join("state")
     }
@@ -60,12 +60,12 @@ impl Room {
         &self.dirs
     }
 
-    /// A file or directory of the mount.
+    /// Returns the path of `name` within the mount.
     pub(crate) fn region(&self, name: &str) -> PathBuf {
         self.dirs.mount().join(name)
     }
 
-    /// A shell's script as a task of `USER`, in the full sandbox and without limits.
+    /// Returns a task that runs a Bash script as `USER`, in the full sandbox and without limits.
     pub(crate) fn script(&self, script: &str) -> Task {
         self.task(&["/bin/bash", "-c", script])
     }
@@ -119,7 +119,7 @@ impl Room {
         self.executor.stop(task.attempt, how).expect("order");
     }
 
-    /// The next end, which is this one's.
+    /// Waits for the next attempt to end, and asserts that it is the attempt of `task`.
     pub(crate) fn end(&self, task: &Task) -> Ended {
         let ended = self.any_end();
         assert_eq!(ended.attempt, task.attempt, "{ended:?}");
@@ -133,12 +133,12 @@ impl Room {
         }
     }
 
-    /// Whether the executor has ended, which is the next that happens.
+    /// Waits for the next event, and returns whether it reports the executor's exit.
     pub(crate) fn is_gone(&self) -> bool {
         self.events.recv_timeout(DEADLINE).expect("an event") == Event::Gone
     }
 
-    /// Whether nothing ended.
+    /// Returns true if no event is pending.
     pub(crate) fn is_quiet(&self) -> bool {
         self.events.try_recv().is_err()
     }
@@ -148,7 +148,7 @@ impl Room {
         self.end(task)
     }
 
-    /// Run it, and what it wrote to standard output when it exited with 0.
+    /// Runs a task, asserts that it succeeds, and returns its standard output.
     pub(crate) fn output(&self, task: &Task) -> String {
         let ended = self.run(task);
         let said = read(&task.stdout);
@@ -161,7 +161,7 @@ pub(crate) fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-/// Wait until `done`, at most the deadline.
+/// Polls until `done` returns true, and panics after `DEADLINE`.
 pub(crate) fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !done() {
@@ -170,7 +170,7 @@ pub(crate) fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-/// Whether a process lives that has this in its command line.
+/// Returns whether another process has `word` in its command line.
 pub(crate) fn runs(word: &str) -> bool {
     let own = std::process::id().to_string();
     fs::read_dir("/proc").expect("/proc").flatten().any(|entry| {
@@ -179,7 +179,7 @@ pub(crate) fn runs(word: &str) -> bool {
     })
 }
 
-/// A number that no other process has in its command line.
+/// Returns a unique number to pass to `sleep`, so that the process can be found by its command line.
 pub(crate) fn unusual(n: u32) -> String {
     format!("{}.{n}", 100_000 + std::process::id())
 }

@@ -1,12 +1,12 @@
-//! `matmul(a, b, c, m, k, n)`: c becomes the product of a (m rows of k) and b (k rows of n).
+//! `matmul(a, b, c, m, k, n)` stores in c the product of a (m × k) and b (k × n). All matrices are row-major.
 
 use super::{Element, Kernel, named, number, part, region, together};
 use crate::Failed;
 use crate::manifest::Direction::{In, Out};
 
-/// Numbers that the library multiplies.
+/// An element type that the `matrixmultiply` crate supports.
 pub(super) trait Factor: Element {
-    /// Rows of the product from as many rows of a.
+    /// Computes the rows `c` of the product from the corresponding rows `a` and the whole matrix `b`.
     fn rows(a: &[Self], b: &[Self], c: &mut [Self], k: usize, n: usize);
 }
 
@@ -18,8 +18,8 @@ macro_rules! factor {
                 assert!(a.len() >= m * k && b.len() >= k * n);
                 let (k_step, n_step) = (k.cast_signed(), n.cast_signed());
                 #[expect(unsafe_code, reason = "the library takes pointers")]
-                // SAFETY: the assertion above and the steps of whole rows keep it inside the three slices, and c is
-                // borrowed alone.
+                // SAFETY: the assertion above and the row-major strides keep all accesses within the three
+                // slices, and `c` is borrowed exclusively.
                 unsafe {
                     $multiply(
                         m,
@@ -57,7 +57,8 @@ pub(super) fn matmul<T: Factor>() -> Kernel {
             number::<u64>("n"),
         ],
         run: |values| {
-            // The shapes were checked: all products fit.
+            // The shapes were checked against the file sizes, so the products of these dimensions cannot
+            // overflow.
             let [m, k, n] = [3, 4, 5].map(|at| values.number::<u64>(at) as usize);
             if m == 0 || k == 0 || n == 0 {
                 return Err(Failed::new("m, k and n must be greater than 0"));

@@ -1,4 +1,8 @@
-//! Kernels that need no source and no compiler. Each runs on all cores; each region that one is given is another file.
+//! Built-in compute kernels, which need no source file or compiler.
+//!
+//! Each kernel divides its work among all cores. Its file arguments must be distinct files, because they are
+//! accessed as Rust slices. `vector` has the single-pass kernels, and `matmul` and `sort` have one kernel
+//! each.
 
 mod matmul;
 mod sort;
@@ -11,19 +15,19 @@ use super::manifest::{Direction, Extent, Number, Parameter};
 use super::values::Values;
 use super::{Failed, cores};
 
-/// One kernel for one type of numbers.
+/// A built-in kernel, instantiated for one element type.
 pub(super) struct Kernel {
     name: String,
     pub(super) parameters: Vec<Parameter>,
     pub(super) run: fn(&Values) -> Result<(), Failed>,
 }
 
-/// A number as it lies in a region: any bytes are one.
+/// A numeric type that can be stored in a mapped file. Every bit pattern must be a valid value.
 pub(super) trait Element: Copy + Send + Sync + 'static {
     const NUMBER: Number;
-    /// From the first bytes.
+    /// Decodes a value from the leading bytes, in native byte order.
     fn of(bytes: [u8; 8]) -> Self;
-    /// Of all values, also those that are no number.
+    /// Compares two values in a total order that includes NaN.
     fn order(&self, other: &Self) -> Ordering;
 }
 
@@ -76,12 +80,12 @@ pub(super) fn find(name: &str) -> Option<Kernel> {
     all().into_iter().find(|kernel| kernel.name == name)
 }
 
-/// For whoever asked for another.
+/// Lists the built-in kernels, for the error message about an unknown kernel.
 pub(super) fn names() -> String {
     all().iter().map(|kernel| kernel.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-/// `NAME_TYPE`.
+/// Appends the element type to a kernel name, as in `sort_f32`.
 fn named<T: Element>(name: &str) -> String {
     format!("{name}_{}", format!("{:?}", T::NUMBER).to_lowercase())
 }
@@ -95,12 +99,12 @@ fn number<T: Element>(name: &str) -> Parameter {
     Parameter { name: name.to_owned(), kind: T::NUMBER, direction: None, shape: Vec::new() }
 }
 
-/// The length of parts that give each core one.
+/// Returns the chunk length that divides `length` elements into one chunk per core.
 fn part(length: usize) -> usize {
     length.div_ceil(cores()).max(1)
 }
 
-/// Do all parts at once, each in a thread of its own.
+/// Runs `work` on each item in a separate thread, and returns the results in order.
 pub(super) fn together<T: Send, R: Send>(
     parts: impl Iterator<Item = T>,
     work: impl Fn(T) -> R + Sync,

@@ -1,4 +1,4 @@
-//! `sort(x)`: in place, the smallest first; what is no number stands at the ends, as IEEE 754 orders it.
+//! `sort(x)` sorts x in place in ascending order. NaNs go to the ends, following the total order of IEEE 754.
 
 use std::thread;
 
@@ -17,7 +17,7 @@ pub(super) fn sort<T: Element>() -> Kernel {
     }
 }
 
-/// Once the smaller half is on the left, two threads sort the halves.
+/// Partitions `x` around its median, and then sorts the two halves in parallel.
 fn halves<T: Element>(x: &mut [T], threads: usize) {
     if threads < 2 || x.len() < 2 {
         return x.sort_unstable_by(T::order);

@@ -1,4 +1,4 @@
-//! Kernels that go over long rows of numbers once.
+//! Built-in kernels that make a single pass over vectors.
 
 use std::ops::{Add, AddAssign, Mul};
 
@@ -6,10 +6,10 @@ use super::{Element, Kernel, named, number, part, region, together};
 use crate::Failed;
 use crate::manifest::Direction::{In, InOut, Out};
 
-/// Sums that are kept side by side, so that one addition need not wait for the other.
+/// The number of independent partial sums, which lets the CPU overlap additions.
 const LANES: usize = 16;
 
-/// `copy(from, to)`: the bytes of one region to the beginning of another.
+/// `copy(from, to)` copies one file to the start of another.
 pub(super) fn copy() -> Kernel {
     Kernel {
         name: "copy".to_owned(),
@@ -24,7 +24,7 @@ pub(super) fn copy() -> Kernel {
     }
 }
 
-/// `fill(x, value)`: all of x.
+/// `fill(x, value)` sets every element of x to the value.
 pub(super) fn fill<T: Element>() -> Kernel {
     Kernel {
         name: named::<T>("fill"),
@@ -37,7 +37,7 @@ pub(super) fn fill<T: Element>() -> Kernel {
     }
 }
 
-/// `axpy(a, x, y)`: y becomes a x + y, over the length of x.
+/// `axpy(a, x, y)` computes `y[i] += a * x[i]` for every element of x.
 pub(super) fn axpy<T: Element + Mul<Output = T> + Add<Output = T>>() -> Kernel {
     Kernel {
         name: named::<T>("axpy"),
@@ -54,7 +54,7 @@ pub(super) fn axpy<T: Element + Mul<Output = T> + Add<Output = T>>() -> Kernel {
     }
 }
 
-/// `reduce(x, sum)`: the sum of x, in a type that has room for it.
+/// `reduce(x, sum)` adds up the elements of x in the 64-bit accumulator type `S`.
 pub(super) fn reduce<T: Element, S: Element + From<T> + AddAssign + Default>() -> Kernel {
     Kernel {
         name: named::<T>("reduce"),
@@ -76,7 +76,7 @@ pub(super) fn reduce<T: Element, S: Element + From<T> + AddAssign + Default>() -
     }
 }
 
-/// `histogram(x, counts, low, high)`: how many of x lie in each of the parts, equally wide, of low to high.
+/// `histogram(x, counts, low, high)` counts the elements of x in bins of equal width between low and high.
 pub(super) fn histogram<T: Element + Into<f64>>() -> Kernel {
     Kernel {
         name: named::<T>("histogram"),
@@ -96,7 +96,7 @@ pub(super) fn histogram<T: Element + Into<f64>>() -> Kernel {
             let parts = together(x.chunks(part(x.len())), |x| {
                 let mut counts = vec![0u64; bins];
                 for value in x.iter().map(|&x| x.into()).filter(|x| (low..high).contains(x)) {
-                    // Rounding may lead to the upper end.
+                    // Rounding can produce an index just past the last bin.
                     counts[(((value - low) * scale) as usize).min(bins - 1)] += 1;
                 }
                 counts
@@ -110,7 +110,7 @@ pub(super) fn histogram<T: Element + Into<f64>>() -> Kernel {
     }
 }
 
-/// The beginning of a region that another one measures.
+/// Returns the first `length` elements of the file argument `name`, or an error if the file is too short.
 fn as_long<'a, T: Element>(name: &str, region: &'a mut [T], length: usize) -> Result<&'a mut [T], Failed> {
     let (bytes, given) = (length * size_of::<T>(), size_of_val(region));
     region.get_mut(..length).ok_or_else(|| {

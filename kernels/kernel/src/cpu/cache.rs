@@ -1,5 +1,6 @@
-//! Compiled kernels, in a directory that belongs to whoever runs them and that nobody else can write: what lies there is
-//! run. Without one, each run compiles for itself.
+//! The per-user cache of compiled kernels. Its files are executed, so the directory must belong to the user
+//! and be inaccessible to others. If no such directory is available, each run compiles into a temporary
+//! directory.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -9,12 +10,12 @@ use std::time::SystemTime;
 
 use rustix::process::geteuid;
 
-/// For runs outside of a job.
+/// The parent of the cache directory for runs outside a job.
 const ELSEWHERE: &str = "/var/tmp";
-/// More than this, and what was used longest ago goes.
+/// The cache size above which the least recently used files are evicted.
 const BYTES_MAX: u64 = 128 << 20;
 
-/// A name for what is made of these parts.
+/// Hashes the inputs of a compilation into a cache key.
 pub(crate) fn key<'a>(parts: impl IntoIterator<Item = &'a str>) -> String {
     let mut hash = blake3::Hasher::new();
     for part in parts {
@@ -24,20 +25,21 @@ pub(crate) fn key<'a>(parts: impl IntoIterator<Item = &'a str>) -> String {
     hash.finalize().to_hex().to_string()
 }
 
-/// A directory for libraries, and for the files that the compiler needs meanwhile.
+/// A directory that holds compiled kernels and the compiler's unfinished output.
 #[derive(Debug)]
 pub(crate) struct Cache {
     dir: PathBuf,
-    /// Of names that are not final: several parts of a job compile the same at once.
+    /// A suffix that makes temporary file names unique, because several tasks of a job may compile the same
+    /// kernel concurrently.
     unique: String,
-    /// It ends with this run.
+    /// Whether the directory is temporary and is removed on drop.
     is_passing: bool,
 }
 
 impl Cache {
-    /// The user's own, or one for this run when that cannot be had.
+    /// Opens the user's cache, or a temporary directory if that cache is unusable.
     pub(crate) fn open() -> io::Result<Self> {
-        // What a job writes outside of the mount goes with it.
+        // Prefer the mount, because files that a job writes elsewhere disappear when the job ends.
         let mount = std::env::var_os("KOS_MOUNT").map(|mount| Path::new(&mount).join("kernels"));
         let place = mount.filter(|dir| dir.is_dir()).unwrap_or_else(|| ELSEWHERE.into());
         let (dir, unique) = (place.join(format!(".compiled-{}", geteuid().as_raw())), crate::unique());
@@ -45,25 +47,28 @@ impl Cache {
             return Ok(Self { dir, unique, is_passing: false });
         }
         let dir = std::env::temp_dir().join(format!("kosfs-kernel-{unique}"));
-        // Not what somebody else has put there.
+        // This fails if the directory exists, so a directory planted by another user is never used.
         DirBuilder::new().mode(0o700).create(&dir)?;
         Ok(Self { dir, unique, is_passing: true })
     }
 
-    /// Open, so that nobody who makes room takes it away before it is loaded.
+    /// Looks up a compiled kernel. Returns an open file, so that a concurrent eviction cannot prevent it from
+    /// being loaded.
     pub(crate) fn find(&self, key: &str) -> Option<File> {
         let file = File::open(self.dir.join(key)).ok()?;
-        // Only the order of going depends on it.
+        // Ignore errors, because the modification time only affects the eviction order.
         let _ = file.set_modified(SystemTime::now());
         Some(file)
     }
 
-    /// A name for a file that is being written. Others may compile the same.
+    /// Returns the temporary path for the compiler's output. It is unique to this process, because others may
+    /// be compiling the same kernel.
     pub(crate) fn scratch(&self, key: &str) -> PathBuf {
         self.dir.join(format!("{key}.{}", self.unique))
     }
 
-    /// Have a scratch file found by its key from now on.
+    /// Moves the compiler's output from its temporary path into the cache, and evicts old entries if
+    /// necessary.
     pub(crate) fn keep(&self, key: &str) -> io::Result<File> {
         let scratch = self.scratch(key);
         let file = File::open(&scratch)?;
@@ -83,7 +88,7 @@ impl Drop for Cache {
     }
 }
 
-/// Make the directory, or see that nobody else can have written there.
+/// Creates the directory if necessary, and checks that only the current user can access it.
 pub(crate) fn own(dir: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(dir) {
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
@@ -101,7 +106,7 @@ pub(crate) fn own(dir: &Path) -> io::Result<()> {
 fn make_room(dir: &Path) -> io::Result<()> {
     let mut all = Vec::new();
     for entry in fs::read_dir(dir)? {
-        // One that is gone was removed by another run.
+        // Skip entries that another process has just removed.
         if let Ok(found) = entry.as_ref().map_err(|_| ()).and_then(|entry| entry.metadata().map_err(|_| ())) {
             all.push((found.modified()?, found.len(), entry?.path()));
         }

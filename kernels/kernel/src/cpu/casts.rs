@@ -1,14 +1,15 @@
-//! Numbers become whole ones as on GPUs: what is out of range the nearest that there is, where C leaves it open and
-//! processors answer something else.
+//! Makes float-to-integer conversions saturate, as they do on GPUs. C leaves out-of-range conversions
+//! undefined, and CPUs produce different results.
 
-/// Has clang name each such conversion in LLVM's text, instead of compiling it.
+/// The clang flags that emit unoptimized LLVM IR, in which each float-to-integer conversion is a call to an
+/// intrinsic.
 pub(super) const ASKED: [&str; 7] =
     ["-fno-strict-float-cast-overflow", "-Xclang", "-disable-llvm-passes", "-S", "-emit-llvm", "-o", "-"];
 
-/// How one is declared.
+/// A sample declaration of a conversion intrinsic. Its expansion is part of the cache key.
 pub(super) const EXAMPLE: &str = "declare i32 @llvm.fptosi.sat.i32.f32(float)";
 
-/// Define the conversions that a text declares.
+/// Replaces the conversion intrinsics in LLVM IR with functions that behave like a GPU's conversions.
 pub(super) fn defined(text: &str) -> String {
     let mut defined = text.to_owned();
     for line in text.lines().filter(|line| line.starts_with("declare ")) {
@@ -19,7 +20,8 @@ pub(super) fn defined(text: &str) -> String {
     defined
 }
 
-/// The name of a declared conversion, one of our own for it, and what it does. None for anything else.
+/// If `line` declares a conversion intrinsic, returns the intrinsic's name, the name of its replacement and
+/// the replacement's definition.
 fn definition(line: &str) -> Option<(&str, String, String)> {
     let name = line.split_once('@')?.1.split_once('(')?.0;
     let (sign, kinds) = name.strip_prefix("llvm.fpto")?.split_once("i.sat.i")?;
@@ -30,11 +32,11 @@ fn definition(line: &str) -> Option<(&str, String, String)> {
         "f64" => "double",
         _ => return None,
     };
-    // Of a small one the lowest bits count.
+    // Narrower integers saturate at 32 bits and are then truncated.
     let wide = bits.max(32);
     let half = 1_i128 << (wide - 1);
     let (least, most) = if sign == "s" { (-half, half - 1) } else { (0, 2 * half - 1) };
-    // As PTX has it.
+    // NaN converts to the same values as in PTX, NVIDIA's instruction set.
     let nan = match (wide, from) {
         (32, "float") => 0,
         _ if sign == "s" => least,
@@ -43,7 +45,7 @@ fn definition(line: &str) -> Option<(&str, String, String)> {
     let [below, above] = [least, most + 1].map(|bound| format!("0x{:016X}", (bound as f64).to_bits()));
     let cut = if bits < wide { format!("trunc i{wide} %w to i{bits}") } else { format!("add i{bits} %w, 0") };
     let own = name.replacen("llvm", "kos", 1);
-    // Plain comparisons: clang 14 makes no vectors of LLVM's own.
+    // Use plain comparisons, because clang 14 does not vectorize LLVM's saturating intrinsics.
     let definition = format!(
         "define internal i{bits} @{own}({from} %x) alwaysinline nounwind {{
   %high = fcmp oge {from} %x, {above}

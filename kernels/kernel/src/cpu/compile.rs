@@ -1,4 +1,4 @@
-//! From a kernel's directory to a library, by way of clang and the cache.
+//! Compiles a kernel's source to a shared library with clang, and caches the result.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -14,7 +14,8 @@ use crate::manifest::Manifest;
 use crate::registry::Kernel;
 use crate::{Failed, cuda_text};
 
-/// The sum of products in one step, as GPUs have it; nobody asks for errno.
+/// The common compiler flags. They enable fused multiply-add, as on GPUs, and let math functions skip setting
+/// errno, which kernels do not read.
 const FLAGS: [&str; 6] = [
     "-O3",
     "-march=native",
@@ -27,13 +28,13 @@ const CXX: [&str; 6] = ["-x", "c++", "-std=c++17", "-nostdinc++", "-fno-exceptio
 const C: [&str; 3] = ["-x", "c", "-std=gnu17"];
 const IR: [&str; 2] = ["-x", "ir"];
 const LOG: &str = "build.log";
-/// Divides the headers from the kernel's text.
+/// A marker that separates the headers from the kernel's source in the preprocessor's output.
 const MARK: &str = "#pragma kos kernel\n";
 
-/// The library for one size of blocks: from the cache, or compiled now.
+/// Returns the kernel's shared library for the given block size, compiling it on a cache miss.
 pub(super) fn library(kernel: &Kernel, block: [u32; 3]) -> Result<File, Failed> {
     let Kernel { dir, manifest, .. } = kernel;
-    // Who wrote both means the one in C for processors.
+    // If a kernel has both C and CUDA sources, the C source is the one intended for CPUs.
     let (file, is_cuda) = match (&manifest.source.c, &manifest.source.cuda) {
         (Some(file), _) => (file, false),
         (None, Some(file)) => (file, true),
@@ -50,8 +51,8 @@ pub(super) fn library(kernel: &Kernel, block: [u32; 3]) -> Result<File, Failed> 
     built(dir, file, &key, |library| build.compile(text, library))
 }
 
-/// What a kernel's file was compiled to: from the cache, or now. `compile` is given a path to write it to, and answers what
-/// the compiler said, and whether it is there.
+/// Returns the compiled kernel that is cached under `key`, calling `compile` on a miss. `compile` receives
+/// the output path, and returns the compiler's diagnostics and whether it succeeded.
 pub(crate) fn built(
     dir: &Path,
     file: &str,
@@ -61,7 +62,7 @@ pub(crate) fn built(
     let cache = Cache::open()
         .map_err(|e| Failed::new(format!("cannot open the cache directory for compiled kernels: {e}")))?;
     if let Some(library) = cache.find(key) {
-        // An error of a text that was there before would mislead.
+        // Clear the build log, because errors from a previous version of the source would be misleading.
         if fs::metadata(dir.join(LOG)).is_ok_and(|log| log.len() > 0) {
             log(dir, &[]);
         }
@@ -73,7 +74,7 @@ pub(crate) fn built(
     if built {
         return cache.keep(key).map_err(|e| Failed::new(format!("cannot store the compiled kernel: {e}")));
     }
-    // Nothing can be done about a lost line here, and the job fails anyway.
+    // Ignore write errors, because the job is about to fail anyway.
     let _ = io::stderr().write_all(&said);
     let place =
         if logged { format!("; see {}", dir.join(LOG).display()) } else { "; see the errors above".into() };
@@ -85,7 +86,8 @@ fn find(program: &str) -> Option<PathBuf> {
     std::env::split_paths(&path).map(|dir| dir.join(program)).find_map(|file| fs::canonicalize(file).ok())
 }
 
-/// Only in a directory of one's own: elsewhere the name may lead to any file. False when nothing was written.
+/// Writes `build.log` and returns whether that succeeded. The log is written only if the user owns `dir`,
+/// because another owner could make the name refer to any file.
 fn log(dir: &Path, said: &[u8]) -> bool {
     let is_own = fs::metadata(dir).is_ok_and(|dir| dir.uid() == geteuid().as_raw());
     let mut options = File::options();
@@ -102,8 +104,9 @@ struct Build<'a> {
 }
 
 impl Build<'_> {
-    /// Of everything that the library depends on. The compiler is known by its file: to ask it for its version takes
-    /// longer than to run a small kernel.
+    /// Returns a cache key that covers everything on which the library depends. The compiler is identified by
+    /// its path, size and modification time, because querying its version takes longer than running a small
+    /// kernel.
     fn key(&self, text: &str) -> io::Result<String> {
         let compiler = fs::metadata(&self.compiler)?;
         let machine = fs::read_to_string("/proc/cpuinfo")?;
@@ -115,7 +118,7 @@ impl Build<'_> {
         Ok(cache::key(parts.into_iter().chain(translate::PRELUDE)))
     }
 
-    /// What the compiler said, and whether there is a library now.
+    /// Compiles `text` to `library`. Returns the compiler's diagnostics and whether it succeeded.
     fn compile(&self, text: &str, library: &Path) -> io::Result<(Vec<u8>, bool)> {
         let marked = |text: &str| format!("# 1 \"{}\"\n{text}\n", self.file);
         if !self.is_cuda {
@@ -140,7 +143,8 @@ impl Build<'_> {
         Ok(last)
     }
 
-    /// In two steps, since conversions get another meaning in between.
+    /// Compiles translated CUDA source by way of LLVM IR, so that float-to-integer conversions can be
+    /// replaced in between.
     fn cuda(&self, library: &Path, text: &str) -> io::Result<(Vec<u8>, bool)> {
         let [x, y, z] = self.block;
         let extents = [format!("-DKOS_X={x}u"), format!("-DKOS_Y={y}u"), format!("-DKOS_Z={z}u")];
@@ -161,18 +165,18 @@ impl Build<'_> {
     }
 }
 
-/// Make a text a library.
+/// Compiles and links `text` into a shared library. Returns the diagnostics and whether it succeeded.
 fn link(clang: &mut Command, library: &Path, text: &str) -> io::Result<(Vec<u8>, bool)> {
     let (said, _, good) = feed(clang.args(["-shared", "-o"]).arg(library).args(["-", "-lm"]), text)?;
     Ok((said, good))
 }
 
-/// Standard error and output of a program that reads `input`, and whether it succeeded.
+/// Runs a command with `input` on its stdin. Returns its stderr, its stdout and whether it succeeded.
 fn feed(command: &mut Command, input: &str) -> io::Result<(Vec<u8>, Vec<u8>, bool)> {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let stdin = child.stdin.take();
     let output = std::thread::scope(|scope| {
-        // One that ends early does not read all of it, and says why.
+        // Ignore write errors: a compiler that exits early stops reading, and reports the reason on stderr.
         scope.spawn(|| stdin.map(|mut pipe| pipe.write_all(input.as_bytes())));
         child.wait_with_output()
     })?;

@@ -1,6 +1,8 @@
-//! Barriers without threads: a loop over the threads of a block is cut in two at each `__syncthreads()`. What a thread
-//! keeps over a barrier becomes an array with a place for each thread; what can be worked out again is.
-//! A kernel with anything else in the way is not taken.
+//! Implements CUDA barriers by loop fission: the loop over a block's threads is split at each
+//! `__syncthreads()`.
+//!
+//! A local variable that must survive a barrier is recomputed if possible, and otherwise becomes an array
+//! with one element per thread. Kernels that cannot be split in this way run on fibers instead.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -10,7 +12,8 @@ use super::words::Words;
 
 pub(super) const BARRIER: &str = "__syncthreads";
 
-/// The body of a kernel that is called once for all threads of a block.
+/// Rewrites a kernel's body so that one call runs all threads of a block. Returns `None` if the body cannot
+/// be split.
 pub(super) fn split(words: &Words<'_>, parameters: &[&str], body: Range<usize>) -> Option<String> {
     let mut split = Split { words, end: body.end, text: String::new() };
     let known = Known { uniform: parameters.to_vec(), placed: Vec::new() };
@@ -21,9 +24,9 @@ pub(super) fn split(words: &Words<'_>, parameters: &[&str], body: Range<usize>) 
 #[derive(Debug, Clone, Default)]
 struct Scope<'a> {
     known: Known<'a>,
-    /// Names that all threads have together and that no thread may change.
+    /// The variables that all threads share, and that no thread may modify.
     shared: Vec<&'a str>,
-    /// Declarations that each loop over the threads begins with.
+    /// The per-thread declarations with which each loop over the threads starts.
     own: String,
     /// Statements since the last barrier.
     pending: String,
@@ -31,7 +34,7 @@ struct Scope<'a> {
 
 struct Split<'a, 'b> {
     words: &'b Words<'a>,
-    /// Of the kernel's body.
+    /// The token index at which the kernel's body ends.
     end: usize,
     text: String,
 }
@@ -43,7 +46,8 @@ impl<'a> Split<'a, '_> {
         while at < range.end {
             let end = words.statement(at);
             if words.is_line(at) {
-                // A pragma for a loop that is cut would stand before something else.
+                // Drop a pragma that precedes a loop with a barrier, because after the split it would apply
+                // to a different statement.
                 if words.find(end..words.statement(end), BARRIER).is_none() {
                     writeln!(scope.pending, "\n{}", words.get(at)).ok()?;
                 }
@@ -71,12 +75,14 @@ impl<'a> Split<'a, '_> {
         Some(())
     }
 
-    /// A loop or condition with barriers inside, which all threads must take together.
+    /// Translates a loop or `if` that contains barriers. Its condition must have the same value in all
+    /// threads.
     fn uniform(&mut self, statement: Range<usize>, mut scope: Scope<'a>) -> Option<()> {
         let words = self.words;
         let (open, close) = (statement.start + 1, words.close(statement.start + 1));
         let mut condition = open + 1..close;
-        // What was worked out from it before would be another value behind.
+        // If the condition modifies a shared variable, values derived from that variable would change when
+        // they are recomputed.
         if scope.shared.iter().any(|name| changes(words, condition.clone(), name)) {
             return None;
         }
@@ -92,7 +98,7 @@ impl<'a> Split<'a, '_> {
         (scope.known.value(words, condition)? == Value::Uniform).then_some(())?;
         let mut inside = close + 1..statement.end;
         if words.get(inside.start) == "{" {
-            // An else is left over.
+            // Tokens after the closing brace are an `else` branch, which is not supported.
             (words.close(inside.start) + 1 == inside.end).then_some(())?;
             inside = inside.start + 1..inside.end - 1;
         } else if words.find(inside.clone(), "else").is_some() {
@@ -102,7 +108,7 @@ impl<'a> Split<'a, '_> {
         self.inner(inside, scope)
     }
 
-    /// One without barriers.
+    /// Translates a statement that contains no barrier.
     fn statement(&mut self, statement: Range<usize>, scope: &mut Scope<'a>) -> Option<()> {
         let words = self.words;
         let first = words.get(statement.start);
@@ -119,7 +125,8 @@ impl<'a> Split<'a, '_> {
         if let Some(variables) = declared(words, statement.clone()) {
             return variables.into_iter().try_for_each(|variable| self.variable(&variable, scope));
         }
-        // A declaration that was not understood would end with this loop.
+        // Give up on a declaration that could not be parsed, because its variable would go out of scope at
+        // the next barrier.
         let second = words.get(statement.start + 1);
         let is_declaration = words.is_name(statement.start)
             && !matches!(first, "if" | "for" | "while" | "do" | "switch")
@@ -159,14 +166,15 @@ impl<'a> Split<'a, '_> {
         }
     }
 
-    /// Run what is pending for all threads.
+    /// Emits a loop that runs the pending statements for every thread.
     fn flush(&mut self, scope: &mut Scope<'a>) {
         let pending = std::mem::take(&mut scope.pending);
         if pending.trim().is_empty() {
             return;
         }
         self.text.push_str("{\n");
-        // Constant copies: a thread that changes one is refused by the compiler.
+        // Shadow shared variables with `const` copies, so that the compiler rejects this translation if a
+        // thread modifies one.
         for name in &scope.shared {
             self.text.push_str(&format!("const auto kos_{name} = {name};\n"));
         }

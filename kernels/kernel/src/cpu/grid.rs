@@ -1,4 +1,4 @@
-//! A compiled kernel in this process, and its blocks on all cores.
+//! Loads a compiled kernel into this process and runs its blocks on all cores.
 
 use std::ffi::{CStr, CString, c_char, c_uint, c_ulong, c_void};
 use std::fs::File;
@@ -9,21 +9,23 @@ use std::thread;
 use crate::share::Share;
 use crate::{Failed, cores};
 
-/// Runs blocks `first` to `last`, one after another: `kos_blocks` of every library.
+/// The signature of `kos_blocks`, the entry point of every compiled kernel. It takes the arguments, the grid
+/// dimensions, and the start and end of a range of blocks to run sequentially.
 type Blocks = unsafe extern "C" fn(*const *mut c_void, *const c_uint, c_ulong, c_ulong);
 
-/// For what a kernel keeps in its blocks: memory is taken only as it is touched.
+/// The stack size of worker threads, which hold a block's variables. Only pages that are touched consume
+/// memory.
 const STACK_BYTES: usize = 16 << 20;
-/// Portions of work for each core, so that all end together.
+/// The number of work chunks per core. Small chunks let all cores finish at about the same time.
 const PORTIONS: u64 = 16;
 
-/// Load a library; it stays until the process ends.
+/// Loads a compiled kernel and returns its entry point. The library is never unloaded.
 pub(super) fn load(library: &File) -> Result<Blocks, Failed> {
     let path = CString::new(format!("/proc/self/fd/{}", library.as_raw_fd()))
         .map_err(|e| Failed::new(e.to_string()))?;
     #[expect(unsafe_code, reason = "a kernel is code, and is called")]
-    // SAFETY: the library was compiled for this process and runs no code when it is loaded. The symbol is the one that
-    // each library is given, with this signature.
+    // SAFETY: the library was compiled for this process and runs no code when it is loaded. The translator
+    // defines `kos_blocks` with this signature in every library.
     let found = unsafe {
         let handle = libc::dlopen(path.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL);
         let symbol = if handle.is_null() { handle } else { libc::dlsym(handle, c"kos_blocks".as_ptr()) };
@@ -34,7 +36,8 @@ pub(super) fn load(library: &File) -> Result<Blocks, Failed> {
 
 fn why() -> String {
     #[expect(unsafe_code, reason = "the loader has no safe interface")]
-    // SAFETY: the text is valid until the next call of the loader, and copied before.
+    // SAFETY: the string from `dlerror` is valid until the next call to the dynamic loader, and is copied
+    // before then.
     unsafe {
         let text: *mut c_char = libc::dlerror();
         if text.is_null() {
@@ -45,7 +48,7 @@ fn why() -> String {
     }
 }
 
-/// Where the arguments' values are.
+/// Pointers to the values of a kernel's arguments.
 struct Arguments<'a>(&'a [*mut c_void]);
 
 impl Arguments<'_> {
@@ -55,11 +58,11 @@ impl Arguments<'_> {
 }
 
 #[expect(unsafe_code, reason = "pointers do not say who may follow them")]
-// SAFETY: kernels only read the values. The regions behind them are shared by all threads of a kernel, which is what a
-// kernel is written for.
+// SAFETY: kernels only read the argument values. The mapped files to which they point are shared by all
+// threads, as the CUDA programming model expects.
 unsafe impl Sync for Arguments<'_> {}
 
-/// Run a share of the grid's blocks, and return when the last has ended.
+/// Runs this task's blocks of the grid on all cores, and waits for them to finish.
 pub(super) fn run(blocks: Blocks, arguments: &[*mut c_void], grid: [u32; 3], share: Share) {
     let (arguments, next) = (Arguments(arguments), AtomicU64::new(0));
     let portion = (share.count / (cores() as u64 * PORTIONS)).max(1);
@@ -70,8 +73,9 @@ pub(super) fn run(blocks: Blocks, arguments: &[*mut c_void], grid: [u32; 3], sha
         }
         for numbers in share.numbers(first..share.count.min(first + portion)) {
             #[expect(unsafe_code, reason = "a kernel is code, and is called")]
-            // SAFETY: the values have the types that the library was compiled for, and the regions are mapped until all
-            // threads have ended. What the kernel does with them is its author's word; the process holds nothing else.
+            // SAFETY: the arguments have the types for which the library was compiled, and the files stay
+            // mapped until all threads have finished. The kernel's own code is trusted, because this process
+            // holds nothing else that it could damage.
             unsafe {
                 blocks(arguments.pointer(), grid.as_ptr(), numbers.start, numbers.end);
             }
@@ -79,12 +83,12 @@ pub(super) fn run(blocks: Blocks, arguments: &[*mut c_void], grid: [u32; 3], sha
     };
     thread::scope(|scope| {
         for _ in 0..cores() {
-            // Fewer threads do the same work.
+            // A failed spawn is not fatal, because the other threads take over the work.
             if let Err(e) = thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, work) {
                 eprintln!("kernel: cannot start a thread: {e}");
             }
         }
     });
-    // None could be started.
+    // If no thread could be started, the blocks run here. Otherwise no work is left.
     work();
 }

@@ -1,18 +1,21 @@
-//! Blocks that lie wholly inside of the data need not ask each thread whether it does. Processors store under a mask
-//! slowly, some of them ten times slower, so there are two kernels: one that asks and one that does not.
+//! Finds a kernel's bounds check, so that it can be skipped where all threads are within bounds.
+//!
+//! A vectorized bounds check needs masked stores, which are up to ten times slower on some CPUs. The kernel
+//! is therefore compiled twice, with and without the check.
 
 use std::ops::Range;
 
 use super::names::{Known, Value, changes, declared};
 use super::words::Words;
 
-/// Where a kernel without barriers asks: `if (i < n) …` as its last statement, or `if (i >= n) return;`.
+/// The bounds check of a kernel without barriers: either `if (i < n) …` as the last statement, or `if (i >=
+/// n) return;`.
 #[derive(Debug)]
 pub(super) struct Guard {
-    /// Declarations that the condition needs.
+    /// The tokens before the check, which declare the variables that the condition uses.
     pub(super) before: Range<usize>,
     pub(super) condition: Range<usize>,
-    /// It sends away those outside.
+    /// True if the check has the form `if (out of bounds) return;`.
     pub(super) leaves: bool,
 }
 

@@ -1,5 +1,9 @@
-//! Kernels on processors: their source is compiled for this machine and for one size of blocks, loaded, and called for
-//! blocks on all cores that the process may use.
+//! Runs C and CUDA C kernels on CPUs.
+//!
+//! `translate` turns CUDA source into C++ that loops over the threads of a block, using the tokenizer in
+//! `words` and the analyses in `names`, `guard` and `fission`. `compile` builds a shared library for this
+//! machine and one block size, and stores it in the `cache`. `grid` loads the library and runs the blocks on
+//! all cores that the process may use.
 
 pub(crate) mod cache;
 mod casts;
@@ -16,14 +20,14 @@ use super::share::Share;
 use super::values::Values;
 use super::{Failed, Launch, wasm};
 
-// For every device whose compiled kernels are kept.
+// Other backends use the same cache of compiled kernels.
 pub(super) use cache::key;
 pub(super) use compile::built;
 
-/// Run a kernel of the registry.
+/// Runs a kernel from the registry on CPUs.
 pub(super) fn run(launch: &Launch, kernel: &Kernel, values: &Values) -> Result<(), Failed> {
     let source = &kernel.manifest.source;
-    // Who wrote it in C too means that for processors.
+    // If a kernel has both C source and a WebAssembly module, the C source takes precedence.
     if let (Some(file), None) = (&source.wasm, &source.c) {
         if launch.part.is_some() {
             return Err(Failed::new("a WebAssembly kernel cannot be split: remove `parts`"));

@@ -1,30 +1,34 @@
-//! Variables of a kernel: how they are declared, and whether all threads of a block see the same in them. Errs on the
-//! side of no; what it takes for constant is declared `const`, so that the compiler has the last word.
+//! Parses a kernel's variable declarations, and determines whether a value is the same in all threads of a
+//! block.
+//!
+//! The analysis is conservative. Variables that it considers constant are declared `const`, so that the
+//! compiler catches a wrong assumption.
 
 use std::ops::Range;
 
 use super::words::Words;
 
-/// What cannot begin a declaration.
+/// Keywords that cannot start a variable declaration.
 const KEYWORDS: [&str; 16] = [
     "return", "goto", "if", "else", "for", "while", "do", "switch", "case", "default", "break", "continue",
     "using", "typedef", "delete", "asm",
 ];
-/// In casts.
+/// The type names that an analysed expression may use in casts.
 const TYPES: [&str; 9] = ["int", "unsigned", "signed", "long", "short", "char", "float", "double", "size_t"];
 
 /// One variable of a declaration.
 #[derive(Debug)]
 pub(super) struct Variable<'a> {
-    /// The type, with stars.
+    /// The variable's type, including any `*` for pointers.
     pub(super) kind: String,
     pub(super) name: &'a str,
-    /// Of an array, in brackets.
+    /// The array dimensions with their brackets, such as `[16][16]`. Empty if the variable is not an array.
     pub(super) extents: &'a str,
     pub(super) value: Range<usize>,
 }
 
-/// The variables that a statement declares; none when it is something else, or more than is understood here.
+/// Returns the variables that a statement declares, or `None` if it is not a declaration or is too complex to
+/// parse.
 pub(super) fn declared<'a>(words: &Words<'a>, statement: Range<usize>) -> Option<Vec<Variable<'a>>> {
     if KEYWORDS.contains(&words.get(statement.start)) {
         return None;
@@ -68,7 +72,8 @@ pub(super) fn declared<'a>(words: &Words<'a>, statement: Range<usize>) -> Option
     }
 }
 
-/// Whether a name is given another value in a part of the text; its declaration is to be outside of that.
+/// Returns whether the tokens in `part` modify the variable `name` or take its address. The range must not
+/// include the variable's declaration.
 pub(super) fn changes(words: &Words<'_>, mut part: Range<usize>, name: &str) -> bool {
     let operators = [["+", "+"], ["-", "-"]];
     let assigns = |at: usize| match words.get(at) {
@@ -86,16 +91,16 @@ pub(super) fn changes(words: &Words<'_>, mut part: Range<usize>, name: &str) -> 
     part.any(|at| words.get(at) == name && words.get(at - 1) != "." && (assigns(at + 1) || takes(at)))
 }
 
-/// What is known of the names that a part of the kernel sees.
+/// The variables in scope whose values can be computed without reading memory.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Known<'a> {
-    /// The same for all threads of the block.
+    /// Variables that have the same value in all threads of a block.
     pub(super) uniform: Vec<&'a str>,
-    /// Constants that depend on the thread's place only.
+    /// Constants that differ between threads only through `threadIdx`.
     pub(super) placed: Vec<&'a str>,
 }
 
-/// How an expression without side effects differs between threads.
+/// Whether an expression without side effects is the same in all threads, or depends on the thread index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Value {
     Uniform,
@@ -103,7 +108,7 @@ pub(super) enum Value {
 }
 
 impl Known<'_> {
-    /// None for one that reads memory, calls something or names something else.
+    /// Classifies an expression. Returns `None` if it reads memory, calls a function or uses an unknown name.
     pub(super) fn value(&self, words: &Words<'_>, range: Range<usize>) -> Option<Value> {
         let mut value = Value::Uniform;
         for at in range {

@@ -1,4 +1,5 @@
-//! Which way kernels take: a slower one would give the same results.
+//! Tests which translation each kernel gets. Checking results cannot show this, because the slow translations
+//! compute the same values.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -6,7 +7,8 @@ use std::process::{Command, Stdio};
 use super::translate;
 use crate::manifest::Manifest;
 
-/// The fastest form of a kernel, once the compiler has taken it.
+/// Returns a kernel's fastest translation and the number of candidate translations. Asserts that clang
+/// accepts the fastest.
 fn fastest(arguments: &[&str], text: &str) -> (String, usize) {
     let mut manifest = "source = {}\n".to_owned();
     for argument in arguments {
@@ -66,7 +68,7 @@ fn loops_are_cut_at_barriers() {
             && text.contains("kos_sum[KOS_THREADS]"),
         "{text}"
     );
-    // What cannot be cut, or would be cut wrongly, has the slow form alone.
+    // Kernels that cannot be split safely get only the slow, fiber-based translation.
     for (old, new) in [
         ("if (row < n)", "if (row >= n) return;"),
         ("tile < (n + 15) / 16", "tile < (n + tx) / 16"),

@@ -1,5 +1,5 @@
-//! From a kernel's text to the text of a library that runs blocks of it. Pure; several answers, the fastest first, of
-//! which the last is right for every kernel.
+//! Translates a kernel's source into the source of a library that runs blocks on a CPU. This module performs
+//! no I/O.
 
 use std::ops::Range;
 
@@ -8,13 +8,13 @@ use super::guard::Guard;
 use super::words::Words;
 use crate::manifest::{Manifest, Parameter};
 
-/// The headers that kernels may count on; no other is read.
+/// The standard headers that kernels can rely on. The generated library includes no others.
 pub(super) const HEADERS: &str = "#include <float.h>\n#include <limits.h>\n#include <math.h>\n#include <stddef.h>\n\
                                   #include <stdint.h>\n#include <stdio.h>\n#include <stdlib.h>\n#include <string.h>\n";
 const CUDA: &str = include_str!("cuda.h");
 const FIBERS: &str = include_str!("fibers.h");
 
-/// Everything of a library that does not come from its kernel: what is cached depends on it.
+/// The fixed parts of every generated library. They are included in the cache key.
 pub(super) const PRELUDE: [&str; 5] = [HEADERS, CUDA, FIBERS, BEGIN, END];
 
 const BEGIN: &str = "
@@ -38,7 +38,8 @@ extern \"C\" void kos_blocks(void *const *kos, const unsigned *grid, unsigned lo
 }
 ";
 
-/// A kernel in CUDA C, `text` preprocessed.
+/// Translates preprocessed CUDA C. Returns candidate translations, fastest first; the last candidate is
+/// correct for every kernel.
 pub(super) fn cuda(manifest: &Manifest, text: &str) -> Vec<String> {
     let library = |before: &str, text: &str, run: &str| {
         let run = format!("\n# 1 \"kernel.toml\"\n{run}");
@@ -47,7 +48,7 @@ pub(super) fn cuda(manifest: &Manifest, text: &str) -> Vec<String> {
     let (entry, values) = (&*manifest.entry, values(&manifest.arguments));
     let call = format!("{values}KOS_EACH_THREAD {entry}({});\n}}", names(&manifest.arguments));
     let run = |body: &str| format!("void kos_run(void *const *kos) {{\n{body}");
-    // Unbalanced brackets: the compiler will say where.
+    // If the brackets are unbalanced, pass the source through so that the compiler reports the location.
     let Some(words) = Words::of(text) else { return vec![library("", text, &run(&call))] };
     let edits = members(&words);
     let plain = edited(text, edits.clone());
@@ -72,7 +73,8 @@ pub(super) fn cuda(manifest: &Manifest, text: &str) -> Vec<String> {
     split.into_iter().chain([library(FIBERS, &barrier, &fibers)]).collect()
 }
 
-/// A function in C that is called once for each block, with the block's number and how many there are in front.
+/// Wraps a C kernel. Its function is called once per block, with the block index and the number of blocks as
+/// its first two arguments.
 pub(super) fn c(manifest: &Manifest, text: &str) -> String {
     let argument = |(i, parameter): (usize, &Parameter)| match parameter.direction {
         Some(_) => format!(", *(void *const *)kos[{i}]"),
@@ -87,7 +89,7 @@ pub(super) fn c(manifest: &Manifest, text: &str) -> String {
     )
 }
 
-/// Copies of the arguments: what a kernel stores cannot change them.
+/// Generates local copies of the arguments, so that the kernel's stores cannot alias them.
 fn values(arguments: &[Parameter]) -> String {
     let value = |(i, parameter): (usize, &Parameter)| {
         let kind = parameter.kind.in_c();
@@ -103,7 +105,7 @@ fn names(arguments: &[Parameter]) -> String {
     (0..arguments.len()).map(|i| format!("kos_{i}")).collect::<Vec<_>>().join(", ")
 }
 
-/// A piece of the text, and what is to stand there instead.
+/// A byte range of the source and its replacement.
 type Edit = (Range<usize>, String);
 
 fn edited(text: &str, mut edits: Vec<Edit>) -> String {
@@ -117,7 +119,7 @@ fn edited(text: &str, mut edits: Vec<Edit>) -> String {
     all + &text[at..]
 }
 
-/// What a file may say outside of functions and a `struct` may not.
+/// Returns the edits that make file-scope declarations valid as members of a C++ `struct`.
 fn members(words: &Words<'_>) -> Vec<Edit> {
     let (mut edits, mut at) = (Vec::new(), 0);
     while at < words.len() {
@@ -145,7 +147,7 @@ fn members(words: &Words<'_>) -> Vec<Edit> {
             ("constexpr", _) => edit(at, "static constexpr"),
             ("static", true) if words.get(at + 1) == "const" => edit(at + 1, "constexpr"),
             ("static", false) => edit(at, ""),
-            // One for all blocks, not one in each.
+            // Make `__device__` variables static, so that all blocks share one instance.
             ("__device__", true) => edit(at, "static inline"),
             ("static", true) if words.get(at + 1) == "__device__" => edit(at + 1, "inline"),
             _ => (),
@@ -155,13 +157,13 @@ fn members(words: &Words<'_>) -> Vec<Edit> {
     edits
 }
 
-/// Where a kernel stands in its text.
+/// The location of the kernel's entry function, as token indices.
 struct Kernel<'a> {
     first: usize,
-    /// In parentheses.
+    /// The parameter list, including its parentheses.
     parameters: Range<usize>,
     names: Vec<&'a str>,
-    /// Without its braces.
+    /// The function body, excluding its braces.
     body: Range<usize>,
 }
 
@@ -184,7 +186,8 @@ impl<'a> Kernel<'a> {
         Some(Self { first, parameters, names, body: open + 1..words.close(open) })
     }
 
-    /// Two kernels in one: `kos_full` says that the guard need not be asked.
+    /// Turns the kernel into a template whose parameter `kos_full` skips the bounds check. Returns `None` if
+    /// no bounds check is found.
     fn guarded(&self, words: &Words<'_>, mut edits: Vec<Edit>) -> Option<String> {
         let Guard { before, condition, leaves } = Guard::find(words, &self.names, self.body.clone())?;
         let (from, to) = (words.start(condition.start), words.end(condition.end - 1));

@@ -1,4 +1,5 @@
-//! The words of preprocessed C++, with brackets matched and statements found. It knows no more of the language than that.
+//! A minimal tokenizer for preprocessed C++. It matches brackets and finds the ends of statements, but parses
+//! nothing else.
 
 use std::ops::Range;
 
@@ -7,7 +8,7 @@ enum Kind {
     Name,
     /// Numbers, strings and characters.
     Literal,
-    /// Comments, and lines of the preprocessor; it leaves line numbers and pragmas.
+    /// A comment or a preprocessor line. Line markers and pragmas remain after preprocessing.
     Line,
     /// One character of an operator, or a bracket.
     Mark,
@@ -18,11 +19,11 @@ struct Word {
     start: usize,
     end: usize,
     kind: Kind,
-    /// For an opening bracket, the word that closes it.
+    /// For an opening bracket, the index of the matching closing bracket.
     close: usize,
 }
 
-/// A text and its words, which are known by their positions.
+/// Source text and its tokens. Methods identify tokens by index.
 #[derive(Debug)]
 pub(crate) struct Words<'a> {
     pub(crate) text: &'a str,
@@ -30,7 +31,8 @@ pub(crate) struct Words<'a> {
 }
 
 impl<'a> Words<'a> {
-    /// None when brackets do not match: the compiler says it better.
+    /// Tokenizes `text`. Returns `None` if brackets are unbalanced, and leaves the error message to the
+    /// compiler.
     pub(crate) fn of(text: &'a str) -> Option<Self> {
         let bytes = text.as_bytes();
         let (mut all, mut open, mut at) = (Vec::<Word>::new(), Vec::new(), 0);
@@ -64,7 +66,7 @@ impl<'a> Words<'a> {
         self.all.len()
     }
 
-    /// Empty behind the end.
+    /// Returns the text of token `at`, or an empty string past the last token.
     pub(crate) fn get(&self, at: usize) -> &'a str {
         self.all.get(at).map_or("", |word| &self.text[word.start..word.end])
     }
@@ -81,18 +83,18 @@ impl<'a> Words<'a> {
         self.all.get(at).is_some_and(|word| word.kind == Kind::Line)
     }
 
-    /// Whether a value ends here, so that a `*` behind it multiplies.
+    /// Returns whether token `at` ends an operand, in which case a following `*` is a multiplication.
     pub(crate) fn is_value(&self, at: usize) -> bool {
         let ends = |word: &Word| matches!(word.kind, Kind::Name | Kind::Literal);
         self.all.get(at).is_some_and(ends) || matches!(self.get(at), ")" | "]")
     }
 
-    /// The bracket that closes one, or the word itself.
+    /// Returns the index of the matching closing bracket, or `at` if the token is not an opening bracket.
     pub(crate) fn close(&self, at: usize) -> usize {
         self.all.get(at).map_or(at, |word| word.close.max(at))
     }
 
-    /// Where a word begins in the text.
+    /// Returns the byte offset at which a token starts.
     pub(crate) fn start(&self, at: usize) -> usize {
         self.all.get(at).map_or(self.text.len(), |word| word.start)
     }
@@ -101,7 +103,7 @@ impl<'a> Words<'a> {
         self.all.get(at).map_or(self.text.len(), |word| word.end)
     }
 
-    /// The text of some words, with what stands between them.
+    /// Returns the source text of a range of tokens, including the whitespace between them.
     pub(crate) fn slice(&self, range: Range<usize>) -> &'a str {
         if range.is_empty() { "" } else { &self.text[self.start(range.start)..self.end(range.end - 1)] }
     }
@@ -110,7 +112,8 @@ impl<'a> Words<'a> {
         range.into_iter().find(|&at| self.get(at) == word)
     }
 
-    /// The first of some marks outside of brackets, or the end.
+    /// Returns the index of the first token in `range` that is one of `marks` and is not nested in brackets,
+    /// or the end of the range.
     pub(crate) fn until(&self, mut range: Range<usize>, marks: &[&str]) -> usize {
         while range.start < range.end && !marks.contains(&self.get(range.start)) {
             range.start = self.close(range.start) + 1;
@@ -118,7 +121,7 @@ impl<'a> Words<'a> {
         range.start.min(range.end)
     }
 
-    /// The end of the statement that begins at a word.
+    /// Returns the index just past the statement that starts at token `at`.
     pub(crate) fn statement(&self, at: usize) -> usize {
         match self.get(at) {
             _ if self.is_line(at) => at + 1,
@@ -134,7 +137,7 @@ impl<'a> Words<'a> {
     }
 }
 
-/// Kind and end of the word that begins at a byte.
+/// Returns the kind and end offset of the token that starts at byte `at`.
 fn next(bytes: &[u8], at: usize) -> (Kind, usize) {
     let until = |from: usize, over: &dyn Fn(usize) -> bool| {
         (from..bytes.len()).find(|&i| over(i)).unwrap_or(bytes.len())

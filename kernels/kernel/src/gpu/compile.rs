@@ -1,4 +1,4 @@
-//! From a kernel's directory to what a GPU loads, by way of the driver's compiler and the cache.
+//! Compiles a kernel's CUDA source for a GPU with NVRTC, and caches the result.
 
 use std::ffi::c_int;
 use std::fs;
@@ -11,25 +11,27 @@ use crate::manifest::{Manifest, Parameter};
 use crate::registry::Kernel;
 use crate::{Failed, cuda_text};
 
-/// What kernels may count on without a header, and how their signature is held against `kernel.toml`.
+/// Source that is prepended to every kernel: definitions that need no `#include`, and templates that check
+/// the kernel's signature against `kernel.toml`.
 const PRELUDE: &str = include_str!("prelude.h");
-/// The same for one part of a grid.
+/// Additional source that is prepended if the task runs only one part of a split grid.
 const PART: &str = include_str!("part.h");
 
-/// Registers of the threads of a block together, on every GPU.
+/// The number of registers that the threads of one block share. It is the same on every supported GPU.
 const REGISTERS: u32 = 65536;
-/// The most that one thread can have.
+/// The maximum number of registers per thread.
 const REGISTERS_MAX: u32 = 255;
 
-/// CUDA's compiler, for the GPU that is here.
+/// The NVRTC compiler, configured for the job's GPU.
 pub(super) struct Compiler {
-    /// As it names the GPU's.
+    /// The GPU's architecture as NVRTC names it, such as `sm_90`.
     architecture: String,
     version: (c_int, c_int),
 }
 
 impl Compiler {
-    /// Fails when what it makes does not run on this GPU, by this driver: code of a later major version is refused.
+    /// Checks that NVRTC is installed and can generate code for this GPU and driver. The driver rejects code
+    /// from a newer major version of CUDA.
     pub(super) fn of(gpu: &Cuda) -> Result<Self, Failed> {
         let Some((major, minor)) = nvrtc::version()? else {
             return Err(unusable("the CUDA compiler (libnvrtc.so) is missing, or ldconfig cannot find it"));
@@ -50,13 +52,13 @@ impl Compiler {
         Ok(Self { architecture: format!("sm_{architecture}"), version: (major, minor) })
     }
 
-    /// What compiled kernels depend on, beside their text.
+    /// Returns the architecture and the compiler version, for the cache key.
     fn target(&self) -> String {
         let (major, minor) = self.version;
         format!("{} {major}.{minor}", self.architecture)
     }
 
-    /// The kernel for this GPU and blocks of this size: from the cache, or compiled now.
+    /// Returns the kernel's code for this GPU and block size, compiling it on a cache miss.
     pub(super) fn kernel(&self, kernel: &Kernel, block: [u32; 3], is_part: bool) -> Result<Vec<u8>, Failed> {
         let manifest = &kernel.manifest;
         let file = manifest.source.cuda.as_deref().unwrap_or_default();
@@ -84,7 +86,8 @@ impl Compiler {
     }
 }
 
-/// Whether parts of a kernel may run on GPUs: several cannot count in the same place, as each has a copy of it.
+/// Rejects splitting a kernel that uses atomic functions. Each GPU works on its own copy of the files, so
+/// atomic updates from different parts would be lost.
 pub(super) fn check_part(kernel: &Kernel) -> Result<(), Failed> {
     let file = kernel.manifest.source.cuda.as_deref().unwrap_or_default();
     let mut words = kernel.text(file)?.split("atomic").skip(1);
@@ -96,10 +99,11 @@ pub(super) fn check_part(kernel: &Kernel) -> Result<(), Failed> {
     Ok(())
 }
 
-/// What a thread may have at most; none for blocks that are small enough for any kernel.
+/// Returns the per-thread register limit for a block size, or `None` if the block is small enough to need no
+/// limit.
 fn registers(block: [u32; 3]) -> Option<u32> {
     let threads: u32 = block.iter().product();
-    // Given out to four groups of 32 threads at once, eight to each thread.
+    // Registers are allocated to four warps of 32 threads at a time, in multiples of eight per thread.
     let threads = threads.next_multiple_of(128).max(128);
     Some(REGISTERS / threads / 8 * 8).filter(|&count| count <= REGISTERS_MAX)
 }

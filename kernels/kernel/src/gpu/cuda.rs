@@ -1,4 +1,5 @@
-//! NVIDIA's driver, found when the program runs: it starts without it.
+//! Wrappers for the CUDA driver API. The driver is loaded at run time, so the program also starts on machines
+//! without it.
 #![expect(unsafe_code, reason = "the driver's interface is C")]
 
 use std::ffi::{CStr, c_int, c_void};
@@ -10,14 +11,14 @@ use cudarc::driver::sys;
 
 use crate::Failed;
 
-/// The first GPU that this process sees. It stays in use until the process ends.
+/// The CUDA context of the first GPU that is visible to this process. It is retained until the process exits.
 pub(super) struct Cuda {
     name: String,
     pub(super) device: sys::CUdevice,
     context: sys::CUcontext,
 }
 
-// SAFETY: the driver takes calls of all threads, and the context is never given back.
+// SAFETY: the driver API is thread-safe, and the context is never released.
 unsafe impl Sync for Cuda {}
 
 pub(super) fn step<T>(what: &str, result: Result<T, DriverError>) -> Result<T, Failed> {
@@ -32,9 +33,9 @@ pub(super) fn unusable(why: &str) -> Failed {
 }
 
 impl Cuda {
-    /// Why not is said in a line that names what is missing.
+    /// Initializes the driver and opens the first GPU. On failure, the message names the missing component.
     pub(super) fn open() -> Result<Self, Failed> {
-        // SAFETY: the library is opened and closed, whose code at that is the vendor's.
+        // SAFETY: this only loads and unloads NVIDIA's library, whose initialization code is trusted.
         if !unsafe { sys::is_culib_present() } {
             return Err(unusable("the NVIDIA driver (libcuda.so.1) is missing, or ldconfig cannot find it"));
         }
@@ -44,7 +45,7 @@ impl Cuda {
         }
         let device = step("device", result::device::get(0))?;
         let name = step("name", result::device::get_name(device))?;
-        // SAFETY: the driver has named the device.
+        // SAFETY: `device` is a valid handle from the driver.
         let context = step("context", unsafe { result::primary_ctx::retain(device) })?;
         Ok(Self { name, device, context })
     }
@@ -53,7 +54,7 @@ impl Cuda {
         &self.name
     }
 
-    /// As `CUDA_VISIBLE_DEVICES` may name it.
+    /// Returns the GPU's UUID in the format that `CUDA_VISIBLE_DEVICES` accepts.
     pub(super) fn uuid(&self) -> Result<String, Failed> {
         let found = step("read the device UUID", result::device::get_uuid(self.device))?;
         let mut name = "GPU".to_owned();
@@ -64,10 +65,10 @@ impl Cuda {
         Ok(name)
     }
 
-    /// As 90 for `sm_90`.
+    /// Returns the GPU's compute capability as one number, such as 90 for `sm_90`.
     pub(super) fn architecture(&self) -> Result<c_int, Failed> {
         let attribute = |which| {
-            // SAFETY: the device is one that the driver has named.
+            // SAFETY: `self.device` is a valid handle from the driver.
             step("architecture", unsafe { result::device::get_attribute(self.device, which) })
         };
         let major = attribute(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?;
@@ -75,51 +76,55 @@ impl Cuda {
         Ok(major * 10 + minor)
     }
 
-    /// The latest major version of which the driver takes code.
+    /// Returns the newest major CUDA version that the driver supports.
     pub(super) fn version(&self) -> Result<c_int, Failed> {
         let mut known = 0;
-        // SAFETY: it writes one number.
+        // SAFETY: the driver writes one integer through a valid pointer.
         step("version", unsafe { sys::cuDriverGetVersion(&raw mut known) }.result())?;
         Ok(known / 1000)
     }
 
-    /// A queue for this thread, which may call the driver from now on.
+    /// Makes the context current on the calling thread, and creates a CUDA stream for that thread.
     pub(super) fn lane(&self) -> Result<Lane<'_>, Failed> {
-        // SAFETY: the context stays until the process ends.
+        // SAFETY: the context remains valid until the process exits.
         step("context", unsafe { result::ctx::set_current(self.context) })?;
         let stream = step("stream", result::stream::create(result::stream::StreamKind::NonBlocking))?;
         Ok(Lane { gpu: self, stream })
     }
 
-    /// Let the device reach memory of this process itself. Not all memory can be: false.
+    /// Pins host memory so that the GPU can access it directly. Returns false if the driver cannot pin this
+    /// memory.
     pub(super) fn register(&self, memory: &mut [u8]) -> bool {
-        // SAFETY: the memory is mapped until it is unregistered.
+        // SAFETY: the caller keeps the memory mapped until it is unregistered.
         unsafe { sys::cuMemHostRegister_v2(memory.as_mut_ptr().cast(), memory.len(), 0) }.result().is_ok()
     }
 
     pub(super) fn unregister(&self, memory: &mut [u8]) {
-        // SAFETY: it was registered. A driver that has failed has let go of it.
+        // SAFETY: the caller has registered this memory. Errors are ignored, because a failed driver has
+        // already released it.
         let _ = unsafe { sys::cuMemHostUnregister(memory.as_mut_ptr().cast()) };
     }
 }
 
-/// A compiled kernel on the device.
+/// A compiled kernel that has been loaded onto the GPU.
 pub(super) struct Loaded {
     module: sys::CUmodule,
     function: sys::CUfunction,
 }
 
-/// Memory of the device, for this process alone.
+/// The address of a GPU memory allocation that is private to this process. The memory is freed on drop.
 pub(super) struct Own(pub(super) u64);
 
 impl Drop for Own {
     fn drop(&mut self) {
-        // SAFETY: it is given back once. What fails is the driver's again when the process ends.
+        // SAFETY: the allocation is freed exactly once. If that fails, the driver reclaims it when the
+        // process exits.
         let _ = unsafe { result::free_sync(self.0) };
     }
 }
 
-/// A thread's own queue of work. What it is asked for has happened when a call returns. Addresses are those of the device.
+/// A CUDA stream that belongs to one thread. Each method waits for its operation to complete. Addresses of
+/// type `u64` refer to GPU memory.
 pub(super) struct Lane<'a> {
     pub(super) gpu: &'a Cuda,
     stream: sys::CUstream,
@@ -127,45 +132,47 @@ pub(super) struct Lane<'a> {
 
 impl Drop for Lane<'_> {
     fn drop(&mut self) {
-        // SAFETY: nothing is under way in it, and nobody else knows it.
+        // SAFETY: the stream has no pending work, and no other reference to it exists.
         let _ = unsafe { result::stream::destroy(self.stream) };
     }
 }
 
 impl Lane<'_> {
-    /// Bytes of the device's memory that are free.
+    /// Returns the number of free bytes in GPU memory.
     pub(super) fn free_bytes(&self) -> Result<usize, Failed> {
         step("memory", result::mem_get_info()).map(|(free, _)| free)
     }
 
     pub(super) fn allocate(&self, bytes: usize) -> Result<Own, Failed> {
-        // SAFETY: nothing reads it before something is copied there.
+        // SAFETY: the uninitialized memory is not read before data is copied into it.
         step(&format!("allocate {} MiB", bytes.div_ceil(1 << 20)), unsafe { result::malloc_sync(bytes) })
             .map(Own)
     }
 
     pub(super) fn send(&self, from: &[u8], to: u64) -> Result<(), Failed> {
-        // SAFETY: the device's memory is as large, and what is copied stays until the lane was waited for.
+        // SAFETY: the caller's GPU allocation is large enough, and the host buffer stays borrowed until the
+        // stream is synchronized.
         let sent = unsafe { sys::cuMemcpyHtoDAsync_v2(to, from.as_ptr().cast(), from.len(), self.stream) };
         self.done("copy to the device", sent.result())
     }
 
     pub(super) fn fetch(&self, from: u64, to: &mut [u8]) -> Result<(), Failed> {
-        // SAFETY: as in `send`.
+        // SAFETY: the caller's GPU allocation is large enough, and the host buffer stays borrowed until the
+        // stream is synchronized.
         let sent = unsafe { sys::cuMemcpyDtoHAsync_v2(to.as_mut_ptr().cast(), from, to.len(), self.stream) };
         self.done("copy from the device", sent.result())
     }
 
-    /// From one place in the device's memory to another.
+    /// Copies `bytes` bytes within GPU memory.
     pub(super) fn copy(&self, from: u64, to: u64, bytes: usize) -> Result<(), Failed> {
-        // SAFETY: both are so large.
+        // SAFETY: the caller passes two GPU allocations of at least `bytes` bytes.
         let sent = unsafe { sys::cuMemcpyDtoDAsync_v2(to, from, bytes, self.stream) };
         self.done("copy on the device", sent.result())
     }
 
-    /// Fill with zeros.
+    /// Fills a range of GPU memory with zeros.
     pub(super) fn clear(&self, at: u64, bytes: usize) -> Result<(), Failed> {
-        // SAFETY: so many bytes are the device's there.
+        // SAFETY: the caller has allocated at least `bytes` bytes of GPU memory at `at`.
         self.done("clear memory", unsafe { result::memset_d8_async(at, 0, bytes, self.stream) })
     }
 
@@ -173,9 +180,10 @@ impl Lane<'_> {
         let end = compiled.iter().position(|&byte| byte == 0);
         let name = end.and_then(|end| CStr::from_bytes_with_nul(&compiled[..=end]).ok());
         let name = name.ok_or_else(|| Failed::new("the compiled kernel has no name"))?;
-        // The driver reads words of it: it must not begin just anywhere.
+        // Copy the code into a new allocation, because the driver needs it to be word-aligned.
         let code = compiled[name.count_bytes() + 1..].to_vec();
-        // SAFETY: the code is the compiler's, whole, and copied by the driver. The module is never unloaded.
+        // SAFETY: `code` is the compiler's complete output, and the driver copies it. The module is never
+        // unloaded.
         step("load the kernel", unsafe {
             result::module::load_data(code.as_ptr().cast()).and_then(|module| {
                 let function = result::module::get_function(module, name.to_owned())?;
@@ -184,7 +192,7 @@ impl Lane<'_> {
         })
     }
 
-    /// Give a variable of the kernel's text its value.
+    /// Sets the global variable `name` of a loaded kernel.
     pub(super) fn set(&self, kernel: &Loaded, name: &CStr, value: &[[u32; 3]]) -> Result<(), Failed> {
         // SAFETY: the module is never unloaded.
         let found = unsafe { result::module::get_global(kernel.module, name.to_owned()) };
@@ -198,7 +206,8 @@ impl Lane<'_> {
         self.send(&value, at)
     }
 
-    /// Each argument begins at the first byte of its word.
+    /// Launches a kernel and waits for it to finish. Each argument's value occupies the leading bytes of its
+    /// `u64`.
     pub(super) fn launch(
         &self,
         kernel: &Loaded,
@@ -208,16 +217,18 @@ impl Lane<'_> {
     ) -> Result<(), Failed> {
         let mut places: Vec<*mut c_void> =
             arguments.iter().map(|word| ptr::from_ref(word).cast_mut().cast()).collect();
-        // SAFETY: the compiler has held the arguments' types against the kernel's; the driver copies their values now.
+        // SAFETY: the argument types were checked against the kernel's signature at compile time, and the
+        // driver copies the values during this call.
         let launched = unsafe {
             result::launch_kernel(kernel.function, grid.into(), block.into(), 0, self.stream, &mut places)
         };
         self.done(&format!("launch of {grid:?} blocks of {block:?} threads"), launched)
     }
 
-    /// Until it has happened. What went wrong there may be told only now.
+    /// Waits for an asynchronous operation to complete. The driver may report the operation's error only at
+    /// this point.
     fn done(&self, what: &str, begun: Result<(), DriverError>) -> Result<(), Failed> {
-        // SAFETY: the stream is there until this is dropped.
+        // SAFETY: the stream is valid until `self` is dropped.
         step(what, begun.and_then(|()| unsafe { result::stream::synchronize(self.stream) }))
     }
 }

@@ -1,4 +1,5 @@
-//! Regions that have a copy in the GPU's memory already: who holds such copies gives them to programs of the file's owner.
+//! A client of the GPU memory service, which keeps files resident in GPU memory and shares that memory with
+//! processes of each file's owner.
 
 use std::fs::File;
 use std::io;
@@ -13,26 +14,31 @@ use super::cuda::Cuda;
 use super::memory::Shared;
 use super::packet;
 
-/// To begin with an answer; then a copy is made that is not there yet, at this rate or faster.
+/// The base timeout for a response. Time is added for loading the file onto the GPU, assuming at least
+/// `BYTES_PER_SECOND`.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND: usize = 64 << 20;
-/// Less is copied here before others have begun to load it.
+/// Files below this size are uploaded directly, because that takes less time than the service needs to start
+/// loading them.
 pub(super) const BYTES_MIN: usize = 32 << 20;
 
-/// A connection to who holds them. As long as it is open, what it gave stays.
+/// A connection to the GPU memory service. Memory obtained through it stays resident while the connection is
+/// open.
 pub(super) struct Holder {
     socket: OwnedFd,
     gpu: String,
 }
 
 impl Holder {
-    /// None where there is none.
+    /// Connects to the socket named by `KOS_GPU_MEMORY`. Returns `None` if the job has no such service or the
+    /// connection fails.
     pub(super) fn of_job(gpu: &Cuda) -> Option<Self> {
         let path = std::env::var_os("KOS_GPU_MEMORY").filter(|path| !path.is_empty()).map(PathBuf::from)?;
         let reach = || {
             let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
             packet::wait_at_most(socket.as_fd(), ANSWER_DEADLINE)?;
-            // By way of its directory: the path may be longer than a socket's address.
+            // Connect through a descriptor of the directory, because the full path may be too long for a
+            // socket address.
             let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
             let dir = open(path.parent().unwrap_or(&path), flags, Mode::empty())?;
             let name = path.file_name().unwrap_or_default().display();
@@ -50,8 +56,10 @@ impl Holder {
         }
     }
 
-    /// The region's copy; none when it cannot have one, as it is not sealed or somebody else's. Fails when the next answer
-    /// would not be that to the next question.
+    /// Maps a file's resident GPU memory. Returns `None` if the service declines, for example because the
+    /// file is not sealed or belongs to another user.
+    ///
+    /// The connection must not be reused after an error, because responses may no longer match requests.
     pub(super) fn take(&self, gpu: &Cuda, file: &File, size: usize) -> io::Result<Option<Shared>> {
         let time = ANSWER_DEADLINE + Duration::from_secs((size / BYTES_PER_SECOND) as u64);
         packet::wait_at_most(self.socket.as_fd(), time)?;
@@ -63,7 +71,8 @@ impl Holder {
     }
 }
 
-/// Of the memory that was given; none when it is no copy of a file of this size.
+/// Parses the allocation size from the service's response. Returns `None` unless the memory holds a whole
+/// file of `size` bytes.
 fn bytes(answer: &str, size: usize) -> Option<usize> {
     let words: Vec<_> = answer.split(' ').collect();
     let ["memory", bytes, of, _] = words[..] else { return None };

@@ -1,5 +1,9 @@
-//! Kernels on a GPU: their source is compiled by the driver's own compiler, the regions are copied to the device's
-//! memory, and what the kernel wrote is copied back.
+//! Runs CUDA C kernels on a GPU.
+//!
+//! `compile` builds the kernel with NVRTC. `stage` uploads the file arguments to GPU memory and downloads the
+//! results, using the copy threads in `ring`. Large sealed inputs can instead be mapped from the GPU memory
+//! service (`held`), whose helper process is implemented in `mover`. `cuda`, `memory` and `nvrtc` wrap
+//! NVIDIA's libraries, which are loaded at run time.
 
 mod compile;
 mod cuda;
@@ -21,17 +25,19 @@ use stage::Stage;
 
 pub(super) use mover::run as move_memory;
 
-/// The most blocks in each direction, and threads of a block along the last one, that GPUs take.
+/// CUDA's limits on the number of blocks in each grid dimension. `DEPTH_MAX` limits the threads in a block's
+/// z dimension.
 const GRID_MAX: [u32; 3] = [i32::MAX.cast_unsigned(), 65535, 65535];
 const DEPTH_MAX: u32 = 64;
 
-/// Run a kernel of the registry on a GPU. False when it is one for processors, which has not run.
+/// Runs a kernel from the registry on a GPU. Returns false, without running the kernel, if it should run on
+/// CPUs instead.
 pub(super) fn run(launch: &Launch, kernel: &Kernel, values: &Values) -> Result<bool, Failed> {
     let Some((gpu, compiler)) = of_job(launch, kernel)? else { return Ok(false) };
     wasm::refuse_fuel()?;
     let Blocks { first, own, grid, is_part } = Blocks::of(launch, kernel)?;
     if own.contains(&0) {
-        // There are more parts than places along the axis.
+        // This part is empty, because there are more parts than blocks along the split axis.
         return Ok(true);
     }
     let lane = gpu.lane()?;
@@ -46,11 +52,11 @@ pub(super) fn run(launch: &Launch, kernel: &Kernel, values: &Values) -> Result<b
     Ok(true)
 }
 
-/// Which blocks run here.
+/// The blocks that this task runs: the index of the first block and the number of blocks, in each dimension.
 struct Blocks {
     first: [u32; 3],
     own: [u32; 3],
-    /// Those of all parts.
+    /// The dimensions of the whole grid, across all parts.
     grid: [u32; 3],
     is_part: bool,
 }
@@ -62,7 +68,7 @@ impl Blocks {
         Ok(Self { first, own, grid, is_part: part.is_some() })
     }
 
-    /// Whether a GPU takes so many at once.
+    /// Checks the grid and block dimensions against CUDA's launch limits.
     fn check(&self, block: [u32; 3]) -> Result<(), Failed> {
         if self.own.iter().zip(GRID_MAX).any(|(&own, most)| own > most) {
             return Err(Failed::new(format!(

@@ -1,5 +1,6 @@
-//! `kos-kernel --gpu-memory`: bytes between a file and memory of the GPU that outlives this process. One order from whoever
-//! holds such memory, on standard input, and one answer.
+//! `kos-kernel --gpu-memory`, the helper process that transfers data between a file and GPU memory that
+//! outlives the process. It receives one request from the GPU memory service on standard input, and sends one
+//! response.
 
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -13,10 +14,10 @@ use super::packet;
 use super::ring::{self, Piece};
 use crate::Failed;
 
-/// The order is there when this starts.
+/// The socket timeout. It can be short, because the request is already queued when this process starts.
 const ORDER_DEADLINE: Duration = Duration::from_secs(10);
 
-/// What went wrong is in the answer; this fails when nobody can be answered.
+/// Handles one request. Errors are sent in the response, so this fails only if the service is unreachable.
 pub(crate) fn run() -> Result<(), Failed> {
     let (input, alone) =
         (std::io::stdin(), |e| Failed::new(format!("cannot communicate with the GPU memory service: {e}")));
@@ -31,13 +32,14 @@ pub(crate) fn run() -> Result<(), Failed> {
     packet::send(input.as_fd(), &answer, &memory).map_err(alone)
 }
 
-/// Sizes are those of the file.
+/// A request from the GPU memory service. `size` is the file's size, without rounding to the allocation
+/// granularity.
 enum Order {
-    /// Have a file's bytes in new memory.
+    /// Allocates GPU memory and uploads the file into it.
     Load { file: File, size: usize },
-    /// New memory, with zeros.
+    /// Allocates zeroed GPU memory.
     Make { size: usize },
-    /// Have memory's bytes in a file, and stable.
+    /// Writes GPU memory to the file and syncs the file.
     Save { file: File, memory: OwnedFd, size: usize },
 }
 
@@ -59,11 +61,11 @@ impl Order {
         }
     }
 
-    /// Bytes and descriptor of memory that was made, if the order is for some.
+    /// Executes the request. If it allocates memory, returns the allocation's size and descriptor.
     fn run(self) -> Result<Option<(usize, OwnedFd)>, Failed> {
         let gpu = Cuda::open()?;
         let lane = gpu.lane()?;
-        // Nobody is to see what lay there before.
+        // Zero the memory that the file's data does not cover, so that its previous contents cannot leak.
         let clear = |memory: &Shared, from: usize| match memory.bytes - from {
             0 => Ok(()),
             rest => lane.clear(memory.address + from as u64, rest),

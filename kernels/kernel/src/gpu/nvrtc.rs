@@ -1,4 +1,4 @@
-//! NVIDIA's compiler for kernels, found when the program runs. It needs no GPU.
+//! Wrappers for NVRTC, NVIDIA's runtime compiler. The library is loaded at run time and needs no GPU.
 #![expect(unsafe_code, reason = "the compiler's interface is C")]
 
 use std::ffi::{CStr, CString, c_char, c_int};
@@ -10,7 +10,8 @@ use cudarc::nvrtc::sys::{self, nvrtcResult};
 
 use crate::{Failed, cuda_text};
 
-/// Headers that kernels may ask for; what is in them is there already.
+/// C headers that kernels may include. They are supplied as empty files, because their declarations are built
+/// in.
 const HEADERS: [&CStr; 10] = [
     c"assert.h",
     c"float.h",
@@ -24,37 +25,38 @@ const HEADERS: [&CStr; 10] = [
     c"string.h",
 ];
 
-/// A text to compile.
+/// The input of one compilation.
 #[derive(Debug)]
 pub(super) struct Source<'a> {
-    /// The file that messages name.
+    /// The file name to show in diagnostics.
     pub(super) file: &'a str,
     pub(super) text: &'a str,
-    /// The kernel in it.
+    /// The name of the kernel's entry function.
     pub(super) entry: &'a str,
-    /// So many of each thread at most, where the compiler would take more than large blocks can have.
+    /// The per-thread register limit. Without it, the compiler might use too many registers for a large block
+    /// to launch.
     pub(super) registers: Option<u32>,
 }
 
-/// Major and minor; none when there is no compiler.
+/// Returns NVRTC's major and minor version, or `None` if it is not installed.
 pub(super) fn version() -> Result<Option<(c_int, c_int)>, Failed> {
-    // SAFETY: the library is opened and closed, whose code at that is the vendor's.
+    // SAFETY: this only loads and unloads NVIDIA's library, whose initialization code is trusted.
     if !unsafe { sys::is_culib_present() } {
         return Ok(None);
     }
     let (mut major, mut minor) = (0, 0);
-    // SAFETY: the library is there, and writes two numbers.
+    // SAFETY: the library is present, and writes two integers through valid pointers.
     known(unsafe { sys::nvrtcVersion(&raw mut major, &raw mut minor) })?;
     Ok(Some((major, minor)))
 }
 
-/// Those that it makes code for, as 90 for `sm_90`.
+/// Returns the GPU architectures that NVRTC supports, such as 90 for `sm_90`.
 pub(super) fn architectures() -> Result<Vec<c_int>, Failed> {
     let mut count = 0;
-    // SAFETY: it writes one number.
+    // SAFETY: NVRTC writes one integer through a valid pointer.
     known(unsafe { sys::nvrtcGetNumSupportedArchs(&raw mut count) })?;
     let mut all = vec![0; usize::try_from(count).unwrap_or_default()];
-    // SAFETY: there is room for as many as it has said.
+    // SAFETY: the vector has as many elements as NVRTC has just reported.
     known(unsafe { sys::nvrtcGetSupportedArchs(all.as_mut_ptr()) })?;
     Ok(all)
 }
@@ -63,7 +65,8 @@ fn known(result: nvrtcResult) -> Result<(), Failed> {
     result.result().map_err(|e| Failed::new(format!("CUDA's compiler: {e}")))
 }
 
-/// What it said, and if that has compiled, the kernel's name in the code, a zero, and the code.
+/// Compiles a kernel. Returns the diagnostics and, on success, a buffer with the entry function's mangled
+/// name, a NUL byte and the machine code.
 pub(super) fn compile(architecture: &str, source: &Source<'_>) -> io::Result<(Vec<u8>, Option<Vec<u8>>)> {
     let program = Program::new(source)?;
     let compiled = program.compile(architecture, source.registers);
@@ -75,10 +78,10 @@ pub(super) fn compile(architecture: &str, source: &Source<'_>) -> io::Result<(Ve
     }
 }
 
-/// A text in the compiler's hands.
+/// An owned NVRTC program handle.
 struct Program {
     program: sys::nvrtcProgram,
-    /// By its name in the text: in the code it has another one.
+    /// The entry function's name in the source, before C++ name mangling.
     entry: CString,
 }
 
@@ -90,7 +93,7 @@ impl Program {
         let names: Vec<_> = headers.map(|name| name.as_ptr()).collect();
         let empty = vec![c"".as_ptr(); names.len()];
         let mut program = ptr::null_mut();
-        // SAFETY: all texts end with a zero and live until the call is over; the compiler copies them.
+        // SAFETY: all strings are NUL-terminated and outlive the call, and NVRTC copies them.
         checked(unsafe {
             sys::nvrtcCreateProgram(
                 &raw mut program,
@@ -102,12 +105,13 @@ impl Program {
             )
         })?;
         let program = Self { program, entry };
-        // SAFETY: the program was made above.
+        // SAFETY: the program handle was just created.
         checked(unsafe { sys::nvrtcAddNameExpression(program.program, program.entry.as_ptr()) })?;
         Ok(program)
     }
 
-    /// Code for this very architecture: the driver need not compile again at each launch.
+    /// Compiles machine code for exactly this architecture, so that the driver need not compile again at each
+    /// launch.
     fn compile(&self, architecture: &str, registers: Option<u32>) -> Result<(), NvrtcError> {
         let mut options = vec![
             format!("--gpu-architecture={architecture}"),
@@ -115,19 +119,20 @@ impl Program {
             "-default-device".into(),
         ];
         options.extend(registers.map(|count| format!("--maxrregcount={count}")));
-        // SAFETY: the program was made by `new`.
+        // SAFETY: the handle was created by `new` and is valid until drop.
         unsafe { compile_program(self.program, &options) }
     }
 
     fn log(&self) -> io::Result<Vec<u8>> {
-        // SAFETY: as above.
+        // SAFETY: the handle was created by `new` and is valid until drop.
         let text = unsafe { get_program_log(self.program) }.map_err(io::Error::other)?;
         Ok(text.into_iter().map(|byte| byte as u8).take_while(|&byte| byte != 0).collect())
     }
 
     fn code(&self) -> io::Result<Vec<u8>> {
         let (mut name, mut bytes) = (ptr::null::<c_char>(), 0);
-        // SAFETY: the program has compiled. The name is a text that lives as long as it, and is copied.
+        // SAFETY: the program has been compiled. The mangled name is a C string that lives as long as the
+        // program, and is copied here.
         let mut all = unsafe {
             checked(sys::nvrtcGetLoweredName(self.program, self.entry.as_ptr(), &raw mut name))?;
             checked(sys::nvrtcGetCUBINSize(self.program, &raw mut bytes))?;
@@ -135,7 +140,7 @@ impl Program {
         };
         let start = all.len();
         all.resize(start + bytes, 0);
-        // SAFETY: there is room for as many bytes as the compiler has said.
+        // SAFETY: the buffer has the size that NVRTC has just reported.
         checked(unsafe { sys::nvrtcGetCUBIN(self.program, all[start..].as_mut_ptr().cast()) })?;
         Ok(all)
     }
@@ -143,7 +148,7 @@ impl Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // SAFETY: it is destroyed once.
+        // SAFETY: the program handle is destroyed exactly once.
         let _ = unsafe { sys::nvrtcDestroyProgram(&raw mut self.program) };
     }
 }

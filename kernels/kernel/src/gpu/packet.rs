@@ -1,4 +1,5 @@
-//! Messages about GPU memory: one packet each, a line of text and descriptors beside it.
+//! The message format of the GPU memory service: each packet holds one line of text and may carry file
+//! descriptors.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -12,11 +13,11 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 
-/// Of a message's text.
+/// The maximum length of a message's text.
 const BYTES_MAX: usize = 4096;
 const DESCRIPTORS_MAX: usize = 2;
 
-/// How long each call for this socket may wait.
+/// Sets the socket's send and receive timeouts.
 pub(super) fn wait_at_most(socket: BorrowedFd<'_>, time: Duration) -> io::Result<()> {
     set_socket_timeout(socket, Timeout::Recv, Some(time))?;
     Ok(set_socket_timeout(socket, Timeout::Send, Some(time))?)

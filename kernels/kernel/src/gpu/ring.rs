@@ -1,5 +1,5 @@
-//! Copies between files and the device by several threads, each with a buffer that is pinned once: to pin a region takes longer
-//! than to copy it.
+//! Copies data between files and GPU memory in several threads. Each thread reuses one pinned buffer, because
+//! pinning a whole file takes longer than copying it.
 
 use std::fs::File;
 use std::io;
@@ -13,12 +13,13 @@ use memmap2::MmapMut;
 use super::cuda::{Cuda, Lane};
 use crate::{Failed, cores};
 
-/// Bytes that are copied at once: a few of them keep the bus busy.
+/// The size of one transfer. A few concurrent transfers of this size keep the bus busy.
 const PART_BYTES: usize = 8 << 20;
-/// One fills its buffer while another one's is under way; the most fill the bus.
+/// The range for the number of copy threads. Two threads overlap file I/O with GPU transfers, and eight
+/// saturate the bus.
 const THREADS: RangeInclusive<usize> = 2..=8;
 
-/// Memory of this process that the device reaches itself.
+/// A host buffer that is pinned if possible, so that the GPU can access it directly.
 struct Buffer<'a> {
     gpu: &'a Cuda,
     memory: MmapMut,
@@ -30,7 +31,7 @@ impl<'a> Buffer<'a> {
         let memory = MmapMut::map_anon(bytes);
         let mut memory =
             memory.map_err(|e| Failed::new(format!("cannot allocate {bytes} bytes of memory: {e}")))?;
-        // Without it copies are slower.
+        // If pinning fails, copies still work but are slower.
         let is_registered = gpu.register(&mut memory);
         Ok(Self { gpu, memory, is_registered })
     }
@@ -44,11 +45,11 @@ impl Drop for Buffer<'_> {
     }
 }
 
-/// Bytes of a file that lie, or are to lie, in the device's memory.
+/// A byte range of a file to transfer to or from GPU memory.
 pub(super) struct Piece<'a> {
     pub(super) file: &'a File,
     pub(super) range: Range<usize>,
-    /// Where the file's first byte has its place.
+    /// The GPU address that corresponds to offset 0 of the file.
     pub(super) memory: u64,
 }
 
@@ -59,7 +60,7 @@ impl Piece<'_> {
     }
 }
 
-/// Copy them to the device.
+/// Copies the file ranges to GPU memory.
 pub(super) fn send(gpu: &Cuda, pieces: &[Piece<'_>]) -> Result<(), Failed> {
     each(gpu, pieces, 1, |lane, buffer, piece, part| {
         let buffer = &mut buffer[..part.len()];
@@ -71,7 +72,7 @@ pub(super) fn send(gpu: &Cuda, pieces: &[Piece<'_>]) -> Result<(), Failed> {
     })
 }
 
-/// Copy them to their files.
+/// Copies the ranges from GPU memory to their files.
 pub(super) fn fetch(gpu: &Cuda, pieces: &[Piece<'_>]) -> Result<(), Failed> {
     each(gpu, pieces, 1, |lane, buffer, piece, part| {
         let buffer = &mut buffer[..part.len()];
@@ -81,7 +82,8 @@ pub(super) fn fetch(gpu: &Cuda, pieces: &[Piece<'_>]) -> Result<(), Failed> {
     })
 }
 
-/// Do the work for all parts of the pieces, in no order, with a buffer for so many of them. The first failure ends it.
+/// Divides the ranges into chunks and calls `work` on each, in parallel and in no particular order. Each
+/// thread's buffer holds `parts_at_once` chunks. Stops at the first error.
 pub(super) fn each(
     gpu: &Cuda,
     pieces: &[Piece<'_>],
@@ -104,7 +106,7 @@ pub(super) fn each(
         }
     };
     let copy = || {
-        // The others need not go on, either.
+        // After an error, drain the queue so that the other threads stop too.
         copy().inspect_err(|_| while next().is_some() {})
     };
     thread::scope(|scope| {
@@ -112,7 +114,7 @@ pub(super) fn each(
         for _ in 1..cores().clamp(*THREADS.start(), *THREADS.end()).min(count) {
             match thread::Builder::new().spawn_scoped(scope, copy) {
                 Ok(thread) => threads.push(thread),
-                // Fewer threads do the same work.
+                // A failed spawn is not fatal, because the other threads take over the work.
                 Err(e) => eprintln!("kernel: cannot start a thread: {e}"),
             }
         }

@@ -1,5 +1,8 @@
-//! Regions in the device's memory: each is copied there as a whole, since a kernel may touch all of it, and copied back when the
-//! kernel writes to it. One that is only read, and has a copy there already, is used as it is.
+//! Stages a kernel's file arguments in GPU memory.
+//!
+//! Each file gets an allocation of its full size, because the kernel may access any part of it. Writable
+//! files are copied back after the launch. A read-only file that the GPU memory service provides is used in
+//! place.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,21 +18,21 @@ use crate::values::{Argument, Values};
 
 const PAGE_BYTES: usize = 4 << 10;
 
-/// A region as this process has it, and what of it has to be copied.
+/// A file argument on the host, with the information that determines which of its bytes must be transferred.
 struct Region<'a> {
     file: &'a File,
-    /// Where it is mapped.
+    /// The address at which the file is mapped in this process.
     host: usize,
     bytes: usize,
-    /// First bytes that the kernel writes without a look at them.
+    /// The number of leading bytes that the kernel only writes, and that therefore need no upload.
     unread: usize,
     is_written: bool,
 }
 
-/// Where it lies in the device's memory.
+/// The GPU memory that holds a file argument.
 enum Place {
     Own(Own),
-    /// A copy that others use, too.
+    /// Read-only memory from the GPU memory service, shared with other processes.
     Held(Shared),
 }
 
@@ -42,33 +45,36 @@ impl Place {
     }
 }
 
-/// A region in both places.
+/// A file argument together with its GPU memory.
 struct Staged<'a> {
     region: Region<'a>,
     place: Place,
-    /// What was sent, if only changes are to come back.
+    /// A second GPU buffer with the file's original contents. It exists if only changed bytes may be written
+    /// back.
     sent: Option<Own>,
 }
 
 impl Staged<'_> {
-    /// What of it is copied, from a byte on.
+    /// Returns the transfer range from offset `from` to the end of the file.
     fn piece(&self, from: usize) -> Piece<'_> {
         Piece { file: self.region.file, range: from..self.region.bytes, memory: self.place.address() }
     }
 }
 
-/// The arguments of one launch, with all regions in the device's memory.
+/// The arguments of one launch, with GPU memory allocated for every file.
 pub(super) struct Stage<'a> {
     lane: &'a Lane<'a>,
     regions: Vec<Staged<'a>>,
     arguments: Vec<u64>,
-    /// What it gave stays as long as this.
+    /// The connection to the GPU memory service, which keeps the shared files resident while it is open.
     _holder: Option<Holder>,
 }
 
 impl<'a> Stage<'a> {
-    /// Make room for them; nothing is copied yet. When others run parts of the same grid, each region goes there whole, and
-    /// only what has changed there comes back.
+    /// Allocates GPU memory for the file arguments, without uploading them yet.
+    ///
+    /// If `is_part` is set, other tasks run other parts of the same grid. Every file is then uploaded in
+    /// full, and only changed bytes are written back.
     pub(super) fn new(
         lane: &'a Lane<'a>,
         parameters: &[Parameter],
@@ -112,16 +118,16 @@ impl<'a> Stage<'a> {
         Ok(Self { lane, regions: staged, arguments, _holder: holder })
     }
 
-    /// What the kernel is called with.
+    /// Returns the launch arguments: scalar values, and the GPU addresses of files.
     pub(super) fn arguments(&self) -> &[u64] {
         &self.arguments
     }
 
-    /// Copy to the device what the kernel may read.
+    /// Uploads the bytes that the kernel may read.
     pub(super) fn send(&self) -> Result<(), Failed> {
         let own = || self.regions.iter().filter(|staged| matches!(staged.place, Place::Own(_)));
         for Staged { region, place, .. } in own().filter(|staged| staged.region.unread > 0) {
-            // Whatever others left there is not for this job.
+            // Zero the bytes that are not uploaded, so that the job cannot see another job's leftover data.
             self.lane.clear(place.address(), region.unread)?;
         }
         let pieces: Vec<_> = own().map(|staged| staged.piece(staged.region.unread)).collect();
@@ -134,7 +140,7 @@ impl<'a> Stage<'a> {
         Ok(())
     }
 
-    /// Copy back what it may have written: the files have it when this returns.
+    /// Copies the writable arguments from GPU memory back to their files.
     pub(super) fn fetch(self) -> Result<(), Failed> {
         let written = || self.regions.iter().filter(|staged| staged.region.is_written);
         let whole: Vec<_> =
@@ -148,7 +154,8 @@ impl<'a> Stage<'a> {
         Ok(())
     }
 
-    /// Write what the kernel has changed, and nothing else: others write between that at the same time.
+    /// Writes back only the bytes that the kernel changed, because other tasks write the bytes in between
+    /// concurrently.
     fn fetch_changes(&self, staged: &Staged<'_>, sent: &Own) -> Result<(), Failed> {
         let host = staged.region.host;
         ring::each(self.lane.gpu, &[staged.piece(0)], 2, |lane, buffer, piece, part| {
@@ -162,7 +169,8 @@ impl<'a> Stage<'a> {
     }
 }
 
-/// Copies of regions that are only read, by what their files are known by, and who gave them.
+/// Requests the large read-only files from the GPU memory service. Returns the connection, and the memory
+/// obtained, keyed by device and inode number.
 fn held(
     lane: &Lane<'_>,
     regions: &BTreeMap<(u64, u64), Region<'_>>,
@@ -186,7 +194,7 @@ fn held(
     (Some(holder), held)
 }
 
-/// Each region once, by what its file is known by.
+/// Collects the distinct file arguments, keyed by device and inode number.
 fn regions<'a>(parameters: &[Parameter], values: &'a Values) -> BTreeMap<(u64, u64), Region<'a>> {
     let mut all = BTreeMap::<_, Region<'_>>::new();
     for (at, argument) in values.arguments().enumerate() {
@@ -198,23 +206,25 @@ fn regions<'a>(parameters: &[Parameter], values: &'a Values) -> BTreeMap<(u64, u
         let region = all.entry(id).or_insert(Region { file, host, bytes, unread, is_written });
         region.unread = region.unread.min(unread);
         if is_written {
-            // Another name of the same file may be open to be read only.
+            // Use this argument's descriptor and mapping, because another path to the same file may have been
+            // opened read-only.
             (region.file, region.host, region.is_written) = (file, host, true);
         }
     }
     all
 }
 
-/// Copy the bytes of `new` that `old` has not.
+/// Writes to `to` the bytes of `new` that differ from `old`.
 fn copy_changes(new: &[u8], old: &[u8], to: *mut u8) {
-    // Most pages are as they were, and are compared faster as a whole.
+    // Compare whole pages first, which is faster because most pages are unchanged.
     for (page, (new, old)) in new.chunks(PAGE_BYTES).zip(old.chunks(PAGE_BYTES)).enumerate() {
         if new == old {
             continue;
         }
         for (at, _) in new.iter().zip(old).enumerate().filter(|(_, (new, old))| new != old) {
             #[expect(unsafe_code, reason = "a region is plain memory, and others change it meanwhile")]
-            // SAFETY: the region is mapped as long as its values live, and only single bytes of it are written.
+            // SAFETY: the file stays mapped as long as its `Values` exist, and only single bytes within the
+            // mapping are written.
             unsafe {
                 to.add(page * PAGE_BYTES + at).write(new[at]);
             }

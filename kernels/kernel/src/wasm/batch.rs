@@ -1,22 +1,25 @@
-//! Tasks of an array that this process runs, one after another, each as if it ran alone.
+//! Runs a batch of an array job's tasks sequentially in one process. Each task sees the same environment as
+//! if it ran alone.
 
 use std::env;
 
 use super::variable;
 use crate::Failed;
 
-/// Where a program finds its task's number.
+/// The environment variables that hold a task's index.
 const NUMBERS: [&str; 3] = ["KOS_TASK", "SLURM_ARRAY_TASK_ID", "JOB_COMPLETION_INDEX"];
-/// Where one that runs its batch itself finds the last number, and what lies between two.
+/// The environment variable that holds the index of the batch's last task. `STEP` names the variable for the
+/// increment.
 const LAST: &str = "KOS_TASK_LAST";
 const STEP: &str = "KOS_TASK_STEP";
-/// Tasks of which it is told why they failed; of the others, how many did.
+/// The number of failed tasks whose errors are printed. Further failures are only counted.
 const TOLD_MAX: usize = 10;
 
-/// Variables of a program.
+/// A program's environment variables.
 pub(super) type Environment = Vec<(String, String)>;
 
-/// Call `run` for each task, with its environment; the highest exit status. Outside of a batch there is one.
+/// Calls `run` with the environment of each task in the batch, and returns the highest exit status. Without a
+/// batch, `run` is called once.
 pub(super) fn run(mut run: impl FnMut(&Environment) -> Result<u8, Failed>) -> Result<u8, Failed> {
     let Some(last) = variable(LAST)? else { return run(&env::vars().collect()) };
     let first = variable(NUMBERS[0])?.unwrap_or(0);

@@ -1,5 +1,5 @@
-//! Kernels in wasm: a function that is called for each block, as in C. Each core has an instance of its own; what they
-//! share is the regions.
+//! Runs WebAssembly kernels. As with C kernels, the entry function is called once per block. Each core has
+//! its own instance of the module, and the instances share only the mapped files.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -17,10 +17,10 @@ use crate::manifest::{Direction, Manifest, Number};
 use crate::values::Values;
 use crate::{Failed, cores};
 
-/// Portions of work for each core, so that all end together.
+/// The number of work chunks per core. Small chunks let all cores finish at about the same time.
 const PORTIONS: u64 = 16;
 
-/// Run a kernel over the regions, and return when the last block has ended. The path is for those who are told of errors.
+/// Runs the module in `bytes` for every block of the grid. `path` is used only in error messages.
 pub(crate) fn run(
     path: &Path,
     bytes: &[u8],
@@ -30,7 +30,7 @@ pub(crate) fn run(
 ) -> Result<(), Failed> {
     let bounds = Bounds::of_job()?;
     let blocks: u64 = grid.iter().map(|&extent| u64::from(extent)).product();
-    // Fuel is one number for all blocks, so they are counted in one place.
+    // The fuel limit applies to all blocks together, so a single instance must run them all.
     let cores = if bounds.fuel.is_some() { 1 } else { cores().min(blocks as usize) };
     let (regions, arguments) = arguments(manifest, values);
     let regions_bytes = regions.last().map_or(0, Region::end);
@@ -42,22 +42,22 @@ pub(crate) fn run(
     together(0..cores, |_| kernel.work(&next)).into_iter().collect()
 }
 
-/// Nothing but the limits: a kernel has no imports.
+/// The data of a Wasmtime store. A kernel has no imports, so only the limits are needed.
 type Data = ((), StoreLimits);
 
-/// What the function is given after the blocks.
+/// An argument of the entry function, following the block index and the block count.
 enum Argument {
     Number(Val),
-    /// How far behind the first region this one begins.
+    /// A file, given by its offset from the first mapped file in linear memory.
     Region(usize),
 }
 
-/// One that is mapped in this process, and again in each instance.
+/// A file argument that is mapped in this process, and remapped into each instance's linear memory.
 struct Region {
     name: String,
     address: usize,
     bytes: usize,
-    /// Behind the first one.
+    /// The file's offset from the first mapped file in linear memory.
     offset: usize,
     is_written: bool,
 }
@@ -87,7 +87,7 @@ fn arguments(manifest: &Manifest, values: &Values) -> (Vec<Region>, Vec<Argument
     (regions, arguments)
 }
 
-/// From the first bytes.
+/// Converts a scalar, stored in the low bits of `bits`, to a WebAssembly value.
 const fn number(kind: Number, bits: u64) -> Val {
     match kind {
         Number::U8 | Number::I32 | Number::U32 => Val::I32(bits as i32),
@@ -109,24 +109,24 @@ struct Kernel<'a> {
     arguments: Vec<Argument>,
 }
 
-/// What one core works with.
+/// One core's instance of the module.
 struct Worker {
     store: Store<Data>,
     function: Func,
-    /// The block, how many there are, and the kernel's own.
+    /// The call arguments: the block index, the block count, and then the kernel's own arguments.
     arguments: Vec<ValRaw>,
-    /// Where in this process the regions begin.
+    /// The host address of the first mapped file in this instance's linear memory.
     first: usize,
-    /// Where in this process code last touched memory that it may not.
+    /// The host address of the latest memory fault, as recorded by the signal handler.
     fault: Arc<AtomicUsize>,
 }
 
 impl Worker {
     fn call(&mut self, block: u64) -> wasmtime::Result<()> {
-        // Right for both widths: numbers of 32 bits are followed by zeros.
+        // This also works for 32-bit modules, because `ValRaw` stores 32-bit values zero-extended.
         self.arguments[0] = ValRaw::u64(block);
         #[expect(unsafe_code, reason = "a checked call takes ten times as long, and blocks may be small")]
-        // SAFETY: the function has just these parameters, and no results.
+        // SAFETY: the function's type was checked to have exactly these parameters and no results.
         unsafe {
             self.function.call_unchecked(&mut self.store, &raw mut self.arguments[..])
         }
@@ -134,7 +134,7 @@ impl Worker {
 }
 
 impl Kernel<'_> {
-    /// Do blocks as long as there are any; `next` is the first that nobody has begun.
+    /// Runs blocks until none are left. `next` is the index of the first block that no thread has claimed.
     fn work(&self, next: &AtomicU64) -> Result<(), Failed> {
         let portion = (self.blocks / (self.cores as u64 * PORTIONS)).max(1);
         let done = self.worker().and_then(|mut worker| {
@@ -148,7 +148,7 @@ impl Kernel<'_> {
                 }
             }
         });
-        // The others need not go on.
+        // After an error, claim all remaining blocks so that the other threads stop.
         done.inspect_err(|_| next.store(self.blocks, Ordering::Relaxed))
     }
 
@@ -185,7 +185,8 @@ impl Kernel<'_> {
         let fault = Arc::new(AtomicUsize::new(0));
         let seen = Arc::clone(&fault);
         #[expect(unsafe_code, reason = "the address of a fault is told to handlers of signals alone")]
-        // SAFETY: it is called with what the kernel tells of a signal, and only stores a number. False: the signal is not dealt with.
+        // SAFETY: the handler receives a valid `siginfo_t` from Linux and only does an atomic store. It
+        // returns false, so Wasmtime still handles the signal.
         unsafe {
             store.set_signal_handler(move |_, info, _| {
                 seen.store((*info).si_addr().addr(), Ordering::Relaxed);
@@ -195,7 +196,8 @@ impl Kernel<'_> {
         Ok(Worker { store, function, arguments, first, fault })
     }
 
-    /// Have the regions appear behind the module's own pages; where that is in this process.
+    /// Maps the file arguments into linear memory after the module's own pages. Returns the host address of
+    /// the first file.
     fn show_regions(&self, store: &mut Store<Data>, memory: Option<Memory>) -> Result<usize, Failed> {
         let memory = memory
             .ok_or_else(|| self.said("the module must export \"memory\", into which its files are mapped"))?;
@@ -210,14 +212,15 @@ impl Kernel<'_> {
         for region in &self.regions {
             let from = with_exposed_provenance_mut(region.address);
             #[expect(unsafe_code, reason = "regions are mapped where the module sees them")]
-            // SAFETY: the memory has just grown by the size of all regions, and nothing of the module is there yet.
+            // SAFETY: the linear memory has just grown by the total size of the files, and the module has not
+            // used that range yet.
             let shown = unsafe { show(from, region.bytes, first.wrapping_add(region.offset).cast()) };
             shown.map_err(|e| self.said(format!("{}: {e}", region.name)))?;
         }
         Ok(first.expose_provenance())
     }
 
-    /// The exported one, if it takes these arguments.
+    /// Looks up the exported entry function, and checks that its type matches `arguments`.
     fn function(
         &self,
         store: &mut Store<Data>,
@@ -261,12 +264,13 @@ impl Kernel<'_> {
     }
 }
 
-/// An address, or a number of blocks: as wide as the module's addresses, as `unsigned long` is in C.
+/// Converts an address or block count to an integer of the module's pointer width, which matches C's
+/// `unsigned long`.
 const fn size(is_64: bool, size: u64) -> Val {
     if is_64 { Val::I64(size as i64) } else { Val::I32(size as i32) }
 }
 
-/// As wasm writes it.
+/// Formats a function type, such as `(i32, f32) -> ()`.
 fn signature(params: impl Iterator<Item = ValType>, results: impl Iterator<Item = ValType>) -> String {
     let list = |types: Vec<String>| types.join(", ");
     let params = list(params.map(|kind| kind.to_string()).collect());

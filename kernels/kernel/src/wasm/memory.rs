@@ -1,5 +1,7 @@
-//! Linear memory in which regions lie without a copy: address space of our own, where the module's pages come first, then
-//! the regions, then what the module asks for later. It never moves.
+//! WebAssembly linear memory into which files can be mapped without copying.
+//!
+//! The module's initial pages come first, then the files, and then any pages that the module adds later. The
+//! address range is reserved in advance, so the memory never moves.
 #![expect(unsafe_code, reason = "memory is mapped by hand")]
 
 use std::ffi::c_void;
@@ -11,14 +13,15 @@ use rustix::mm::{
 };
 use wasmtime::{LinearMemory, MemoryCreator, MemoryType};
 
-/// A page of wasm: each region begins on one.
+/// The WebAssembly page size. Each mapped file starts at a page boundary.
 pub(super) const PAGE: usize = 64 << 10;
 
-/// Makes linear memories with room for so many bytes of regions.
+/// Creates linear memories that reserve this many extra bytes for mapped files.
 pub(super) struct Room(pub(super) usize);
 
-// SAFETY: what it makes is zero, followed by the guard that is asked for, and touched by nobody else but for the regions. Those change
-// at any time, which can mislead the module's own numbers and leads none of its code outside.
+// SAFETY: each memory is zeroed and followed by the requested guard area. Only the mapped files can be
+// modified from outside. Such changes can affect the module's results, but cannot let its code escape the
+// memory.
 unsafe impl MemoryCreator for Room {
     fn new_memory(
         &self,
@@ -31,7 +34,7 @@ unsafe impl MemoryCreator for Room {
         let capacity = reserved.unwrap_or(0).max(minimum).saturating_add(self.0);
         let length = capacity.saturating_add(guard).max(PAGE);
         let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
-        // SAFETY: the kernel chooses a place where nothing is.
+        // SAFETY: no address is given, so Linux chooses an unused range.
         let base = unsafe { mmap_anonymous(ptr::null_mut(), length, ProtFlags::empty(), flags) }
             .map_err(|e| format!("cannot reserve {length} bytes of address space: {e}"))?;
         let mut space = Space { base: base.expose_provenance(), length, capacity, size: 0 };
@@ -40,17 +43,17 @@ unsafe impl MemoryCreator for Room {
     }
 }
 
-/// One linear memory.
+/// One linear memory in a reserved address range.
 struct Space {
     base: usize,
-    /// With the guard.
+    /// The length of the whole mapping, including the guard area.
     length: usize,
     capacity: usize,
     size: usize,
 }
 
-// SAFETY: all of its size can be read and written but for what `show` closes, which ends in a trap as the guard does, and it
-// stays where it is until it is dropped.
+// SAFETY: the first `size` bytes are readable and writable, except for pages that `show` protects, which trap
+// like the guard area. The memory does not move until it is dropped.
 unsafe impl LinearMemory for Space {
     fn byte_size(&self) -> usize {
         self.size
@@ -65,7 +68,7 @@ unsafe impl LinearMemory for Space {
             return Err(wasmtime::Error::msg("there is no address space left"));
         }
         let new = self.as_ptr().wrapping_add(self.size).cast();
-        // SAFETY: it lies in this address space, behind all that is used.
+        // SAFETY: the range is within this memory's reservation, and beyond the part that is in use.
         unsafe { mprotect(new, size - self.size, MprotectFlags::READ | MprotectFlags::WRITE) }?;
         self.size = size;
         Ok(())
@@ -78,20 +81,23 @@ unsafe impl LinearMemory for Space {
 
 impl Drop for Space {
     fn drop(&mut self) {
-        // SAFETY: the memory is this one's, and nobody who had its address is left. It cannot fail for a whole mapping.
+        // SAFETY: `self` owns the mapping, and no references into it remain. Unmapping a whole mapping cannot
+        // fail.
         let _ = unsafe { munmap(self.as_ptr().cast(), self.length) };
     }
 }
 
-/// Have a region that is mapped appear at another place, too, as readable and writable as it is. What is behind it up to the next
-/// page of wasm is closed, so that who runs over its end does not do so in silence.
+/// Maps an already mapped file a second time at the target address, with the same permissions. The rest of
+/// its last WebAssembly page becomes inaccessible, so that an overrun traps.
 ///
 /// # Safety
-/// The place must be in a linear memory of this module, with nothing there up to that page.
+/// The target range, rounded up to a WebAssembly page, must be an unused part of a linear memory that `Room`
+/// created.
 pub(super) unsafe fn show(region: *mut c_void, bytes: usize, place: *mut c_void) -> io::Result<()> {
-    // SAFETY: as above.
+    // SAFETY: the caller guarantees that the target range is unused linear memory.
     unsafe { mprotect(place, bytes.next_multiple_of(PAGE), MprotectFlags::empty()) }?;
-    // SAFETY: as above. Of a shared mapping no bytes are moved, and a second one of the same file is made.
+    // SAFETY: the caller guarantees that the target range is unused. With an old size of 0, mremap(2)
+    // duplicates a shared mapping instead of moving it.
     unsafe { mremap_fixed(region, 0, bytes, MremapFlags::MAYMOVE, place) }?;
     Ok(())
 }

@@ -1,5 +1,8 @@
-//! Code in wasm, compiled by wasmtime once for each user, and held to the fuel and the memory that its job has. Kernels run
-//! over regions; programs see directories.
+//! Runs WebAssembly with Wasmtime.
+//!
+//! Compiled modules are cached per user, and run within the job's fuel and memory limits. `kernel` runs
+//! compute kernels, which have no imports and see only the files that `memory` maps for them. `program` runs
+//! WASI programs, which see selected directories, and `batch` runs several of their tasks in one process.
 
 mod batch;
 mod kernel;
@@ -20,36 +23,39 @@ use super::cpu::cache::Cache;
 pub(super) use kernel::run as run_kernel;
 pub(super) use program::run as run_program;
 
-/// What the runtime needs for itself, of a job's memory.
+/// The part of a job's memory limit that is set aside for the runtime itself.
 const OWN_BYTES: usize = 32 << 20;
-/// Functions that a module can point to.
+/// The maximum number of entries in a module's function table.
 const TABLE_MAX: usize = 1 << 20;
 
-/// What the job allows, as its environment says.
+/// The job's resource limits, read from its environment.
 #[derive(Debug)]
 struct Bounds {
-    /// Instructions.
+    /// The maximum number of instructions to execute.
     fuel: Option<u64>,
-    /// Bytes of linear memory.
+    /// The maximum size of linear memory.
     mem_bytes: usize,
 }
 
 impl Bounds {
     fn of_job() -> Result<Self, Failed> {
         let mem = variable("KOS_MEM")?.map_or(usize::MAX, |bytes| bytes as usize);
-        // At its limit the whole job would end, before the module learns that there is no more.
+        // Stay below the job's memory limit, so that the module sees a failed allocation before the whole job
+        // is killed.
         let mem_bytes = mem.saturating_sub(OWN_BYTES).max(mem / 2);
         Ok(Self { fuel: variable("KOS_FUEL")?, mem_bytes })
     }
 
-    /// With linear memories that have room for so many bytes of regions, or with plain ones.
+    /// Creates a Wasmtime engine. If a size is given, linear memories reserve that many extra bytes for
+    /// mapped files.
     fn engine(&self, regions_bytes: Option<usize>) -> Result<Engine, Failed> {
         let mut config = Config::new();
         config.consume_fuel(self.fuel.is_some());
-        // A bound for one is a bound for all.
+        // Allow only one linear memory, because the size limit applies to each memory separately.
         config.wasm_multi_memory(false);
         if getrlimit(Resource::As).current.is_some() {
-            // As in the light sandbox: there is no address space to spare, so that code asks before each access.
+            // Address space is limited, as in the light sandbox, so use explicit bounds checks instead of
+            // large guard areas.
             config.memory_reservation(0).memory_reservation_for_growth(0).memory_guard_size(0);
         }
         if let Some(bytes) = regions_bytes {
@@ -58,7 +64,7 @@ impl Bounds {
         Engine::new(&config).map_err(|e| Failed::new(format!("wasmtime: {e:#}")))
     }
 
-    /// Where one instance runs, with what its imports need.
+    /// Creates the store for one instance, with the job's limits and the `data` that its imports need.
     fn store<T>(
         &self,
         engine: &Engine,
@@ -74,7 +80,7 @@ impl Bounds {
         Ok(store)
     }
 
-    /// Why code did not run to its end.
+    /// Formats a trap or other Wasmtime error for the user.
     fn why(&self, error: &wasmtime::Error) -> String {
         match (error.downcast_ref(), self.fuel) {
             (Some(Trap::OutOfFuel), Some(fuel)) => format!("it used up its fuel of {fuel} instructions"),
@@ -83,7 +89,7 @@ impl Bounds {
     }
 }
 
-/// Others than modules count no instructions.
+/// Fails if the job sets `fuel`. Call this for native kernels, which cannot count instructions.
 pub(super) fn refuse_fuel() -> Result<(), Failed> {
     match variable("KOS_FUEL")? {
         Some(_) => {
@@ -99,10 +105,11 @@ fn variable(name: &str) -> Result<Option<u64>, Failed> {
     number.transpose()
 }
 
-/// From the cache, or compiled now. The path is for those who are told of errors.
+/// Loads a compiled module from the cache, compiling `bytes` on a miss. `path` is used only in error
+/// messages.
 fn module(engine: &Engine, path: &Path, bytes: &[u8]) -> Result<Module, Failed> {
     let said = |e: wasmtime::Error| Failed::new(format!("{}: {e:#}", path.display()));
-    // Of wasmtime, its settings and the processor.
+    // This hash covers Wasmtime's version, its settings and the CPU's features.
     let mut environment = DefaultHasher::new();
     engine.precompile_compatibility_hash().hash(&mut environment);
     let mut key = blake3::Hasher::new();
@@ -117,7 +124,8 @@ fn module(engine: &Engine, path: &Path, bytes: &[u8]) -> Result<Module, Failed> 
         }
     };
     #[expect(unsafe_code, reason = "compiled code is run as it is")]
-    // SAFETY: only this user can write in the cache, and what lies there under such a name came from this compiler.
+    // SAFETY: only this user can write to the cache, and a file with this key was produced by a compatible
+    // Wasmtime engine.
     let module = unsafe { Module::deserialize_open_file(engine, compiled) };
     module.map_err(said)
 }

@@ -1,5 +1,7 @@
-//! Programs in wasm, by the first preview of WASI. A program sees the directories that its job's specification names and
-//! the job's own, and nothing else: no other files, no network, no processes.
+//! Runs WebAssembly programs with WASI preview 1.
+//!
+//! A program can access the job's own directories and those in `reads` and `writes`, or the whole mount if
+//! neither key is set. It has no access to other files, the network or other processes.
 
 use std::collections::BTreeMap;
 use std::env::{current_dir, var_os};
@@ -16,11 +18,12 @@ use super::batch::{self, Environment};
 use super::{Bounds, module};
 use crate::{Failed, registry};
 
-/// Where the mount appears beside its own place.
+/// The path at which jobs see the mount in addition to its actual mount point.
 const KOS: &str = "/kos";
 const MODULE_BYTES_MAX: u64 = 64 << 20;
 
-/// Run `[--reads=PATH…] [--writes=PATH…] MODULE [ARGUMENT…]`, once for each task of this process; the highest exit status.
+/// Runs `[--reads=PATH…] [--writes=PATH…] MODULE [ARGUMENT…]` once for each task in the batch, and returns
+/// the highest exit status.
 pub(crate) fn run(words: &[String]) -> Result<ExitCode, Failed> {
     let options = words.iter().take_while(|word| word.starts_with("--")).count();
     let (named, command) = words.split_at(options);
@@ -37,16 +40,16 @@ pub(crate) fn run(words: &[String]) -> Result<ExitCode, Failed> {
     p1::add_to_linker_sync(&mut linker, |(wasi, _): &mut (WasiP1Ctx, _)| wasi).map_err(|e| said(&e))?;
     let program = linker.instantiate_pre(&module).map_err(|e| said(&e))?;
     let files = files(named)?;
-    // Tasks have the compiled code and the open directories in common, and nothing that one of them could change.
+    // Tasks share only the compiled code and the open directories. Each task gets a fresh instance.
     let status = batch::run(|environment| {
         let mut store = bounds.store(&engine, wasi(&files, command, environment), bounds.mem_bytes)?;
         let instance = program.instantiate(&mut store).map_err(|e| said(&e))?;
-        // What is no program but a library has none.
+        // This fails for a library module, which has no `_start` function.
         let start = instance.get_typed_func::<(), ()>(&mut store, "_start").map_err(|e| said(&e))?;
         match start.call(&mut store, ()) {
             Ok(()) => Ok(0),
             Err(e) => match e.downcast_ref() {
-                // WASI has none above 125.
+                // The cast is lossless, because WASI exit statuses are at most 125.
                 Some(I32Exit(status)) => Ok(*status as u8),
                 None => Err(said(&e)),
             },
@@ -55,7 +58,7 @@ pub(crate) fn run(words: &[String]) -> Result<ExitCode, Failed> {
     Ok(ExitCode::from(status))
 }
 
-/// What a program sees. Its standard input is empty.
+/// Builds a task's WASI context. Its standard input is empty.
 fn wasi(files: &WasiFilesystemCtx, command: &[String], environment: &Environment) -> WasiP1Ctx {
     let mut wasi = WasiCtxBuilder::new();
     let mut wasi = wasi.inherit_stdout().inherit_stderr().envs(environment).args(command).build_p1();
@@ -63,10 +66,10 @@ fn wasi(files: &WasiFilesystemCtx, command: &[String], environment: &Environment
     wasi
 }
 
-/// The directories that it sees, open.
+/// Opens the directories that the program may access.
 fn files(named: &[String]) -> Result<WasiFilesystemCtx, Failed> {
     let mut wasi = WasiCtxBuilder::new();
-    // Nothing else waits for this thread.
+    // Blocking file I/O is acceptable, because this thread has no other work.
     wasi.allow_blocking_current_thread(true);
     for (dir, rights) in directories(named)? {
         let name = dir.to_string_lossy();
@@ -75,7 +78,8 @@ fn files(named: &[String]) -> Result<WasiFilesystemCtx, Failed> {
     Ok(wasi.build().filesystem().clone())
 }
 
-/// Each under its own name; relative paths begin in the working directory.
+/// Returns the directories to preopen, each under its host path, with their permissions. Relative paths
+/// resolve against the working directory.
 fn directories(named: &[String]) -> Result<BTreeMap<PathBuf, FsPerms>, Failed> {
     let mut all = BTreeMap::new();
     for option in named {
@@ -84,15 +88,16 @@ fn directories(named: &[String]) -> Result<BTreeMap<PathBuf, FsPerms>, Failed> {
             Some(("--writes", path)) => (Path::new(path), FsPerms::ReadWrite),
             _ => return Err(Failed::new(format!("{option}: expected --reads=PATH or --writes=PATH"))),
         };
-        // WASI passes no files on. The sandbox keeps the program from those beside this one.
+        // WASI can preopen only directories, so use a file's parent. The job's sandbox denies access to the
+        // file's siblings.
         let dir = if path.is_dir() { path } else { path.parent().unwrap_or(path) };
-        // Those that are written come last.
+        // The `--writes` options come last, so write access overrides read-only access.
         all.insert(dir.to_owned(), rights);
     }
     let mount = var_os("KOS_MOUNT").map(PathBuf::from);
     if let Some(mount) = mount.filter(|_| named.is_empty()) {
         let id = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino())).ok();
-        // Another node's may be there.
+        // Expose `/kos` only if it is this job's mount, because another node may be mounted there.
         if id(KOS.as_ref()) == id(&mount) {
             all.insert(KOS.into(), FsPerms::ReadWrite);
         }

@@ -1,4 +1,4 @@
-//! Built-in kernels, beside a plain loop.
+//! Compares the results of the built-in kernels with plain Rust loops.
 
 use super::{Place, some};
 

@@ -1,4 +1,4 @@
-//! CUDA C and C on processors, beside a plain loop in Rust.
+//! Compares the results of compiled CUDA C and C kernels with plain Rust loops.
 
 use super::{Place, some};
 
@@ -10,7 +10,7 @@ pub(super) const SAXPY: &str = "__global__ void saxpy(float a, const float *x, f
 ";
 pub(super) const SAXPY_ARGUMENTS: [&str; 4] = ["f32 a", "in f32 x n", "inout f32 y n", "i32 n"];
 
-/// With a tile of 16, for any size.
+/// A matrix multiplication in tiles of 16 × 16, for square matrices of any size.
 pub(super) const MATMUL: &str = "#define TILE 16
 extern \"C\" __global__ void matmul(const float *a, const float *b, float *c, int n) {
     __shared__ float as[TILE][TILE], bs[TILE][TILE];
@@ -32,7 +32,7 @@ extern \"C\" __global__ void matmul(const float *a, const float *b, float *c, in
 ";
 pub(super) const MATMUL_ARGUMENTS: [&str; 4] = ["in f32 a n n", "in f32 b n n", "out f32 c n n", "i32 n"];
 
-/// The sum of each block: barriers in a loop that halves.
+/// A tree reduction that sums each block, with a barrier inside a loop.
 const SUM: &str = "constexpr int THREADS = 128;
 __device__ float twice(float x) { return 2 * x; }
 __global__ void sum(const float *x, float *sums, float *all, int n) {
@@ -81,7 +81,7 @@ fn threads_of_a_block_share_memory_over_barriers() {
     }
 }
 
-/// What C leaves open, or says otherwise.
+/// Covers the conversions and NaN handling that C leaves undefined, or defines differently from CUDA.
 #[test]
 fn numbers_are_those_of_cuda() {
     let place = Place::new();
@@ -112,7 +112,7 @@ extern \"C\" __global__ void whole(const float *x, int32_t *ints, unsigned char 
     let (bytes, longs) = (place.region("bytes", &vec![7u8; n]), place.region("longs", &vec![7i64; n]));
     let (high, low) = (place.region("high", &vec![7f32; n]), place.region("low", &vec![7f32; n]));
     place.run(&["whole", "1,1,1", "32,1,1", &x_path, &ints, &bytes, &longs, &high, &low, &n.to_string()]);
-    // Rust bounds as GPUs do.
+    // Rust's `as` casts saturate in the same way as a GPU's conversions.
     assert_eq!(place.values::<i32>("ints"), x.map(|x| x as i32));
     assert_eq!(place.values::<u8>("bytes"), x.map(|x| x as u32 as u8));
     let of_double = |x: f32| if x.is_nan() { i32::MIN } else { x as i32 };
@@ -132,7 +132,7 @@ fn counters_wrap_as_those_of_cuda() {
     place.kernel("count", &["inout u32 up", "inout u32 down"], source);
     let (up, down) = (place.region("up", &[0i32]), place.region("down", &[0i32]));
     place.run(&["count", "1,1,1", "10,1,1", &up, &down]);
-    // Seven values each.
+    // Both counters wrap modulo 7, so ten steps give 3 and 4.
     assert_eq!((place.values::<i32>("up"), place.values::<i32>("down")), (vec![3], vec![4]));
 }
 
@@ -143,7 +143,7 @@ fn barriers_stand_in_loops_too() {
     sums(&place, "sum");
 }
 
-/// What a loop over the threads cannot be cut at: each thread has a stack of its own then.
+/// A barrier in a called function and an early return prevent loop fission, so this kernel runs on fibers.
 #[test]
 fn barriers_stand_anywhere() {
     let place = Place::new();

@@ -1,9 +1,10 @@
-//! The same text on a GPU and on processors, where there is a GPU: `make gpu-test`.
+//! Compares the results of the same kernels on a real GPU and on CPUs. Run it with `make gpu-test`.
 
 use super::compiled::{MATMUL, MATMUL_ARGUMENTS};
 use super::{Place, said, some};
 
-/// Of the larger number. Functions as `sinf` are not rounded alike everywhere; sums and products are.
+/// The allowed difference, relative to the larger value. Functions such as `sinf` round differently on GPUs
+/// and CPUs, although sums and products do not.
 const TOLERANCE: f32 = 1e-5;
 
 pub(super) const WAVES: &str = "#include <math.h>
@@ -42,7 +43,7 @@ fn gpus_compute_what_processors_do() {
     compare(&place, &["waves", &grid, "256,1,1", &x, &y, &n.to_string()], "y");
     place.kernel("matmul", &MATMUL_ARGUMENTS, MATMUL);
     let n = 500;
-    // Positive ones: where sums cancel, any last digit is far off.
+    // Use positive values, because cancellation in sums would magnify the relative rounding error.
     let thirds = |seed| some(n * n, seed).iter().map(|x| (x + 9.0) / 3.0).collect::<Vec<_>>();
     let (a, b) = (place.region("a", &thirds(2)), place.region("b", &thirds(3)));
     let c = place.region("c", &vec![0f32; n * n]);

@@ -1,5 +1,5 @@
-//! Memory of a GPU that outlives who made it, on what tests have in place of one: there it is a file, which shows what lies
-//! in it. The test holds such memory, as `fabricd gpu-memory` does.
+//! Tests shareable GPU memory on the simulated GPU, where such memory is a file whose contents a test can
+//! inspect. The tests play the role of the GPU memory service, `fabricd gpu-memory`.
 
 use std::fs::{self, File};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -23,7 +23,7 @@ mod packet;
 const UNIT: usize = 2 << 20;
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Orders to programs that move memory.
+/// A fixture that sends requests to `kos-kernel --gpu-memory`.
 struct Mover {
     place: Place,
     libraries: PathBuf,
@@ -74,7 +74,7 @@ fn read(memory: &File) -> Vec<u8> {
 #[test]
 fn files_go_to_memory_and_back() {
     let mover = Mover::new();
-    // Of many parts, of whole units, and of a few bytes.
+    // The sizes cover several transfer chunks, an exact multiple of the allocation unit, and a few bytes.
     for size in [20_000_003, 2 * UNIT, 3] {
         let bytes: Vec<u8> = (0..size).map(|i| (i % 251) as u8 + 1).collect();
         let file = mover.file("from", &bytes);
@@ -82,7 +82,7 @@ fn files_go_to_memory_and_back() {
         let found = read(&memory);
         assert_eq!(found.len(), size.next_multiple_of(UNIT));
         assert!(found[..size] == bytes && found[size..].iter().all(|&byte| byte == 0), "{size}");
-        // A program may leave anything behind it.
+        // Dirty the padding after the file's data, as a program might. Saving must zero it again.
         if size < found.len() {
             memory.write_all_at(b"left", found.len() as u64 - 4).expect("memory");
         }
@@ -151,13 +151,13 @@ fn what_cannot_be_moved_is_said_in_a_line() {
         assert!(answer.starts_with("error ") && answer.ends_with("(CUDA_ERROR_UNKNOWN)"), "{call}: {answer}");
         assert!(none.is_none(), "{call}");
     }
-    // Nobody is there to be answered.
+    // Standard input is not a socket, so the error cannot be sent as a response.
     let output = mover.place.command(&["--gpu-memory"]).stdin(Stdio::null()).output().expect("the program");
     assert!(said(&output).contains("cannot communicate with the GPU memory service: "), "{}", said(&output));
     assert_eq!(output.status.code(), Some(1));
 }
 
-/// Answer the first question of a program as a holder of memory would, and keep what it has asked for.
+/// Simulates the GPU memory service for one request. The thread returns the request's text and file.
 fn hold(path: &Path, answer: String, memory: Option<File>) -> thread::JoinHandle<(String, File)> {
     let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
     let socket: OwnedFd = socket.expect("a socket");
@@ -171,7 +171,7 @@ fn hold(path: &Path, answer: String, memory: Option<File>) -> thread::JoinHandle
         if !answer.is_empty() {
             let memory: Vec<_> = memory.iter().map(AsFd::as_fd).collect();
             packet::send(program.as_fd(), &answer, &memory).expect("an answer");
-            // What was given is used until the program has closed its end.
+            // Wait for the client to disconnect, because it uses the memory until then.
             packet::receive(program.as_fd()).expect_err("one question");
         }
         (question, beside.remove(0).into())
@@ -180,13 +180,13 @@ fn hold(path: &Path, answer: String, memory: Option<File>) -> thread::JoinHandle
 
 #[test]
 fn a_region_that_is_held_is_used_in_place() {
-    /// Smaller ones are copied.
+    /// Enough elements to exceed the size below which files bypass the GPU memory service.
     const N: usize = 9 << 20;
     let mover = Mover::new();
     let place = &mover.place;
     place.kernel("saxpy", &["f32 a", "in f32 x n", "inout f32 y", "i32 n"], SAXPY);
     let x = place.region("x", &vec![1f32; N]);
-    // Another number than the file's shows where it comes from.
+    // Put a different value in GPU memory than in the file, so that the result shows which was used.
     let (bytes, whole) = (4 * N, (4 * N).next_multiple_of(UNIT));
     let memory = mover.memory(&format!("make {bytes}"), &[]);
     memory.write_all_at(&10f32.to_ne_bytes(), 0).expect("memory");
@@ -202,7 +202,7 @@ fn a_region_that_is_held_is_used_in_place() {
     let copy = format!("memory {whole} {bytes} sealed");
     for (number, (wishes, answer, is_held, why)) in [
         ("", &*copy, true, ""),
-        // No room for another copy is needed.
+        // A resident file needs no further free GPU memory.
         ("free=4", &copy, true, ""),
         ("", "error it is not sealed", false, ""),
         ("", &format!("memory {whole} {} sealed", bytes + 4), false, ""),
@@ -225,11 +225,12 @@ fn a_region_that_is_held_is_used_in_place() {
     assert!(y == [2.0] && said.contains("copying the files to the GPU"), "{said}");
 }
 
-/// The first step of `make gpu-test`.
+/// Runs the driver probe from `make gpu-test` against the simulated GPU.
 #[test]
 fn what_gpu_memory_rests_on_is_so_here() {
     let mover = Mover::new();
-    // Where cargo runs this, which need not be where it was compiled.
+    // Use a path relative to the working directory, because the test may run somewhere other than where it
+    // was compiled.
     let probe = "../../tests/gpu/probe.py";
     let mut command = Command::new("python3");
     command.args([probe, "32"]).env("LD_LIBRARY_PATH", &mover.libraries);

@@ -1,11 +1,13 @@
-//! Kernels in parts on GPUs: each part has a copy of the regions, and they write to them at the same time.
+//! Tests kernels that are split across GPUs. Each part works on its own copy of the files, and the parts
+//! write back concurrently.
 
 use std::process::{Child, Command, Stdio};
 
 use super::gpu_stand_in::stand_in;
 use super::{Place, said};
 
-/// Blocks have every `gridDim.x`th byte: no part has two beside each other. What is left out stays.
+/// A kernel in which each block writes every `gridDim.x`th byte, so the parts' outputs are finely
+/// interleaved. Bytes whose input is zero stay unchanged.
 const COMB: &str = "__global__ void comb(const unsigned char *x, unsigned char *y, int n) {
     int first = blockIdx.x + gridDim.x * (blockIdx.y * blockDim.x + threadIdx.x);
     for (int i = first; i < n; i += gridDim.x * gridDim.y * blockDim.x)
@@ -14,7 +16,7 @@ const COMB: &str = "__global__ void comb(const unsigned char *x, unsigned char *
 ";
 const N: usize = 20_000_003;
 
-/// One of several processes that run a kernel together, or all of it.
+/// Builds the command for one part of a split kernel, or for the whole kernel if `part` is `None`.
 fn part(place: &Place, words: &[&str], part: Option<(u32, u32)>, wishes: &str) -> Command {
     let mut command = place.command(words);
     command.env("LD_LIBRARY_PATH", place.path("no-gpu")).env("STAND_IN", wishes);
@@ -38,7 +40,8 @@ fn parts_beside_each_other_are_as_one_whole() {
             let path = place.region(name, &y);
             let words = ["comb", "7,3,1", "64,1,1", &x, &path, &N.to_string()];
             let start = |(at, which): (usize, &Option<_>)| -> Child {
-                // Some reach the regions themselves, some by buffers.
+                // Make pinning fail for a different number of buffers in each part, to cover pinned and
+                // unpinned transfers.
                 let mut command = part(&place, &words, *which, &format!("refused={at}"));
                 command.env("KOS_DEVICE", device).stderr(Stdio::piped()).spawn().expect("the program")
             };

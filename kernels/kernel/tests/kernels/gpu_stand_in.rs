@@ -1,5 +1,5 @@
-//! Kernels on what tests have in place of a GPU (kernels/stand-in): the program opens a driver and a compiler, and calls their
-//! functions, as with the real ones.
+//! Tests the GPU backend on the simulated GPU in `kernels/stand-in`, which `kos-kernel` loads and calls in
+//! the same way as NVIDIA's libraries.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -8,7 +8,8 @@ use super::compiled::{MATMUL, MATMUL_ARGUMENTS, SAXPY, SAXPY_ARGUMENTS};
 use super::gpu::{WAVES, WAVES_ARGUMENTS};
 use super::{Place, said, some};
 
-/// Links to it, by names that are looked for before those of the real ones.
+/// Creates a directory for `LD_LIBRARY_PATH`, in which the given NVIDIA library names are links to the
+/// simulator.
 pub(super) fn stand_in(place: &Place, names: &[&str]) -> PathBuf {
     let test = std::env::current_exe().expect("own path");
     let library = test.with_file_name("libkos_stand_in.so");
@@ -20,14 +21,14 @@ pub(super) fn stand_in(place: &Place, names: &[&str]) -> PathBuf {
     dir
 }
 
-/// saxpy of 2 x + y on the stand-in.
+/// A fixture that computes `y = 2 * x + y` on the simulated GPU.
 struct Saxpy {
     place: Place,
     libraries: PathBuf,
 }
 
 impl Saxpy {
-    /// `y` has this direction.
+    /// Installs the kernel, with `direction` as the direction of its parameter `y`.
     fn new(direction: &str, source: &str) -> Self {
         let place = Place::new();
         let y = format!("{direction} f32 y n");
@@ -50,7 +51,8 @@ impl Saxpy {
         assert!(output.status.success(), "{wishes}: {}", said(&output));
     }
 
-    /// What is said last. One that leaves something behind on the device ends by a signal.
+    /// Expects exit status 1 and returns the last line of stderr. A leak of GPU resources would make the
+    /// simulator abort the process instead.
     fn fails(&self, wishes: &str, regions: [&str; 2], n: usize) -> String {
         let output = self.run(wishes, regions, n);
         assert_eq!(output.status.code(), Some(1), "{wishes}: {}", said(&output));
@@ -61,12 +63,13 @@ impl Saxpy {
 #[test]
 fn regions_are_there_and_back_however_they_are_copied() {
     let saxpy = Saxpy::new("inout", SAXPY);
-    // Of several buffers, and of part of one; what the shape leaves out stays too.
+    // One size needs several transfer buffers, and the other only part of one. Data beyond the declared shape
+    // must be preserved.
     for n in [5_000_001, 3] {
         let (x, y) = (some(n, 1), some(n + 7, 2));
         let expected: Vec<_> =
             y.iter().enumerate().map(|(i, y)| 2.0 * x.get(i).copied().unwrap_or(0.0) + y).collect();
-        // None is registered, one of the regions, all.
+        // Make pinning fail for four buffers, for one buffer, and for none.
         for refused in ["refused=4", "refused=1", ""] {
             saxpy.place.region("x", &x);
             saxpy.place.region("y", &y);
@@ -106,7 +109,8 @@ fn what_cannot_run_says_why_and_leaves_nothing_on_the_device() {
     let saxpy = Saxpy::new("inout", SAXPY);
     saxpy.place.region("x", &vec![1f32; 1 << 20]);
     saxpy.place.region("y", &[1f32]);
-    // In the order in which they are made: what comes before one has not failed, and may be kept.
+    // Fail the calls in the order in which they occur, because a successful compilation is cached and its
+    // calls are not repeated.
     for call in [
         "cuInit",
         "cuDeviceGetCount",
@@ -191,7 +195,8 @@ fn what_the_compiler_says_is_in_the_log() {
     }
 }
 
-/// The first step of `make gpu-test`. Numbers of the stand-in are those of processors.
+/// Runs the tests in `compiled` on the simulated GPU, as `make gpu-test` does on a real GPU. Tests of CUDA's
+/// numeric behaviour are skipped, because the simulator uses CPU arithmetic.
 #[test]
 fn tests_of_compiled_kernels_pass_by_way_of_a_driver() {
     let place = Place::new();
@@ -202,8 +207,9 @@ fn tests_of_compiled_kernels_pass_by_way_of_a_driver() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
 
-/// All kernels of this repository by NVIDIA's own compiler, which needs no GPU: `KOS_NVRTC` is the directory of libnvrtc.so.13.
-/// The stand-in refuses their code, as it is for a GPU.
+/// Compiles the repository's kernels with the real NVRTC, which needs no GPU. Set `KOS_NVRTC` to the
+/// directory that contains `libnvrtc.so.13`. The simulated driver is expected to reject the resulting GPU
+/// code.
 #[test]
 #[ignore = "needs CUDA's compiler: docs/GPU.md"]
 fn kernels_compile_for_gpus() {
@@ -224,7 +230,7 @@ fn kernels_compile_for_gpus() {
     }
     let [a, b, c] = ["a", "b", "c"].map(|name| place.region(name, &[1f32]));
     let libraries = format!("{}:{compiler}", stand_in(&place, &["libcuda.so"]).display());
-    // Whole, and as the second of two parts.
+    // With `parts` set to 1 the kernel runs unsplit, and with 2 it runs as the second of two parts.
     let run = |architecture: u32, block: &str, parts: &str, words: &[&str]| {
         let words = [&[words[0], "1,1,1", block], &words[1..]].concat();
         let mut command = place.command(&words);

@@ -1,4 +1,7 @@
-//! Kernels as jobs run them: the program itself, on plain files.
+//! Integration tests of the `kos-kernel` executable.
+//!
+//! Each test runs the program as a job would, but on plain files in a temporary directory instead of a kosfs
+//! mount. This file provides that fixture. Most GPU tests use the simulated GPU in `kernels/stand-in`.
 
 mod built_in;
 mod compiled;
@@ -23,7 +26,7 @@ struct Place {
 
 impl Place {
     fn new() -> Self {
-        // Regions are memory, and a busy disk is not what is tested.
+        // Use tmpfs, so that a busy disk does not affect the tests.
         let dir = tempfile::tempdir_in("/dev/shm").expect("a directory");
         fs::create_dir_all(dir.path().join("kernels")).expect("kernels");
         Self { dir }
@@ -33,7 +36,8 @@ impl Place {
         self.dir.path().join(name)
     }
 
-    /// Add a kernel. `arguments` are lines as `in f32 a n` and `i32 n`.
+    /// Installs a CUDA kernel. A file parameter is written as `in f32 a n` (direction, type, name, shape),
+    /// and a scalar as `i32 n`.
     fn kernel(&self, name: &str, arguments: &[&str], source: &str) {
         let mut manifest = format!("source = {{ cuda = \"{name}.cu\" }}\n");
         for argument in arguments {
@@ -55,7 +59,7 @@ impl Place {
         fs::write(dir.join(format!("{name}.cu")), source).expect("source");
     }
 
-    /// Have the blocks of a kernel write apart along an axis.
+    /// Declares in a kernel's manifest that it can be split along `axis`.
     fn splits(&self, kernel: &str, axis: &str) {
         let path = self.path("kernels").join(kernel).join("kernel.toml");
         let manifest = fs::read_to_string(&path).expect("kernel.toml");
@@ -84,7 +88,7 @@ impl Place {
         assert!(output.status.success(), "{words:?}: {}", said(&output));
     }
 
-    /// What it said when it failed.
+    /// Runs `kos-kernel`, asserts that it fails, and returns its stderr.
     fn fails(&self, words: &[&str]) -> String {
         let output = self.command(words).output().expect("the program");
         assert!(output.status.code().is_some_and(|code| code != 0), "{words:?}: {:?}", output.status);
@@ -96,7 +100,7 @@ fn said(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Numbers as they lie in regions.
+/// A numeric type that converts to and from its representation in a file.
 trait Number: Copy {
     fn bytes(self) -> Vec<u8>;
     fn of(bytes: &[u8]) -> Self;
@@ -116,7 +120,7 @@ macro_rules! number {
 }
 number!(u8 i32 i64 u64 f32 f64);
 
-/// Small whole numbers in no order: sums of them are exact.
+/// Returns small pseudo-random integers as floats, so that their sums are exact.
 fn some(count: usize, seed: u32) -> Vec<f32> {
     let mut state = seed;
     let next = || {

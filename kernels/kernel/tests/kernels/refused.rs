@@ -1,4 +1,4 @@
-//! What cannot run says why, and where to look.
+//! Tests the error messages for kernels that cannot run.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
@@ -12,7 +12,7 @@ const ADD: &str = "__global__ void add(const float *a, float *b, int n) {
 }
 ";
 const ARGUMENTS: [&str; 3] = ["in f32 a n", "inout f32 b n", "i32 n"];
-/// Generous: the machine may be busy, and a compiler runs.
+/// A generous timeout, because the kernel must be compiled first and the machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 #[test]
@@ -63,7 +63,7 @@ fn what_does_not_compile_is_told_with_its_line() {
     assert_eq!(std::fs::read_to_string(&log).expect("the log"), "", "it tells of the last time");
 }
 
-/// NVIDIA's own example of a sum ends so.
+/// The source uses the warp-synchronous idiom from the last step of NVIDIA's reduction example.
 #[test]
 fn code_for_warps_is_refused_on_processors() {
     let place = Place::new();
@@ -111,7 +111,7 @@ fn an_endless_kernel_ends_by_a_signal() {
     assert_eq!(running.wait().expect("its end").signal(), Some(15));
 }
 
-/// No GPU is shown to the program, whether there is one or not.
+/// `CUDA_VISIBLE_DEVICES` hides all GPUs, so this test also works on a machine that has a GPU.
 #[test]
 fn without_a_gpu_it_says_so() {
     let place = Place::new();

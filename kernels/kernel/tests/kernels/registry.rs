@@ -1,4 +1,4 @@
-//! Versions of kernels, who signed them, and their parts.
+//! Tests of kernel versions, signatures and splitting.
 
 use std::fs;
 use std::process::Command;
@@ -8,7 +8,7 @@ use super::{Place, some};
 
 const ONE: [&str; 3] = ["saxpy", "1,1,1", "1,1,1"];
 
-/// What a shell prints in a directory.
+/// Runs a shell script in `dir` and returns its stdout.
 fn shell(place: &Place, dir: &str, script: &str) -> String {
     let output = Command::new("sh").args(["-ec", script]).current_dir(place.path(dir)).output().expect("sh");
     assert!(output.status.success(), "{script}: {}", super::said(&output));
@@ -87,7 +87,7 @@ fn where_there_are_signers_only_what_they_signed_runs() {
     place.run(&["axpy_f32", "-", "1,1,1", "2", &x, &y]);
 }
 
-/// Each thread writes where it is, by the whole grid.
+/// A kernel in which each thread adds its global index plus one to its own element.
 const WHERE: &str = "__global__ void place(int *out) {
     int row = gridDim.x * blockDim.x;
     int x = blockIdx.x * blockDim.x + threadIdx.x, y = blockIdx.y * blockDim.y + threadIdx.y;

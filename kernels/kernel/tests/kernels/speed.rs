@@ -1,12 +1,14 @@
-//! Compiled kernels beside native loops. Prints ratios and asserts none: `cargo test --release -p kos-kernel speed --
-//! --nocapture`. The figures are in docs/KERNELS.md.
+//! Compares the speed of compiled and built-in kernels. The test prints ratios and asserts nothing about
+//! them; docs/KERNELS.md has the results.
+//!
+//! Run it with `cargo test --release -p kos-kernel speed -- --nocapture`.
 
 use std::time::{Duration, Instant};
 
 use super::compiled::{MATMUL, MATMUL_ARGUMENTS};
 use super::{Place, some, wasm};
 
-/// The best of several: others use the machine too.
+/// Each measurement is the best of this many runs, to reduce noise from other processes.
 const ROUNDS: usize = 5;
 
 fn best(mut work: impl FnMut()) -> Duration {
@@ -18,7 +20,7 @@ fn best(mut work: impl FnMut()) -> Duration {
     std::iter::repeat_with(round).take(ROUNDS).min().unwrap_or_default()
 }
 
-/// Four numbers at once; blocks hold multiples of that.
+/// A SIMD saxpy that processes four floats at a time. Each block's element count must be a multiple of four.
 const SAXPY: &str = r#"(module
   (memory (export "memory") 1)
   (func (export "saxpy_wasm") (param $block i32) (param $blocks i32) (param $a f32) (param $x i32) (param $y i32) (param $n i32)
@@ -36,7 +38,7 @@ const SAXPY: &str = r#"(module
 #[test]
 fn speed() {
     let place = Place::new();
-    // Many passes in one launch, so that the start of a process is not what is measured.
+    // Each launch does a large amount of work, so that process startup does not dominate the measurement.
     let saxpy = "__global__ void saxpy(float a, const float *x, float *y, int n) {
         int i = blockIdx.x * blockDim.x + threadIdx.x;
         if (i < n) y[i] = a * x[i] + y[i];

@@ -1,4 +1,4 @@
-//! Programs in wasm, and what they see.
+//! Tests of WASI programs: file access, limits and batches.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use super::{Place, said};
 
-/// Takes page after page until it is given no more, and ends with how many mebibytes that were.
+/// A program that grows its memory until that fails, and exits with the memory size in MiB as its status.
 const GREEDY: &str = r#"(module
   (import "wasi_snapshot_preview1" "proc_exit" (func $exit (param i32)))
   (memory (export "memory") 0)
@@ -14,7 +14,8 @@ const GREEDY: &str = r#"(module
     (loop $next (br_if $next (i32.ne (memory.grow (i32.const 1)) (i32.const -1))))
     (call $exit (i32.div_u (memory.size) (i32.const 16)))))"#;
 
-/// The words, with a module's path where they say `NAME.wasm`, in a directory of its own.
+/// Assembles `source` and builds a command that runs it in a separate working directory. The argument
+/// `it.wasm` is replaced with the module's path.
 fn command(place: &Place, source: &str, words: &[&str]) -> Command {
     let module = place.path("it.wasm");
     fs::write(&module, wat::parse_str(source).expect("a module")).expect("module");
@@ -53,7 +54,7 @@ fn a_program_sees_only_what_is_named() {
             "{path}: {done:?}"
         );
     }
-    // Without any named it sees the mount.
+    // Without `--reads` or `--writes`, the program can access the whole mount.
     let done =
         command(&place, include_str!("cat.wat"), &["it.wasm", "closed/file"]).output().expect("the program");
     assert_eq!(String::from_utf8_lossy(&done.stdout), "secret");
@@ -86,7 +87,7 @@ fn what_is_no_program_says_why() {
 fn tasks_of_a_batch_run_as_if_they_were_alone() {
     let place = Place::new();
     let mut command = command(&place, include_str!("task.wat"), &["it.wasm"]);
-    // Together they need more fuel than that.
+    // The tasks together need more than this fuel, which shows that the limit applies per task.
     let bounds = [("KOS_TASK", "0"), ("KOS_TASK_STEP", "1"), ("KOS_TASK_LAST", "39"), ("KOS_FUEL", "200")];
     let done = command.env_clear().env("KOS_MOUNT", place.path("")).envs(bounds).output().expect("them");
     let (stdout, stderr) = (String::from_utf8_lossy(&done.stdout), said(&done));
@@ -97,7 +98,7 @@ fn tasks_of_a_batch_run_as_if_they_were_alone() {
         assert!(numbers.eq((0..40).map(|number| number.to_string())), "{name}: {stdout}");
     }
     assert!(!stdout.contains("KOS_TASK_"), "{stdout}");
-    // Why one was trapped takes several lines.
+    // Split at the message prefix, because a trap's message spans several lines.
     let told: Vec<_> = stderr.split("kernel: ").skip(1).collect();
     assert_eq!((told.len(), told[10]), (11, "12 of 40 tasks failed\n"), "{stderr}");
     for (at, task, why) in

@@ -1,11 +1,12 @@
-//! Kernels in wasm: modules over regions.
+//! Tests of WebAssembly kernels that work on mapped files.
 
 use std::fs::{self, File};
 use std::os::unix::fs::DirEntryExt;
 
 use super::Place;
 
-/// Each third, fourth and so on block does each third, fourth and so on number. `T` is the type of addresses.
+/// A kernel that triples each element, with the elements assigned to the blocks round-robin. `T` is a
+/// placeholder for the address type.
 const TRIPLE: &str = r#"(module
   (memory (export "memory") T 1)
   (func (export "triple") (param $i T) (param $blocks T) (param $x T) (param $y T) (param $n T)
@@ -17,7 +18,7 @@ const TRIPLE: &str = r#"(module
           (local.set $i (T.add (local.get $i) (local.get $blocks)))
           (br $next))))))"#;
 
-/// Add a kernel; `source` is text.
+/// Installs a kernel whose `source` is in the WebAssembly text format.
 pub(super) fn kernel(place: &Place, name: &str, arguments: &[&str], source: &str) {
     place.kernel(name, arguments, "");
     let dir = place.path("kernels").join(name);
@@ -27,7 +28,7 @@ pub(super) fn kernel(place: &Place, name: &str, arguments: &[&str], source: &str
     fs::write(dir.join(format!("{name}.wasm")), wat::parse_str(source).expect("a module")).expect("source");
 }
 
-/// With addresses of 32 and 64 bits.
+/// Runs `test` with the `triple` kernel, once with 32-bit and once with 64-bit addresses.
 fn both(test: impl Fn(&Place, &str)) {
     for kind in ["i32", "i64"] {
         let place = Place::new();
@@ -63,7 +64,8 @@ fn what_a_kernel_only_reads_stays_as_it_is() {
     });
 }
 
-/// The runtime fills memory for the module, and is no wasm that could end in a trap.
+/// Wasmtime implements `memory.fill` in host code, where a fault cannot become a trap. A read-only file must
+/// still stay unchanged.
 #[test]
 fn nor_does_the_runtime_change_it() {
     let place = Place::new();
@@ -93,7 +95,7 @@ fn who_runs_over_the_end_of_a_region_is_told() {
 fn regions_beyond_four_gibibytes_take_wide_addresses() {
     both(|place, kind| {
         let x = place.region("x", &[7i32]);
-        // Nothing but a hole.
+        // The file is sparse, so it uses almost no memory.
         File::options().write(true).open(&x).and_then(|file| file.set_len(5 << 30)).expect("room");
         let y = place.region("y", &[0i32]);
         let words = ["triple", "1,1,1", "1,1,1", &x, &y, "1"];
@@ -133,7 +135,7 @@ fn a_module_that_does_not_fit_says_why() {
 #[test]
 fn memory_and_fuel_have_bounds() {
     let place = Place::new();
-    // What it is given first, and whether it is given a gibibyte.
+    // The kernel stores the results of growing its memory by one page and then by 1 GiB.
     let grow = r#"(module (memory (export "memory") 1)
         (func (export "grow") (param i32 i32 $x i32)
             (i32.store (local.get $x) (memory.grow (i32.const 1)))
@@ -163,7 +165,7 @@ fn memory_and_fuel_have_bounds() {
     );
 }
 
-/// As in the light sandbox, where `mem` bounds what a process maps.
+/// Simulates the light sandbox, in which the job's `mem` limits the address space.
 #[test]
 fn little_address_space_is_enough() {
     both(|place, kind| {
@@ -182,7 +184,7 @@ fn a_module_is_compiled_once() {
     both(|place, _| {
         let (x, y) = (place.region("x", &[2i32]), place.region("y", &[0i32]));
         let words = ["triple", "1,1,1", "1,1,1", &x, &y, "1"];
-        // A file that is compiled anew is another one.
+        // Compare inode numbers, because recompiling would create a new file.
         let compiled = || {
             let user = rustix::process::geteuid().as_raw();
             let dir = place.path("kernels").join(format!(".compiled-{user}"));
