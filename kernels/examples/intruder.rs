@@ -1,10 +1,7 @@
 //! A test program that attempts operations that the sandbox must deny. For each operation, it prints the name
 //! and the resulting errno, or 0 on success.
-#![expect(unsafe_code, reason = "it calls the kernel as nobody should")]
-#![expect(
-    clippy::undocumented_unsafe_blocks,
-    reason = "each passes numbers, or what lives until the call is over"
-)]
+#![expect(unsafe_code, reason = "makes raw system calls to test the sandbox")]
+#![expect(clippy::undocumented_unsafe_blocks, reason = "every system call here takes only integer arguments")]
 
 use std::io;
 use std::net::TcpStream;

@@ -10,7 +10,7 @@
 //! in the forked child.
 #![expect(
     unsafe_code,
-    reason = "no safe wrapper forks into namespaces, or ends a process without its last rites"
+    reason = "no safe wrapper forks into namespaces, or exits without running exit handlers"
 )]
 
 mod cgroups;

@@ -19,7 +19,7 @@ const COMMON: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm
 /// all jobs.
 const ANSWER_LIMIT: Duration = Duration::from_millis(100);
 
-/// One of a worker's GPUs.
+/// A GPU that a worker can assign to tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gpu {
     /// The minor device number, the N in `/dev/nvidia<N>`.

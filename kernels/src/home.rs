@@ -96,7 +96,7 @@ mod tests {
             fs::read_dir(&home).expect("lists").flatten().map(|e| e.file_name()).collect();
         names.sort();
         assert_eq!(names, [".bashrc", "work"]);
-        assert!(!home.join("work").is_symlink(), "what is there stays");
+        assert!(!home.join("work").is_symlink(), "existing entries are preserved");
         assert_eq!(fs::read_to_string(home.join(".bashrc")).expect("reads"), "words");
         fs::remove_dir_all(place).expect("removed");
     }

@@ -1,5 +1,5 @@
 //! Collects the resource usage of exited processes.
-#![expect(unsafe_code, reason = "no safe wrapper waits and tells the usage")]
+#![expect(unsafe_code, reason = "no safe wrapper exists for wait4")]
 
 use std::fs;
 use std::io;

@@ -114,7 +114,7 @@ mod tests {
         let port = |of: &TcpListener| of.local_addr().expect("an address").port();
         assert_ne!(port(&first), port(&second));
         assert!(names.iter().all(|name| !name.is_empty()));
-        let why = listen(Some(&format!("127.0.0.1:{}", port(&first)))).expect_err("it is taken");
+        let why = listen(Some(&format!("127.0.0.1:{}", port(&first)))).expect_err("port is in use");
         assert!(why.contains("omit the port"), "{why}");
     }
 }

@@ -132,7 +132,7 @@ fn events_come_as_they_happen_and_once() {
         lines.filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok())
     };
     let mut events = follow("");
-    let mounted = events.find(|event| event["kind"] == "mount").expect("what was before");
+    let mounted = events.find(|event| event["kind"] == "mount").expect("a past event");
     node.sh("root", "echo nonsense > sched/policy || true");
     let new = events.next().expect("an event");
     assert!(new["id"].as_u64() > mounted["id"].as_u64(), "{new}");
@@ -177,5 +177,5 @@ fn the_board_and_the_alerts_ask_for_metrics_that_there_are() {
     let metrics = curl(&[], "/metrics").body;
     let types: Vec<_> =
         metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
-    assert_eq!(types.iter().collect::<BTreeSet<_>>().len(), types.len(), "each is there once: {metrics}");
+    assert_eq!(types.iter().collect::<BTreeSet<_>>().len(), types.len(), "duplicate family: {metrics}");
 }

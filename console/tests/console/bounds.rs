@@ -91,7 +91,7 @@ fn pages_are_small_with_64_nodes_and_1000_mounts() {
         assert!(bytes < PAGE_BYTES_MAX, "{path} has {bytes} bytes");
     }
     expect(Command::new("kill").arg(server.id().to_string()));
-    server.wait().expect("its end");
+    server.wait().expect("process exit");
 }
 
 #[test]

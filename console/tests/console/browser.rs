@@ -19,7 +19,7 @@ fn jobs_are_handled_by_clicks_by_keys_and_without_scripts() {
     browser.shows("all data is intact");
     browser.look("first-hour");
 
-    let hers = node.job("ann", NASTY, "echo '<script>alert(2)</script>'; until [ -e \"$KOS_MOUNT/mem/go\" ]; do sleep 0.1; done; echo went on; exec sleep 600");
+    let hers = node.job("ann", NASTY, "echo '<script>alert(2)</script>'; until [ -e \"$KOS_MOUNT/mem/go\" ]; do sleep 0.1; done; echo resumed; exec sleep 600");
     let his = node.job("bob", "giant", "#KOS --cpus=4000\ntrue");
     // The page must update itself without a reload.
     browser.shows("cannot run:");
@@ -32,7 +32,7 @@ fn jobs_are_handled_by_clicks_by_keys_and_without_scripts() {
     browser.click(NASTY);
     browser.shows("<script>alert(2)</script>\n");
     node.sh("ann", "touch mem/go");
-    browser.until("stdout.innerText.includes('went on')");
+    browser.until("stdout.innerText.includes('resumed')");
     browser.click("Suspend");
     node.await_state(hers, "suspended");
     browser.click("Resume");

@@ -36,7 +36,7 @@ impl Chromium {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut child = command.spawn().expect("chromium");
-        let ((tell, messages), said) = (channel(), BufReader::new(child.stdout.take().expect("its words")));
+        let ((tell, messages), said) = (channel(), BufReader::new(child.stdout.take().expect("the output")));
         std::thread::spawn(move || {
             said.split(0)
                 .map_while(Result::ok)
@@ -71,9 +71,9 @@ impl Chromium {
         self.child
             .stdin
             .as_mut()
-            .expect("its ears")
+            .expect("stdin pipe")
             .write_all(format!("{message}\0").as_bytes())
-            .expect("it listens");
+            .expect("write to stdin");
         self.count
     }
 
@@ -180,7 +180,7 @@ impl Chromium {
             .expect("its input")
             .write_all(picture["data"].as_str().expect("a picture").as_bytes())
             .expect("writes");
-        assert!(decode.wait().expect("its end").success());
+        assert!(decode.wait().expect("process exit").success());
     }
 }
 

@@ -19,7 +19,7 @@ fn a_token_does_what_its_user_can_and_no_more() {
     let id =
         by(&ann, &script, "/api/jobs/secret?closed=true").is(201).json()["id"].as_u64().expect("a number");
     let (job, output) = (format!("/api/jobs/{id}"), format!("/api/jobs/{id}/stdout"));
-    wait_for("her groups", || by(&ann, &[], &output).body == "1001\n1001 2000\n");
+    wait_for("the job's groups", || by(&ann, &[], &output).body == "1001\n1001 2000\n");
 
     for path in [&job, &output, &format!("/jobs/{id}")] {
         // The owner reads first, to check that data cached for the owner is not served to other users.
@@ -71,7 +71,7 @@ fn a_token_does_what_its_user_can_and_no_more() {
     assert_eq!(lines[6], format!(r#"0 "test" "cancel" "{open}" "done""#));
     let log = node.path("state/log/audit.log");
     assert!(!fs::read_to_string(&log).expect("the log").contains("kos_"));
-    fs::remove_file(&log).and_then(|()| fs::create_dir(&log)).expect("in its way");
+    fs::remove_file(&log).and_then(|()| fs::create_dir(&log)).expect("replace the log");
     by(&ann, &POST, &format!("{job}/cancel")).is(500).says("audit log");
     assert_eq!(node.state_of(id), "running");
 }
@@ -157,5 +157,5 @@ fn a_users_own_node_shows_nothing_without_his_login() {
     by(&token.replace("_1001_", "_0_"), &[], "/").is(401);
     by(&token, &["-d", r#"{"command": "true"}"#], "/api/jobs").is(201);
     node.kos("ann", &["down", "--wipe"]);
-    wait_for("its end", || node.processes().is_empty());
+    wait_for("process exit", || node.processes().is_empty());
 }

@@ -27,7 +27,7 @@ fn it_comes_and_goes_with_its_node() {
     assert_eq!(users, ["0 0 0 0", "65534 65534 65534 65534"]);
 
     node.kos("root", &["up"]);
-    assert_eq!(node.processes(), first, "one that runs stays");
+    assert_eq!(node.processes(), first, "a running console is reused");
     let token = node.token("ann");
     assert!(node.kos("root", &["up", "--web", "127.0.0.1:8000"]).contains("http://127.0.0.1:8000/"));
     let second = node.processes();
@@ -42,7 +42,7 @@ fn it_comes_and_goes_with_its_node() {
     node.kos("root", &["up"]);
     curl(&[], "/").is(200);
     node.kos("root", &["down"]);
-    wait_for("its end", || node.processes().is_empty());
+    wait_for("process exit", || node.processes().is_empty());
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn a_node_starts_whatever_happens_to_its_console() {
 
     // The console must exit when its data directory disappears without `kos down`.
     fs::rename(node.path("state"), node.path("moved")).expect("renames");
-    wait_for("its end", || node.processes().is_empty());
+    wait_for("process exit", || node.processes().is_empty());
     fs::rename(node.path("moved"), node.path("state")).expect("renames");
 }
 
@@ -77,7 +77,7 @@ fn a_node_starts_whatever_happens_to_its_console() {
 fn a_user_who_takes_its_names_keeps_nobody_from_it() {
     let node = Node::start();
     let lines = node.processes().into_iter().map(|pid| fs::read_to_string(format!("/proc/{pid}/cmdline")));
-    let words = lines.collect::<Result<String, _>>().expect("their words");
+    let words = lines.collect::<Result<String, _>>().expect("command lines");
     node.kos("root", &["up", "--web", "off"]);
     let takes = "import socket, sys; all = [socket.socket(socket.AF_UNIX) for _ in sys.argv[1:]]\n\
         for one, name in zip(all, sys.argv[1:]): one.bind('\\0' + name); one.listen()\n\
@@ -85,15 +85,15 @@ fn a_user_who_takes_its_names_keeps_nobody_from_it() {
     let mut bob = node.command("bob", "/usr/bin/python3");
     bob.args(["-c", takes]).args(words.split('\0').filter(|word| word.starts_with("kosfs-console-")));
     let mut bob = bob.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("python");
-    let taken = BufReader::new(bob.stdout.take().expect("its words")).lines().next();
+    let taken = BufReader::new(bob.stdout.take().expect("the output")).lines().next();
     assert_eq!(taken.expect("a line").expect("a line"), "2");
 
     assert!(node.kos("root", &["up"]).contains(&format!("the console is at {ADDRESS}/\n")));
     assert!(node.kos("ann", &["status"]).contains(&format!("\nweb      {ADDRESS}/")));
     by(&node.token("ann"), &[], "/").is(200).says("<b>ann</b>");
     node.kos("root", &["down"]);
-    wait_for("its end", || node.processes().is_empty());
-    assert!(bob.wait().expect("its end").success());
+    wait_for("process exit", || node.processes().is_empty());
+    assert!(bob.wait().expect("process exit").success());
 }
 
 #[test]
@@ -129,5 +129,5 @@ fn other_machines_are_answered_by_tls() {
     by(&token, &[], &format!("{plain}api/status")).is(403).says("https://");
     by(&token, &["--insecure"], &secure).is(200).says("<b>ann</b>");
     expect(Command::new("kill").arg(by_hand.id().to_string()));
-    by_hand.wait().expect("its end");
+    by_hand.wait().expect("process exit");
 }

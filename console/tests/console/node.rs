@@ -19,7 +19,7 @@ const GROUPS: &str = "root:x:0:\nann:x:1001:\nbob:x:1002:\nlab:x:2000:ann\n";
 
 /// Moves this thread and its future child processes into private network and mount namespaces.
 pub(crate) fn isolate() {
-    #[expect(unsafe_code, reason = "some flags would take descriptors from other threads")]
+    #[expect(unsafe_code, reason = "unshare is unsafe with CLONE_FILES")]
     // SAFETY: the flags do not include `CLONE_FILES`, so all threads still share the descriptor table.
     unsafe { unshare_unsafe(UnshareFlags::NEWNET | UnshareFlags::NEWNS) }.expect("namespaces");
     let script = format!("mount --make-rprivate /; ip link set lo up; ip addr add {OUTSIDE}/32 dev lo");

@@ -82,12 +82,12 @@ impl Console {
     /// Submits a job file and returns the job ID.
     fn drop_job(&self, name: &str, text: &str) -> u64 {
         fs::write(self.node.mount().join("jobs").join(name), text).expect("drops");
-        let job = fs::read_link(self.node.mount().join("jobs/by-name").join(name)).expect("it was refused");
+        let job = fs::read_link(self.node.mount().join("jobs/by-name").join(name)).expect("job accepted");
         job.file_name().and_then(|id| id.to_str()?.parse().ok()).expect("a number")
     }
 
     fn await_end(&self, id: u64) {
-        fs::read(self.node.mount().join(format!("jobs/{id}/wait"))).expect("its end");
+        fs::read(self.node.mount().join(format!("jobs/{id}/wait"))).expect("process exit");
     }
 }
 
@@ -204,7 +204,7 @@ fn only_this_machines_names_are_answered_and_nothing_is_changed() {
 
     console.node.stop();
     for path in PAGES.into_iter().chain(["/api/jobs"]) {
-        wait_for("its end", || console.get(path).status == 503);
+        wait_for("process exit", || console.get(path).status == 503);
     }
     assert!(console.get("/").body.contains("sudo kos up"));
     console.node.spawn();

@@ -54,11 +54,11 @@ fn prometheus_has_values_for_each_panel_and_raises_alerts() {
         let alerts = list(&ask("alerts", "")["alerts"]);
         alerts.iter().map(|alert| alert["labels"]["alertname"].clone()).collect::<Vec<_>>()
     };
-    wait_for("the alert of the job", || raised().contains(&json!("KosfsJobsNeverRun")));
+    wait_for("the KosfsJobsNeverRun alert", || raised().contains(&json!("KosfsJobsNeverRun")));
     let rules = list(&ask("rules", "")["groups"][0]["rules"]);
     assert!(rules.len() > 5 && rules.iter().all(|rule| rule["health"] == "ok"), "{rules:?}");
     node.kos("root", &["up", "--web", "off"]);
-    wait_for("the alert of its silence", || raised().contains(&json!("KosfsSilent")));
+    wait_for("the KosfsSilent alert", || raised().contains(&json!("KosfsSilent")));
     expect(Command::new("kill").arg(prometheus.id().to_string()));
-    prometheus.wait().expect("its end");
+    prometheus.wait().expect("process exit");
 }

@@ -22,7 +22,7 @@ pub(super) fn tell() {
 
 /// Prints the explanation and restores the signal's default action. When the handler returns, the instruction
 /// faults again and the process dies.
-#[expect(unsafe_code, reason = "little else may be called in a signal's handler")]
+#[expect(unsafe_code, reason = "a signal handler needs async-signal-safe libc calls")]
 extern "C" fn say(signal: libc::c_int) {
     // SAFETY: the buffer is a constant. A write error is ignored, because it cannot be reported.
     let _ = unsafe { libc::write(2, SAID.as_ptr().cast(), SAID.len()) };

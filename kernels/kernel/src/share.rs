@@ -117,6 +117,6 @@ mod tests {
             }
         }
         let whole = Share::whole([5, 4, 3]);
-        assert_eq!(whole.numbers(0..whole.count).next(), Some(0..60), "in one go");
+        assert_eq!(whole.numbers(0..whole.count).next(), Some(0..60), "one contiguous range");
     }
 }

@@ -120,7 +120,7 @@ impl Values {
                 // since.
                 let mut options = MmapOptions::new();
                 options.len(length as usize);
-                #[expect(unsafe_code, reason = "others may change a region while it is mapped")]
+                #[expect(unsafe_code, reason = "other processes may change the mapped file")]
                 // SAFETY: only compute kernels access the mapping, and they treat it as plain memory. If the
                 // file is truncated concurrently, the process dies with SIGBUS.
                 let map = unsafe {
@@ -194,7 +194,7 @@ impl Values {
     /// Returns the file argument `at` as a slice, for built-in kernels.
     pub(super) fn read<T: Element>(&self, at: usize) -> Result<&[T], Failed> {
         let (pointer, length) = self.alone::<T>(at)?;
-        #[expect(unsafe_code, reason = "a region is plain memory")]
+        #[expect(unsafe_code, reason = "a mapped file is accessed as a slice")]
         // SAFETY: the mapping lives as long as `self` and is page-aligned, and every bit pattern is a valid
         // `T`. No other argument refers to the same file. Other processes can still write to the file, as
         // with any shared mapping.
@@ -202,10 +202,10 @@ impl Values {
     }
 
     /// Returns the file argument `at` as a mutable slice. A kernel must call this at most once per argument.
-    #[expect(clippy::mut_from_ref, reason = "each argument is borrowed by itself")]
+    #[expect(clippy::mut_from_ref, reason = "each argument is a separate mapping")]
     pub(super) fn write<T: Element>(&self, at: usize) -> Result<&mut [T], Failed> {
         let (pointer, length) = self.alone::<T>(at)?;
-        #[expect(unsafe_code, reason = "a region is plain memory")]
+        #[expect(unsafe_code, reason = "a mapped file is accessed as a slice")]
         // SAFETY: the reasoning in `read` applies, and the mapping is writable because the parameter is
         // declared as an output.
         Ok(unsafe { std::slice::from_raw_parts_mut(pointer, length) })

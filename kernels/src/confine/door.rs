@@ -2,7 +2,7 @@
 //!
 //! Entering that namespace would require root. Instead, a helper process stays inside it and passes new TCP
 //! sockets out over a Unix socket, but only to processes of the launcher's user.
-#![expect(unsafe_code, reason = "the safe wrapper knows no peer outside of this process's namespace")]
+#![expect(unsafe_code, reason = "the safe wrapper cannot represent a peer outside this PID namespace")]
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;

@@ -73,7 +73,7 @@ const fn statement(code: u32, k: u32) -> sock_filter {
     jump(code, k, 0, 0)
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "codes have 16 bits")]
+#[expect(clippy::cast_possible_truncation, reason = "BPF opcodes fit in 16 bits")]
 const fn jump(code: u32, k: u32, jt: u8, jf: u8) -> sock_filter {
     sock_filter { code: code as u16, jt, jf, k }
 }

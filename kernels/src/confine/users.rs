@@ -2,7 +2,7 @@
 //! the machine.
 #![expect(
     unsafe_code,
-    reason = "no safe wrapper leaves a user namespace, or looks at files as somebody else"
+    reason = "no safe wrapper creates a user namespace, or sets the filesystem user and group IDs"
 )]
 
 use std::fs;

@@ -181,7 +181,7 @@ impl<M: Clone> Table<M> {
         };
         let used = self.next();
         let is_new = self.clients.entry(client).or_default().insert(id);
-        let copy = self.copies.get_mut(&id).expect("it was found, or added");
+        let copy = self.copies.get_mut(&id).expect("the allocation was found or added above");
         copy.used = used;
         copy.clients += usize::from(is_new);
         Ok((id, copy.memory.clone()))
@@ -365,10 +365,10 @@ mod tests {
         assert_eq!(take(&mut table, 8, &wanted(1, 1)), Ok(1));
         (1..=3).for_each(|program| table.leave(ClientId(program)));
         assert_eq!(take(&mut table, 9, &wanted(4, 1)), Ok(4));
-        assert_eq!(table.gone(), [2], "the first that nobody has");
+        assert_eq!(table.gone(), [2], "the oldest idle allocation is evicted");
         let refused = Refused::InUse { wanted: 2 * UNIT_BYTES, free: UNIT_BYTES };
         assert_eq!(take(&mut table, 9, &wanted(5, 2)), Err(refused));
-        assert!(table.gone().is_empty(), "nothing makes way in vain");
+        assert!(table.gone().is_empty(), "a failed request evicts nothing");
         let refused = Refused::TooLarge { wanted: 4 * UNIT_BYTES, budget: 3 * UNIT_BYTES };
         assert_eq!(take(&mut table, 9, &wanted(6, 4)), Err(refused));
     }
@@ -395,7 +395,7 @@ mod tests {
         let (id, memory) = table.take((ClientId(2), GPU), &new, || 10).expect("room");
         assert_eq!((memory, table.gone(), table.usage(GPU).used), (10, vec![], 2 * UNIT_BYTES));
         table.leave(ClientId(1));
-        assert_eq!((table.gone(), table.usage(GPU).used), (vec![1], UNIT_BYTES), "nobody asks for it again");
+        assert_eq!((table.gone(), table.usage(GPU).used), (vec![1], UNIT_BYTES), "stale version is freed");
         // Simulate a failed load.
         table.remove(id);
         table.leave(ClientId(2));

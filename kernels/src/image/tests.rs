@@ -1,3 +1,5 @@
+//! Tests of unpacking container images, including hostile and corrupted images.
+
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::PathBuf;
@@ -113,7 +115,7 @@ fn layers_lie_on_each_other_and_take_away_what_is_below() {
     let sh = fs::metadata(root.join("usr/bin/sh")).expect("there");
     assert_eq!((sh.mtime(), sh.mode() & 0o7777), (1_000_000, 0o710));
     assert!(root.join("etc/resolv.conf").exists());
-    assert_eq!(fs::read(root.with_file_name(CONFIG)).expect("its words"), b"{}");
+    assert_eq!(fs::read(root.with_file_name(CONFIG)).expect("the output"), b"{}");
 }
 
 #[test]
@@ -268,7 +270,7 @@ fn sif(dir: &Path, options: &[&str]) -> Vec<u8> {
     put(4096 + 585, &[4, 0x40, 0, 0, 1]);
     put(4096 + 585 + 17, &BEGIN.to_le_bytes());
     put(4096 + 585 + 201, &[1, 0, 0, 0, 2]);
-    [file, fs::read(packed).expect("its work")].concat()
+    [file, fs::read(packed).expect("the SquashFS file")].concat()
 }
 
 /// Creates a directory tree that exercises the different ways in which SquashFS stores files.

@@ -89,7 +89,7 @@ extern "C" fn nvrtcCreateProgram(
     names: *const *const c_char,
 ) -> nvrtcResult {
     answer("nvrtcCreateProgram", || {
-        assert!(texts(headers, count).iter().all(String::is_empty), "what is in them is in the text");
+        assert!(texts(headers, count).iter().all(String::is_empty), "headers must be empty");
         let (text, headers) = (text(source), texts(names, count));
         let (entries, names) = Default::default();
         let new = Program { text, headers, entries, names, said: Vec::new(), code: Vec::new() };
@@ -119,7 +119,7 @@ extern "C" fn nvrtcCompileProgram(
     options: *const *const c_char,
 ) -> nvrtcResult {
     let architecture = format!("--gpu-architecture=sm_{}", wish("architecture").unwrap_or(0));
-    assert!(texts(options, count).contains(&architecture), "for the device that is there: {architecture}");
+    assert!(texts(options, count).contains(&architecture), "missing compiler option {architecture}");
     let mut good = false;
     let result = with("nvrtcCompileProgram", program, |program| {
         good = program.compile().expect("clang");

@@ -85,7 +85,7 @@ impl Device {
     }
 
     pub(crate) fn clear(&mut self, lane: usize, at: usize, bytes: usize) {
-        assert!(self.rights(at, bytes).is_some(), "it is in the device's memory");
+        assert!(self.rights(at, bytes).is_some(), "the range must be GPU memory");
         self.lanes[lane].push(Work::Clear { at, bytes });
     }
 

@@ -103,7 +103,7 @@ extern "C" fn cuDeviceGet(device: *mut c_int, number: c_int) -> CUresult {
 extern "C" fn cuDeviceGetName(name: *mut c_char, bytes: c_int, _device: c_int) -> CUresult {
     done("cuDeviceGetName", |_| {
         let said = NAME.to_bytes_with_nul();
-        assert!(said.len() <= bytes as usize, "there is room");
+        assert!(said.len() <= bytes as usize, "the buffer is too small");
         // SAFETY: the assertion above checks that the name fits in the caller's buffer.
         unsafe { name.cast::<u8>().copy_from_nonoverlapping(said.as_ptr(), said.len()) }
     })
@@ -166,7 +166,7 @@ extern "C" fn cuStreamCreate(stream: *mut *mut c_void, _flags: c_uint) -> CUresu
 #[unsafe(no_mangle)]
 extern "C" fn cuStreamDestroy_v2(stream: *mut c_void) -> CUresult {
     done("cuStreamDestroy_v2", |device| {
-        assert!(device.lanes[lane(stream)].is_empty(), "nothing is under way")
+        assert!(device.lanes[lane(stream)].is_empty(), "the stream has pending work")
     })
 }
 
@@ -184,7 +184,7 @@ extern "C" fn cuStreamSynchronize(stream: *mut c_void) -> CUresult {
 #[unsafe(no_mangle)]
 extern "C" fn cuModuleLoadData(module: *mut *mut c_void, image: *const u8) -> CUresult {
     answer("cuModuleLoadData", |_| {
-        assert!(image.cast::<u64>().is_aligned(), "the driver reads words");
+        assert!(image.cast::<u64>().is_aligned(), "the code must be word-aligned");
         // SAFETY: every code image is longer than the magic bytes.
         if unsafe { slice::from_raw_parts(image, MARK.len()) } != MARK {
             return CUDA_ERROR_NO_BINARY_FOR_GPU;
@@ -252,12 +252,12 @@ extern "C" fn cuLaunchKernel(
 ) -> CUresult {
     let (grid, block) = ([grid_x, grid_y, grid_z], [block_x, block_y, block_z]);
     answer("cuLaunchKernel", |device| {
-        assert!(shared_bytes == 0 && extra.is_null(), "nobody uses them");
+        assert!(shared_bytes == 0 && extra.is_null(), "unsupported launch options");
         if grid.iter().chain(&block).any(|&extent| extent == 0) {
             return CUDA_ERROR_INVALID_VALUE;
         }
         let others = device.lanes.iter().enumerate().filter(|(at, _)| *at != lane(stream));
-        assert!(others.into_iter().all(|(_, work)| work.is_empty()), "all regions are there when it runs");
+        assert!(others.into_iter().all(|(_, work)| work.is_empty()), "transfers are pending at launch");
         // SAFETY: the caller passes one pointer to a `u64` for each of the kernel's parameters. The values
         // are copied here.
         let arguments = unsafe {
@@ -294,7 +294,7 @@ extern "C" fn cuMemFree_v2(memory: u64) -> CUresult {
 #[unsafe(no_mangle)]
 extern "C" fn cuMemHostRegister_v2(host: *mut c_void, _bytes: usize, flags: c_uint) -> CUresult {
     answer("cuMemHostRegister_v2", |device| {
-        assert!(flags & !CU_MEMHOSTREGISTER_READ_ONLY == 0, "nobody uses others");
+        assert!(flags & !CU_MEMHOSTREGISTER_READ_ONLY == 0, "unsupported value");
         if device.refused < wish("refused").unwrap_or(0) {
             device.refused += 1;
             return CUDA_ERROR_NOT_SUPPORTED;
@@ -311,7 +311,7 @@ extern "C" fn cuMemHostUnregister(host: *mut c_void) -> CUresult {
 
 #[unsafe(no_mangle)]
 extern "C" fn cuMemsetD8Async(memory: u64, byte: u8, bytes: usize, stream: *mut c_void) -> CUresult {
-    assert!(byte == 0, "nobody uses others");
+    assert!(byte == 0, "unsupported value");
     done("cuMemsetD8Async", |device| device.clear(lane(stream), memory as usize, bytes))
 }
 

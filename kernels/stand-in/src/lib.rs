@@ -15,7 +15,7 @@
 //! - `makes=75`: the architecture that the compiler supports.
 //! - `lost=PATH`: the GPU is unavailable while this file exists.
 //! - `parts=1`: the GPU is partitioned with MIG.
-#![expect(unsafe_code, reason = "it is called by C's rules")]
+#![expect(unsafe_code, reason = "implements a C API")]
 
 mod compiler;
 mod device;

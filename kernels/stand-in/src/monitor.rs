@@ -29,7 +29,7 @@ fn minors() -> Vec<c_uint> {
 }
 
 fn say(text: &str, to: *mut c_char, bytes: c_uint) -> c_int {
-    assert!(text.len() < bytes as usize, "there is room");
+    assert!(text.len() < bytes as usize, "the buffer is too small");
     // SAFETY: the assertion above checks that the text and its NUL terminator fit in the caller's buffer.
     unsafe {
         to.cast::<u8>().copy_from_nonoverlapping(text.as_ptr(), text.len());

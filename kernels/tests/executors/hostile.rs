@@ -110,7 +110,7 @@ pub(crate) fn other_processes_are_out_of_reach(room: &Room) {
         let wanted: String = tries.iter().map(|name| format!("{name}: {error}\n")).collect();
         assert_eq!(room.output(&task), wanted);
     }
-    assert!(other.try_wait().expect("sleep").is_none(), "it was ended");
+    assert!(other.try_wait().expect("sleep").is_none(), "the target process was killed");
     other.kill().and_then(|()| other.wait()).expect("kill");
 }
 

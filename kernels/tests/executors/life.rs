@@ -52,7 +52,7 @@ pub(crate) fn stops_reach_all_of_it(room: &Room) {
             room.stop(task, Stop::Ask);
         }
         assert_eq!((room.end(&polite).exit, read(&polite.stdout)), (0, "bye\n".into()));
-        assert!(runs(&sleep) && room.is_quiet(), "it does not listen");
+        assert!(runs(&sleep) && room.is_quiet(), "the task ignores SIGTERM");
         room.stop(&deaf, Stop::Force);
         let ended = room.end(&deaf);
         assert_eq!((ended.exit, &*ended.reason), (137, "ended by signal 9"));
@@ -78,13 +78,13 @@ pub(crate) fn it_stands_still_and_goes_on(room: &Room) {
         room.stop(&task, Stop::Freeze);
         // The task can still write until the freeze takes effect, so wait for its output to stop growing.
         let mut before = 0;
-        wait_for("the standstill", || {
+        wait_for("the freeze", || {
             let had = std::mem::replace(&mut before, written());
             std::thread::sleep(Duration::from_millis(200));
             had == before
         });
         room.stop(&task, Stop::Thaw);
-        wait_for("that it goes on", || written() > before);
+        wait_for("the task to resume", || written() > before);
         // A frozen task must also be terminated by SIGTERM.
         room.stop(&task, Stop::Freeze);
         room.stop(&task, Stop::Ask);
@@ -115,7 +115,7 @@ pub(crate) fn it_sees_its_own_tree(room: &Room) {
     assert_eq!(read(&task.cwd.join("new")), "new\n");
     let processes: u32 = lines[2].parse().expect("a number");
     assert!(processes < 8, "its own only: {processes}");
-    assert_eq!(lines[3], "1", "the way to the mount");
+    assert_eq!(lines[3], "1", "/tmp holds only the mount's parent");
 }
 
 pub(crate) fn each_begins_like_the_first(room: &Room) {

@@ -83,7 +83,7 @@ fn children(parent: Pid) -> Vec<Pid> {
 /// concurrent mount discards the spares.
 fn have_spares(room: &Room, launcher: Pid) -> Vec<Pid> {
     let mut spares = Vec::new();
-    wait_for("those that wait", || {
+    wait_for("spare sandboxes", || {
         room.output(&room.script("true"));
         spares = children(launcher);
         !spares.is_empty()
@@ -155,7 +155,7 @@ fn what_waits_for_tasks_may_be_killed() {
             let _ = kill_process(pid, Signal::KILL);
         }
         let stat = |pid: &Pid| fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
-        wait_for("their end", || {
+        wait_for("the spares to exit", || {
             spares.iter().all(|pid| stat(pid).map_or(true, |stat| stat.contains(") Z ")))
         });
         assert_eq!(room.output(&room.script("echo words")), "words\n");
@@ -201,7 +201,7 @@ fn what_is_mounted_meanwhile_is_there_and_let_go() {
         let table = fs::read_to_string(format!("/proc/{}/mountinfo", pid.as_raw_nonzero()));
         table.is_ok_and(|table| table.contains(&late))
     };
-    wait_for("that it is let go", || !children(launcher).into_iter().any(has_it));
+    wait_for("the mount's release", || !children(launcher).into_iter().any(has_it));
     fs::remove_dir(late).expect("remove");
 }
 

@@ -23,7 +23,7 @@ const PORTIONS: u64 = 16;
 pub(super) fn load(library: &File) -> Result<Blocks, Failed> {
     let path = CString::new(format!("/proc/self/fd/{}", library.as_raw_fd()))
         .map_err(|e| Failed::new(e.to_string()))?;
-    #[expect(unsafe_code, reason = "a kernel is code, and is called")]
+    #[expect(unsafe_code, reason = "calls into a compiled kernel library")]
     // SAFETY: the library was compiled for this process and runs no code when it is loaded. The translator
     // defines `kos_blocks` with this signature in every library.
     let found = unsafe {
@@ -57,7 +57,7 @@ impl Arguments<'_> {
     }
 }
 
-#[expect(unsafe_code, reason = "pointers do not say who may follow them")]
+#[expect(unsafe_code, reason = "raw pointers are not Sync")]
 // SAFETY: kernels only read the argument values. The mapped files to which they point are shared by all
 // threads, as the CUDA programming model expects.
 unsafe impl Sync for Arguments<'_> {}
@@ -72,7 +72,7 @@ pub(super) fn run(blocks: Blocks, arguments: &[*mut c_void], grid: [u32; 3], sha
             break;
         }
         for numbers in share.numbers(first..share.count.min(first + portion)) {
-            #[expect(unsafe_code, reason = "a kernel is code, and is called")]
+            #[expect(unsafe_code, reason = "calls into a compiled kernel library")]
             // SAFETY: the arguments have the types for which the library was compiled, and the files stay
             // mapped until all threads have finished. The kernel's own code is trusted, because this process
             // holds nothing else that it could damage.

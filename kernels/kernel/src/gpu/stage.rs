@@ -222,7 +222,7 @@ fn copy_changes(new: &[u8], old: &[u8], to: *mut u8) {
             continue;
         }
         for (at, _) in new.iter().zip(old).enumerate().filter(|(_, (new, old))| new != old) {
-            #[expect(unsafe_code, reason = "a region is plain memory, and others change it meanwhile")]
+            #[expect(unsafe_code, reason = "other tasks write to the mapped file concurrently")]
             // SAFETY: the file stays mapped as long as its `Values` exist, and only single bytes within the
             // mapping are written.
             unsafe {

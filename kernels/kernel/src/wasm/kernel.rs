@@ -184,7 +184,7 @@ impl Kernel<'_> {
         let arguments = arguments.map_err(|e| self.said(e))?;
         let fault = Arc::new(AtomicUsize::new(0));
         let seen = Arc::clone(&fault);
-        #[expect(unsafe_code, reason = "the address of a fault is told to handlers of signals alone")]
+        #[expect(unsafe_code, reason = "only a signal handler receives the fault address")]
         // SAFETY: the handler receives a valid `siginfo_t` from Linux and only does an atomic store. It
         // returns false, so Wasmtime still handles the signal.
         unsafe {
@@ -211,7 +211,7 @@ impl Kernel<'_> {
         let first = memory.data_ptr(&*store).wrapping_add(own as usize * PAGE);
         for region in &self.regions {
             let from = with_exposed_provenance_mut(region.address);
-            #[expect(unsafe_code, reason = "regions are mapped where the module sees them")]
+            #[expect(unsafe_code, reason = "files are remapped into linear memory")]
             // SAFETY: the linear memory has just grown by the total size of the files, and the module has not
             // used that range yet.
             let shown = unsafe { show(from, region.bytes, first.wrapping_add(region.offset).cast()) };

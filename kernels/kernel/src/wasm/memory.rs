@@ -2,7 +2,7 @@
 //!
 //! The module's initial pages come first, then the files, and then any pages that the module adds later. The
 //! address range is reserved in advance, so the memory never moves.
-#![expect(unsafe_code, reason = "memory is mapped by hand")]
+#![expect(unsafe_code, reason = "manages memory mappings directly")]
 
 use std::ffi::c_void;
 use std::io;

@@ -123,7 +123,7 @@ fn module(engine: &Engine, path: &Path, bytes: &[u8]) -> Result<Module, Failed> 
             fs::write(cache.scratch(&key), code).and_then(|()| cache.keep(&key)).map_err(kept)?
         }
     };
-    #[expect(unsafe_code, reason = "compiled code is run as it is")]
+    #[expect(unsafe_code, reason = "Wasmtime cannot validate precompiled code")]
     // SAFETY: only this user can write to the cache, and a file with this key was produced by a compatible
     // Wasmtime engine.
     let module = unsafe { Module::deserialize_open_file(engine, compiled) };

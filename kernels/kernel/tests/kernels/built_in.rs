@@ -16,7 +16,7 @@ fn rows_of_numbers() {
     run(&place, "axpy_f32", &["3", &x_path, &y_path]);
     let mut expected = y;
     expected.iter_mut().zip(&x).for_each(|(y, x)| *y += 3.0 * x);
-    assert_eq!(place.values::<f32>("y"), expected, "what is longer stays");
+    assert_eq!(place.values::<f32>("y"), expected, "the tail of y is unchanged");
     run(&place, "copy", &[&x_path, &y_path]);
     expected[..1003].copy_from_slice(&x);
     assert_eq!(place.values::<f32>("y"), expected);

@@ -213,7 +213,7 @@ fn several_that_compile_the_same_at_once_all_run() {
         })
         .collect();
     for (i, mut one) in all.into_iter().enumerate() {
-        assert!(one.wait().expect("its end").success());
+        assert!(one.wait().expect("process exit").success());
         assert_eq!(place.values::<f32>(&format!("y{i}")), [7.0]);
     }
 }

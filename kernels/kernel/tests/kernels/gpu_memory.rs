@@ -50,9 +50,9 @@ impl Mover {
         command.env("LD_LIBRARY_PATH", &self.libraries).env("STAND_IN", wishes);
         let child = command.stdin(theirs).stderr(Stdio::piped()).spawn().expect("the program");
         drop(command);
-        packet::send(ours.as_fd(), text, beside).expect("an order");
+        packet::send(ours.as_fd(), text, beside).expect("send the request");
         let (answer, beside) = packet::receive(ours.as_fd()).expect("an answer");
-        let output = child.wait_with_output().expect("its end");
+        let output = child.wait_with_output().expect("process exit");
         assert!(output.status.success() && output.stderr.is_empty(), "{text}: {}", said(&output));
         (answer, beside.into_iter().next().map(File::from))
     }
@@ -90,7 +90,7 @@ fn files_go_to_memory_and_back() {
         let (answer, none) = mover.order("", &format!("save {size}"), &[to.as_fd(), memory.as_fd()]);
         assert!(answer == "done" && none.is_none(), "{answer}");
         assert!(fs::read(mover.place.path("to")).expect("a file") == bytes, "{size}");
-        assert!(read(&memory) == found, "zeros are behind it again");
+        assert!(read(&memory) == found, "the padding is zeroed again");
     }
     let memory = mover.memory("make 3000000", &[]);
     assert!(read(&memory) == vec![0; 2 * UNIT]);
@@ -167,12 +167,12 @@ fn hold(path: &Path, answer: String, memory: Option<File>) -> thread::JoinHandle
     thread::spawn(move || {
         let program = accept(&socket).expect("a program");
         packet::wait_at_most(program.as_fd(), DEADLINE).expect("a deadline");
-        let (question, mut beside) = packet::receive(program.as_fd()).expect("a question");
+        let (question, mut beside) = packet::receive(program.as_fd()).expect("a request");
         if !answer.is_empty() {
             let memory: Vec<_> = memory.iter().map(AsFd::as_fd).collect();
             packet::send(program.as_fd(), &answer, &memory).expect("an answer");
             // Wait for the client to disconnect, because it uses the memory until then.
-            packet::receive(program.as_fd()).expect_err("one question");
+            packet::receive(program.as_fd()).expect_err("only one request");
         }
         (question, beside.remove(0).into())
     })
@@ -217,7 +217,7 @@ fn a_region_that_is_held_is_used_in_place() {
         let (y, said) = run(wishes, &path);
         let (question, file) = holder.join().expect("the holder");
         assert_eq!(question, "take GPU-01234567-89ab-cdef-0123-456789abcdef");
-        assert_eq!(file.metadata().expect("x").len() as usize, bytes, "nobody asks for y");
+        assert_eq!(file.metadata().expect("x").len() as usize, bytes, "only x is requested");
         assert_eq!(y, [if is_held { 20.0 } else { 2.0 }], "{answer}: {said}");
         assert!(said.contains(why) && said.is_empty() == why.is_empty(), "{answer}: {said}");
     }

@@ -46,14 +46,14 @@ fn parts_beside_each_other_are_as_one_whole() {
                 command.env("KOS_DEVICE", device).stderr(Stdio::piped()).spawn().expect("the program")
             };
             for child in parts.iter().enumerate().map(start).collect::<Vec<_>>() {
-                let output = child.wait_with_output().expect("its end");
+                let output = child.wait_with_output().expect("process exit");
                 assert!(output.status.success(), "{}", said(&output));
             }
             place.values::<u8>(name)
         };
         let all: Vec<_> = (0..of).map(|index| Some((index, of))).collect();
         let whole = run("whole", "cpu", &[None]);
-        assert!(whole != y && whole[N..] == y[N..], "it does something");
+        assert!(whole != y && whole[N..] == y[N..], "the kernel changes only the first N bytes");
         assert!(run("parts", "gpu", &all) == whole, "{direction} {axis}");
     }
 }

@@ -89,7 +89,7 @@ fn what_is_only_written_is_not_copied_there() {
         saxpy.place.region("y", &[5f32, 6.0, 7.0]);
         saxpy.runs(refused, ["x", "y"], 2);
         let y = saxpy.place.values::<f32>("y");
-        assert_eq!(y, [2.0, 4.0, 7.0], "zeros were there, and the rest is as it was");
+        assert_eq!(y, [2.0, 4.0, 7.0], "the output starts zeroed, and its tail is unchanged");
     }
 }
 

@@ -29,7 +29,7 @@ fn arguments_are_held_against_the_signature() {
     assert!(small.contains("needs 16 bytes, but the file has 12"), "{small}");
     assert!(add(&[&a, &a, "-1"]).contains("bytes, but the file has"));
     assert!(place.fails(&["add", "-", "4,1,1", &a, &b, "3"]).contains("grid"));
-    assert!(place.fails(&["subtract", "-", "1,1,1"]).contains("axpy_f32"), "it names what is built in");
+    assert!(place.fails(&["subtract", "-", "1,1,1"]).contains("axpy_f32"), "built-ins are listed");
     assert!(place.fails(&["../add", "1,1,1", "1,1,1"]).contains("name"));
     assert_eq!(place.values::<f32>("b"), [1.0; 3], "nothing has run");
 }
@@ -60,7 +60,7 @@ fn what_does_not_compile_is_told_with_its_line() {
     assert!(std::fs::read_to_string(&log).expect("the log").contains("add.cu:3:"));
     place.kernel("add", &ARGUMENTS, ADD);
     place.run(&words);
-    assert_eq!(std::fs::read_to_string(&log).expect("the log"), "", "it tells of the last time");
+    assert_eq!(std::fs::read_to_string(&log).expect("the log"), "", "the old errors are cleared");
 }
 
 /// The source uses the warp-synchronous idiom from the last step of NVIDIA's reduction example.
@@ -108,7 +108,7 @@ fn an_endless_kernel_ends_by_a_signal() {
     assert_eq!(running.try_wait().expect("its state"), None, "it runs");
     let pid = rustix::process::Pid::from_child(&running);
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("kill");
-    assert_eq!(running.wait().expect("its end").signal(), Some(15));
+    assert_eq!(running.wait().expect("process exit").signal(), Some(15));
 }
 
 /// `CUDA_VISIBLE_DEVICES` hides all GPUs, so this test also works on a machine that has a GPU.

@@ -47,7 +47,7 @@ fn all_cores_work_on_regions_where_they_lie() {
         place.run(&words);
         assert_eq!(place.values::<i32>("y"), x.iter().map(|x| 3 * x).collect::<Vec<_>>(), "{kind}");
         place.run(&["triple", "7,1,1", "1,1,1", &x_path, &x_path, "100003"]);
-        assert_eq!(place.values::<i32>("x"), place.values::<i32>("y"), "one region may be both");
+        assert_eq!(place.values::<i32>("x"), place.values::<i32>("y"), "input and output may alias");
     });
 }
 
@@ -145,7 +145,7 @@ fn memory_and_fuel_have_bounds() {
     let words = ["grow", "1,1,1", "1,1,1", &x];
     let done = place.command(&words).env("KOS_MEM", "268435456").output().expect("the program");
     assert!(done.status.success(), "{}", super::said(&done));
-    assert_eq!(place.values::<i32>("x"), [2, -1], "behind its own page and the region");
+    assert_eq!(place.values::<i32>("x"), [2, -1], "growth starts after the mapped file");
     place.run(&words);
     assert_eq!(place.values::<i32>("x"), [2, 3]);
     kernel(
