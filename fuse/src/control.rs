@@ -1,4 +1,5 @@
-//! The control tree: the mount's root, and files whose contents are made when they are opened.
+//! The control tree: the mount's root directory, and the virtual files below it whose contents are generated
+//! when they are opened.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -10,43 +11,48 @@ use rustix::process::{getegid, geteuid};
 use crate::questions::Questions;
 use crate::settings::Drafts;
 
-/// The mount's root directory, FUSE's own root.
+/// The mount's root directory, which FUSE requires to be inode 1.
 pub(crate) const TOP: Ino = Ino(1);
-/// Inodes of the other entries: a metadata group that no fabric has.
+/// The first inode number of control entries. It is in a metadata group that stored inodes never use.
 pub(crate) const BASE: u64 = 0x3ff << 54;
 /// The directory of snapshots.
 pub(crate) const SNAP: Ino = Ino(BASE + 1);
-/// Directories of the fabric that stand beside the control tree's own.
+/// The stored directories that appear in the mount's root, alongside the control directories.
 pub(crate) const TREES: [(&str, Ino); 4] =
     [("mem", ROOT), ("jobs", JOBS), ("kernels", KERNELS), ("home", HOMES)];
-/// The file beside which each other name is a question for jobs.
+/// The help file of the job search directory. Every other name in that directory is interpreted as a job
+/// query.
 pub const FIND: &str = "sched/find/help";
-/// What can be executed.
+/// The path prefix of control files that are executable.
 const PROGRAMS: &str = "bin/";
-/// Positions in listings, above those of `.` and `..`.
+/// The first readdir cookie of control entries, above those of `.` and `..`.
 const COOKIE_BASE: u64 = 16;
 
 /// A file of the control tree.
 pub struct ControlFile {
-    /// Its path below the mount, without a leading slash; directories on the way are made.
+    /// The path relative to the mount's root, without a leading slash. Parent directories are created
+    /// automatically.
     pub path: String,
-    /// Its contents now.
+    /// Generates the file's current contents.
     pub read: Box<dyn Fn() -> Vec<u8> + Send + Sync>,
-    /// It grows while it is open; else an open file keeps what it held when it was opened.
+    /// Whether the contents are regenerated for each read, for files that grow. Otherwise a descriptor reads
+    /// a snapshot taken at open.
     pub live: bool,
-    /// What a write by the mount's owner does; without, nobody writes.
+    /// The handler for writes, which only the mount's owner may make. `None` makes the file read-only.
     pub write: Option<WriteControl>,
-    /// With this, each other name in its directory is a file that is not listed.
+    /// If set, any other name in this file's directory resolves to an unlisted query file, whose contents
+    /// this function generates.
     pub ask: Option<AskControl>,
 }
 
-/// Takes the name of such a file, and answers its contents now.
+/// Generates the contents of a query file from its name.
 pub type AskControl = Box<dyn Fn(&str) -> Vec<u8> + Send + Sync>;
 
 /// The settings files: their text is edited as that of a regular file.
 pub const SETTINGS: [&str; 3] = ["sched/policy", "sched/quotas", "sys/snapshots"];
 
-/// Takes the bytes of one write(2), or none for a truncation, and a function that makes all writes to the mount durable.
+/// Executes commands written to a control file. The arguments are the data of one write(2), which is empty
+/// for a truncation, and a function that makes all writes to the mount durable.
 type RunCommands = Box<dyn Fn(&[u8], &dyn Fn() -> Result<()>) -> Result<()> + Send + Sync>;
 type EditSettings = Box<dyn Fn(Edit, &[u8]) -> Result<()> + Send + Sync>;
 
@@ -54,7 +60,7 @@ type EditSettings = Box<dyn Fn(Edit, &[u8]) -> Result<()> + Send + Sync>;
 pub enum WriteControl {
     /// Each write is executed on its own.
     Commands(RunCommands),
-    /// The writes of one descriptor make one text.
+    /// The writes through one descriptor are collected and applied as one text.
     Settings(EditSettings),
 }
 
@@ -67,7 +73,7 @@ impl fmt::Debug for WriteControl {
 /// What to do with a text for a settings file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Edit {
-    /// The text follows the text in force, and does not replace it.
+    /// Whether the text is appended to the current settings instead of replacing them.
     pub appends: bool,
     /// More text may follow: check it for bad lines, and change nothing.
     pub only_checks: bool,
@@ -76,7 +82,8 @@ pub struct Edit {
 impl Edit {
     const NAMES: [&str; 4] = ["replace", "append", "check-replace", "check-append"];
 
-    /// The path under which a mount sends this edit to the leader. A leader of 0.1.0 does not find it.
+    /// Returns the path under which a mount sends this edit to the leader. A leader that runs release 0.1.0
+    /// reports the path as not found.
     #[must_use]
     pub fn path(self, file: &str) -> String {
         format!("{file}?{}", Self::NAMES[usize::from(self.appends) + 2 * usize::from(self.only_checks)])
@@ -101,16 +108,17 @@ impl fmt::Debug for ControlFile {
 enum Node {
     Dir(Vec<(String, Ino)>),
     File(Arc<ControlFile>, Arc<Size>),
-    /// One that stands for a name that was asked. Its size is 0, so that it is made only when it is opened.
+    /// A query file. It reports a size of 0, so that the query runs only when the file is opened.
     Answer(Arc<ControlFile>),
 }
 
-/// How long a file's contents were, and until when that may be told without making them again.
+/// The cached size of a control file's contents, and when that value expires.
 #[derive(Default)]
 struct Size(Mutex<Option<(u64, Instant)>>);
 
 impl Size {
-    /// Contents that take this long to make are not made for their size alone as long as ten times that has not gone by.
+    /// If generating the contents takes at least this long, their size is cached for ten times the generation
+    /// time.
     const SLOW: Duration = Duration::from_millis(5);
 
     fn make(&self, file: &ControlFile) -> Vec<u8> {
@@ -131,23 +139,24 @@ impl Size {
     }
 }
 
-/// The whole tree; entry 0 is the root. Entries are added while it is mounted, and none goes.
+/// The control tree, in which entry 0 is the root. Entries can be added while mounted, but are never removed.
 pub(crate) struct Tree {
     nodes: RwLock<Vec<(Ino, Node)>>,
     questions: Questions,
     pub(crate) drafts: Drafts,
     mounted: Time,
-    /// Whose the mount is: root's, or the user's who made it.
+    /// The user who mounted the filesystem, who owns all control entries.
     owner: Cred,
 }
 
 impl Tree {
-    /// Those of `TREES` that the fabric has, `snap` and the directories and files of `files`.
+    /// Builds a tree that contains `snap`, `files`, and the directories of `TREES` for which `has` returns
+    /// true.
     pub(crate) fn new(files: Vec<ControlFile>, mounted: Time, has: impl Fn(Ino) -> bool) -> Self {
         let trees = TREES.iter().filter(|&&(_, ino)| has(ino));
         let root = Node::Dir(trees.map(|&(name, ino)| (name.to_owned(), ino)).collect());
         let owner = Cred { uid: geteuid().as_raw(), gid: getegid().as_raw() };
-        // The first to be added, so it has the number of `SNAP`; its entries are the fabric's.
+        // `snap` must be added first to get the inode number `SNAP`. Its entries come from the node.
         let mut nodes = vec![(TOP, root)];
         insert(&mut nodes, 0, "snap", Node::Dir(Vec::new()));
         let tree = Self {
@@ -161,7 +170,7 @@ impl Tree {
         tree
     }
 
-    /// Add those of these that are not there yet.
+    /// Adds `files`, skipping paths that already exist.
     pub(crate) fn add(&self, files: Vec<ControlFile>) {
         let mut nodes = self.nodes.write().unwrap_or_else(PoisonError::into_inner);
         for file in files {
@@ -200,7 +209,7 @@ impl Tree {
         }
     }
 
-    /// What a name in a directory stands for.
+    /// Resolves a name in a control directory to its inode.
     pub(crate) fn lookup(&self, dir: Ino, name: &[u8]) -> Result<Ino> {
         let found = self.entries(dir)?.into_iter().find(|(entry, _)| entry.as_bytes() == name);
         let asked = || {
@@ -211,12 +220,12 @@ impl Tree {
         found.map(|(_, ino)| ino).or_else(asked).ok_or_else(|| Error::new(Kind::NotFound, "lookup"))
     }
 
-    /// The directory that holds a directory; the root holds itself.
+    /// Returns a directory's parent. The root is its own parent.
     pub(crate) fn parent(&self, dir: Ino) -> Result<Ino> {
         Ok(self.node(dir)?.0)
     }
 
-    /// Entries behind a position, with their positions.
+    /// Returns the entries after the cookie `after`, each with its own cookie.
     pub(crate) fn list(&self, dir: Ino, after: u64) -> Result<impl Iterator<Item = (u64, String, Ino)>> {
         let entries = (COOKIE_BASE..).zip(self.entries(dir)?);
         Ok(entries.filter(move |(at, _)| *at > after).map(|(at, (name, ino))| (at, name, ino)))
@@ -271,7 +280,7 @@ fn child(nodes: &[(Ino, Node)], dir: usize, name: &str) -> Option<usize> {
     entries.iter().find(|(entry, _)| entry == name).and_then(|&(_, ino)| index(ino))
 }
 
-/// The file of a directory that answers questions.
+/// Returns the file in `dir` that has a query handler, if any.
 fn answers(nodes: &[(Ino, Node)], dir: usize) -> Option<Arc<ControlFile>> {
     let Node::Dir(entries) = &nodes.get(dir)?.1 else { return None };
     entries.iter().find_map(|&(_, ino)| match &nodes.get(index(ino)?)?.1 {
@@ -290,7 +299,7 @@ fn insert(nodes: &mut Vec<(Ino, Node)>, dir: usize, name: &str, node: Node) -> u
     number
 }
 
-/// Whether an inode belongs to the control tree and not to the fabric.
+/// Whether an inode is virtual, meaning that the mount generates it and the node does not store it.
 pub(crate) fn owns(ino: Ino) -> bool {
     ino == TOP || ino.0 >= BASE
 }
@@ -329,7 +338,7 @@ mod tests {
         );
         assert_eq!(tree.list(sys, 16).expect("lists").count(), 1, "behind the first");
         assert_eq!(tree.lookup(TOP, b"snap").ok(), Some(SNAP));
-        // A node that came later.
+        // A node joins the cluster after the mount has started.
         tree.add(vec![file("nodes/b/status"), file("sys/metrics")]);
         assert_eq!(names(tree.lookup(TOP, b"nodes").expect("nodes")), ["a", "b"]);
         assert_eq!(tree.lookup(sys, b"metrics").ok(), Some(metrics), "what is there stays");

@@ -1,5 +1,5 @@
-//! What the kernel caches of a mount: pages, names and attributes, which sessions invalidate, and copies of sealed files, which
-//! it reads in place.
+//! The interface to the kernel's caches, which each FUSE backend implements: invalidating pages, names and
+//! attributes, and registering passthrough backing files.
 
 use std::any::Any;
 use std::fmt;
@@ -12,22 +12,22 @@ use kos_types::Ino;
 /// How the kernel is to treat an open file.
 #[derive(Debug, Clone)]
 pub(crate) enum Caching {
-    /// Page cache, kept from the last open.
+    /// Use the page cache, and keep the pages from earlier opens.
     Keep,
-    /// Page cache, emptied at this open.
+    /// Use the page cache, but invalidate it at this open.
     Fresh,
-    /// Every read and write comes here.
+    /// Bypass the page cache: every read and write is sent to the mount.
     Direct,
-    /// The kernel reads a copy of the file itself.
+    /// The kernel reads a backing file directly (FUSE passthrough).
     InPlace(Backing),
 }
 
-/// A copy that a session has registered with the kernel. The kernel is told to forget it when the last clone is dropped.
+/// A passthrough backing file that is registered with the kernel. Dropping the last clone unregisters it.
 #[derive(Clone)]
 pub(crate) struct Backing {
-    /// The kernel's number of it; 0 where only the session may know.
+    /// The kernel's backing ID, or 0 if the FUSE backend does not expose it.
     pub(crate) id: u32,
-    /// The session's own record of it.
+    /// The FUSE backend's handle that keeps the file registered.
     pub(crate) held: Arc<dyn Any + Send + Sync>,
 }
 
@@ -37,46 +37,50 @@ impl fmt::Debug for Backing {
     }
 }
 
-/// Registers a copy with the kernel.
+/// Registers a passthrough backing file with the kernel.
 pub(crate) type Register<'a> = &'a dyn Fn(&File) -> io::Result<Backing>;
 
-/// For opens that are never of a copy.
+/// A registration callback that always fails, for opens that never use passthrough.
 pub(crate) fn no_copy(_: &File) -> io::Result<Backing> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// The kernel's caches of a mount. Whoever calls waits for requests to be served: it must not
-/// serve any itself, nor hold a lock that one of them may want.
+/// Invalidates the kernel's caches of a mount. An invalidation may wait for FUSE requests, so the calling
+/// thread must neither serve requests nor hold a lock that a request may need.
 pub(crate) trait Caches: Send + Sync {
-    /// Have the pages of a file written back and dropped. No error when the kernel knows none.
+    /// Writes back and invalidates all cached pages of a file. Succeeds if the kernel has not cached the
+    /// inode.
     ///
     /// # Errors
-    /// When the kernel could not.
+    /// Fails if the kernel rejects the notification.
     fn drop_pages(&self, file: Ino) -> io::Result<()> {
         self.drop_range(file, 0, 0)
     }
 
-    /// The same for `len` bytes from `off` on; all of them for none.
+    /// Writes back and invalidates `len` cached bytes from offset `off`. A `len` of 0 means to the end of the
+    /// file.
     ///
     /// # Errors
-    /// When the kernel could not.
+    /// Fails if the kernel rejects the notification.
     fn drop_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()>;
 
-    /// Have a name looked up again. Unless it `stays`, it is dropped as if it were removed. This waits for the directory's lock.
+    /// Invalidates a cached name, which waits for the directory's lock. If `stays` is set the name only
+    /// expires, and otherwise the kernel treats it as deleted.
     ///
     /// # Errors
-    /// When the kernel could not.
+    /// Fails if the kernel rejects the notification.
     fn drop_name(&self, name: (Ino, &[u8]), stays: bool) -> io::Result<()>;
 
-    /// Have the attributes of an inode asked for again. This alone waits for no request.
+    /// Invalidates an inode's cached attributes. This is the only method that never waits for a request.
     ///
     /// # Errors
-    /// When the kernel could not.
+    /// Fails if the kernel rejects the notification.
     fn drop_attributes(&self, file: Ino) -> io::Result<()>;
 
-    /// Have the kernel take a file to have at least `size` bytes, more than none. What it has of its pages stays.
+    /// Raises the kernel's cached file size to at least `size`, which must be nonzero. Cached pages are
+    /// unchanged.
     ///
     /// # Errors
-    /// When the kernel could not.
+    /// Fails if the kernel rejects the notification.
     fn enlarge(&self, file: Ino, size: u64) -> io::Result<()>;
 }

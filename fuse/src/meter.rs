@@ -1,4 +1,5 @@
-//! Counts the calls that this process answers: two looks at the clock and three additions for each.
+//! Latency histograms and byte counts for FUSE requests. Each request costs two clock reads and three atomic
+//! additions.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,14 +9,15 @@ use kos_types::calls::{Call, Calls, SLOW, SlowCall, keep_slowest};
 use kos_types::histogram::BUCKETS;
 use kos_types::{Histogram, lock};
 
-/// Of one kind of call.
+/// The latency histogram and byte count of one kind of call.
 struct Counts {
     buckets: [AtomicU64; BUCKETS],
     sum_ns: AtomicU64,
     bytes: AtomicU64,
 }
 
-// A process has one mount, and an answer that had to hold on to its counts would cost more than they do.
+// The counters are global because a process has only one mount, and a reference count in each reply would
+// cost more than the counting.
 static COUNTS: [Counts; Call::NAMES.len()] = [const {
     Counts {
         buckets: [const { AtomicU64::new(0) }; BUCKETS],
@@ -25,14 +27,14 @@ static COUNTS: [Counts; Call::NAMES.len()] = [const {
 }; Call::NAMES.len()];
 static SLOWEST: Mutex<Vec<SlowCall>> = Mutex::new(Vec::new());
 
-/// A call that is under way.
+/// Measures the latency of a call in progress.
 #[derive(Debug)]
 pub(crate) struct Timed {
     call: Call,
     uid: u32,
     inode: u64,
     began: Instant,
-    /// What it has read or written.
+    /// The number of bytes that the call read or wrote.
     pub(crate) bytes: usize,
 }
 
@@ -41,7 +43,7 @@ impl Timed {
         Self { call, uid, inode, began: Instant::now(), bytes }
     }
 
-    /// It has its answer. The bytes of one that failed do not count.
+    /// Records the call's latency and, if it succeeded, its byte count.
     pub(crate) fn end(self, is_done: bool) {
         let Self { call, uid, inode, began, bytes } = self;
         let (took, counts) = (began.elapsed(), &COUNTS[call as usize]);
@@ -58,7 +60,7 @@ impl Timed {
     }
 }
 
-/// The calls that this process has answered since it was asked last, without the name of its machine.
+/// Returns and resets this process's call metrics. The `host` field is left empty.
 #[must_use]
 pub fn take_calls() -> Calls {
     let take = |count: &AtomicU64| count.swap(0, Ordering::Relaxed);

@@ -1,6 +1,7 @@
-//! Buffers in an arena, for unflushed bytes and unanswered requests. Each has a header with its owner, by which the
-//! next process finds it. The header is changed after the bytes, and has a sequence number that says which of two
-//! overlapping ranges is newer.
+//! Allocates buffers for unflushed writes and unanswered requests in the arena, so that they survive a crash.
+//!
+//! Each buffer has a header that names its file, which lets the next process recover the buffer. A header is
+//! updated only after the data. Its sequence number says which of two overlapping ranges is newer.
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -12,33 +13,34 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::{Arena, BUFFERS, HEADERS, PAGE_BYTES, Slot, Slots, Table, WORD_BYTES};
 
-/// Sizes of buffers. Each is four times the one before, so that a range takes four times its bytes at most if it is not
-/// tiny; and only pages that are touched take memory.
+/// Number of buffer size classes. Each class is four times as large as the previous one, so a range occupies
+/// at most four times its length unless it is tiny. Only pages that are touched use memory.
 pub(super) const CLASSES: usize = 8;
 const SMALLEST: usize = 256;
-/// Bytes of all buffers at most: what may be buffered, in ranges of any size but tiny ones. Whoever writes those
-/// flushes earlier.
+/// Limit on the total capacity of allocated buffers. It accommodates `DIRTY_BYTES_MAX` of data unless the
+/// ranges are tiny, in which case writers have to flush earlier.
 const TAKEN_BYTES_MAX: usize = 4 * DIRTY_BYTES_MAX;
-/// Room for requests, which that does not bound: one for each thread that serves them, of this process and the one before.
+/// Extra space for FUSE request buffers, which may exceed `TAKEN_BYTES_MAX`. Each serving thread of this
+/// process and of the previous process needs one buffer.
 const REQUEST_BYTES_MAX: usize = 640 << 20;
-/// Room for the buffers of one size: the bound of all is reached first.
+/// Address space for one size class. It is large enough that the limit on all buffers is reached first.
 pub(super) const REGION_BYTES: usize = TAKEN_BYTES_MAX + (64 << 20) + REQUEST_BYTES_MAX;
-/// The owner of requests: no file.
+/// The pseudo-inode that marks a buffer as holding a FUSE request instead of file data.
 const REQUESTS: Ino = Ino(u64::MAX);
-/// Bytes of free buffers that keep their pages, which cost more to get than to fill: what one file has in memory while it
-/// is written at full speed.
+/// Limit on the free buffers that keep their pages for reuse, because faulting a page in costs more than
+/// filling it. The value is what one file buffers while it is written at full speed.
 const KEPT_BYTES_MAX: usize = 64 << 20;
-/// Bytes of buffers smaller than a page, of each size, that keep their pages when all are free.
+/// A size class smaller than a page releases its memory only if it has grown to this many bytes.
 const SMALL_BYTES_KEPT: usize = 1 << 20;
 
-/// Words of a header.
+/// Length of a buffer header in 64-bit words. The following constants are indices into the header.
 const WORDS: usize = 8;
 const INO: usize = 0;
 const OFF: usize = 1;
 const LEN: usize = 2;
 const ORDER: usize = 3;
 const WRITTEN: usize = 4;
-/// Bits of the nanoseconds in the last one.
+/// Number of low bits of the header's timestamp word that hold the nanoseconds.
 const NANOS_BITS: u32 = 30;
 
 const fn size_of(class: usize) -> usize {
@@ -49,7 +51,7 @@ const _: () =
     assert!(size_of(CLASSES - 1) == STRIPE_BYTES_MAX && REGION_BYTES.is_multiple_of(STRIPE_BYTES_MAX));
 const _: () = assert!(PAGE_BYTES.is_multiple_of(SMALLEST));
 
-/// The tables of headers, behind another one.
+/// Lays out one header table for each size class, following the table `after`.
 pub(super) const fn headers(after: Table) -> [Table; CLASSES] {
     let mut tables = [after; CLASSES];
     let (mut last, mut class) = (after, 0);
@@ -61,18 +63,18 @@ pub(super) const fn headers(after: Table) -> [Table; CLASSES] {
     tables
 }
 
-/// The smallest buffers with room for so many bytes.
+/// Returns the smallest size class that can hold `bytes`.
 fn class_of(bytes: usize) -> usize {
     assert!(bytes <= STRIPE_BYTES_MAX, "a buffer of {bytes} bytes");
     (0..CLASSES).find(|&class| size_of(class) >= bytes).unwrap_or(CLASSES - 1)
 }
 
-/// Bytes before a buffer.
+/// Returns the byte offset of a buffer in the arena.
 const fn begin(class: usize, slot: Slot) -> usize {
     BUFFERS + class * REGION_BYTES + slot.number() as usize * size_of(class)
 }
 
-/// What a header says of the time of the last write: 0 is none. One word, so that it is there or not.
+/// Encodes a write time as one word, so that it can be stored atomically. 0 means `None`.
 fn word_of(time: Option<Time>) -> u64 {
     time.map_or(0, |time| time.secs.cast_unsigned() << NANOS_BITS | u64::from(time.nanos))
 }
@@ -82,35 +84,35 @@ fn time_of(word: u64) -> Option<Time> {
     (word != 0).then_some(Time { secs: (word >> NANOS_BITS).cast_signed(), nanos })
 }
 
-/// All buffers of a mount.
+/// The buffer allocator of a mount.
 #[derive(Debug)]
 pub(crate) struct Buffers {
     arena: Arc<Arena>,
     classes: [Slots<WORDS>; CLASSES],
-    /// Of the next range: a larger one is newer.
+    /// The sequence number for the next buffer. A higher number means newer data.
     order: AtomicU64,
-    /// Bytes of all that are taken.
+    /// Total capacity of the allocated buffers, in bytes.
     taken: AtomicUsize,
     spare: Mutex<Spare>,
-    /// Buffers of an earlier process that were not taken over yet.
+    /// Buffers of the previous process that have not been recovered yet, as size class and slot.
     left: Mutex<Vec<(usize, Slot)>>,
 }
 
-/// Free buffers that have their pages, the last one freed at the end.
+/// Free buffers whose pages are still resident, by size class, with the most recently freed last.
 #[derive(Debug, Default)]
 struct Spare {
     kept: [Vec<Slot>; CLASSES],
     bytes: usize,
 }
 
-/// Whose a buffer is, and where it comes from.
+/// The file that a buffer belongs to, and the allocator that provides the buffer.
 #[derive(Debug, Clone)]
 pub(crate) struct Owner {
     pub(crate) buffers: Arc<Buffers>,
     pub(crate) ino: Ino,
 }
 
-/// A range that the process before buffered.
+/// A buffer that the previous process left in the arena, with its file and offset.
 #[derive(Debug)]
 pub(crate) struct Left {
     pub(crate) ino: Ino,
@@ -137,19 +139,20 @@ impl Buffers {
             spare: Mutex::default(),
             left: Mutex::new(left),
         };
-        // The process before has kept the pages of some.
+        // Release the pages that the previous process had cached in its free buffers.
         for class in 0..CLASSES {
             buffers.empty(class, buffers.classes[class].unused());
         }
         Arc::new(buffers)
     }
 
-    /// What the process before left of files, the oldest first. The first call answers it.
+    /// Takes the file data that the previous process left, oldest first. Later calls return nothing.
     pub(crate) fn left(self: &Arc<Self>) -> Vec<Left> {
         self.left_of(|ino| ino != REQUESTS)
     }
 
-    /// The requests that it may have left unanswered, the same way.
+    /// Takes the request buffers of the previous process, which may hold unanswered requests. Later calls
+    /// return nothing.
     pub(crate) fn unanswered(self: &Arc<Self>) -> Vec<Left> {
         self.left_of(|ino| ino == REQUESTS)
     }
@@ -174,17 +177,17 @@ impl Buffers {
         lock(&self.spare)
     }
 
-    /// Bytes of all that are taken.
+    /// Total capacity of the allocated buffers, in bytes.
     #[cfg(test)]
     pub(crate) fn taken(&self) -> usize {
         self.taken.load(Ordering::Relaxed)
     }
 
-    /// A free buffer with room for `bytes`.
+    /// Allocates a buffer that can hold `bytes`, and returns its size class and slot.
     fn claim(&self, ino: u64, bytes: usize) -> Result<(usize, Slot)> {
         let class = class_of(bytes);
         let full = || Error::new(Kind::NoSpace, "all buffers are in use");
-        // Writers at one time may go over it by a buffer each.
+        // The check is not atomic, so concurrent writers may exceed the limit by one buffer each.
         if ino != REQUESTS.0 && self.taken.load(Ordering::Relaxed) + size_of(class) > TAKEN_BYTES_MAX {
             return Err(full());
         }
@@ -215,12 +218,14 @@ impl Buffers {
         self.classes[class].put_back(slot);
     }
 
-    /// Give the pages of half of the free buffers back: called each second, so that idle mounts have none.
+    /// Releases the pages of half of the free buffers. Called every second, so that an idle mount soon holds
+    /// none.
     pub(crate) fn trim(&self) {
         for (class, headers) in HEADERS.iter().enumerate() {
             if size_of(class) < PAGE_BYTES {
-                // They share pages. As long as one is taken there are as many as there ever were at a time, which
-                // what may be buffered bounds; when a flush has taken all, their pages go together.
+                // Small buffers share pages, so their memory is released only when the whole class is free,
+                // typically after a flush. Until then the class stays at its peak size, which the limit on
+                // buffered data bounds.
                 let least = SMALL_BYTES_KEPT / size_of(class);
                 self.classes[class].restart(least, |used| {
                     self.punch(headers.begin, used * WORDS * WORD_BYTES);
@@ -240,7 +245,7 @@ impl Buffers {
         }
     }
 
-    /// Give the pages of free buffers back, of neighbours together.
+    /// Releases the pages of free buffers, with one system call for each run of adjacent slots.
     fn empty(&self, class: usize, mut slots: Vec<Slot>) {
         if size_of(class) < PAGE_BYTES {
             return;
@@ -264,7 +269,7 @@ impl Buffers {
         }
     }
 
-    /// The bytes of a buffer.
+    /// Returns a pointer to a buffer's memory.
     fn bytes(&self, class: usize, slot: Slot) -> *mut [u8] {
         let end = begin(class, slot) + size_of(class);
         assert!(end <= BUFFERS + (class + 1) * REGION_BYTES, "a buffer behind its region's end");
@@ -273,7 +278,7 @@ impl Buffers {
     }
 }
 
-/// One buffer, and the only one that touches its bytes.
+/// An allocated buffer, with exclusive access to its memory. Dropping it frees the buffer.
 #[derive(Debug)]
 pub(crate) struct Buf {
     buffers: Arc<Buffers>,
@@ -283,30 +288,32 @@ pub(crate) struct Buf {
 }
 
 impl Buf {
-    /// One for bytes at `off` of the owner's file, with room for `room` in all.
+    /// Allocates a buffer of at least `room` bytes and fills it with `data`, which belongs at `off` in the
+    /// owner's file.
     ///
     /// # Errors
-    /// `NoSpace` when all are taken.
+    /// `NoSpace` if no buffer is available.
     pub(crate) fn new(owner: &Owner, off: u64, data: &[u8], room: usize) -> Result<Self> {
         let order = owner.buffers.order.fetch_add(1, Ordering::Relaxed);
         Self::filled(&owner.buffers, [owner.ino.0, off, 0, order, 0, 0, 0, 0], data, room)
     }
 
-    /// One with a request from the byte `begin` on.
+    /// Allocates a buffer with a copy of `data`, in which a FUSE request starts at offset `begin`.
     ///
     /// # Errors
-    /// `NoSpace` when all are taken.
+    /// `NoSpace` if no buffer is available.
     pub(crate) fn of_request(buffers: &Arc<Buffers>, begin: usize, data: &[u8]) -> Result<Self> {
         Self::filled(buffers, [REQUESTS.0, begin as u64, 0, 0, 0, 0, 0, 0], data, 0)
     }
 
-    /// To have others write there.
+    /// Returns the contents for modification in place.
     pub(crate) fn bytes(&mut self) -> &mut [u8] {
         let len = self.len;
         &mut self.room()[..len]
     }
 
-    /// One with this header but for the length.
+    /// Allocates a buffer that holds `data`. Its header is `words`, with the length replaced by that of
+    /// `data`.
     fn filled(buffers: &Arc<Buffers>, mut words: [u64; WORDS], data: &[u8], room: usize) -> Result<Self> {
         let (class, slot) = buffers.claim(words[INO], room.max(data.len()))?;
         let mut new = Self { buffers: Arc::clone(buffers), class, slot, len: data.len() };
@@ -318,8 +325,9 @@ impl Buf {
 
     fn room(&mut self) -> &mut [u8] {
         #[expect(unsafe_code, reason = "the bytes are shared with the process before and the one after")]
-        // SAFETY: inside of the map, which lives as long as the buffers that this holds. A slot is claimed by one at a
-        // time, which is not cloned and is borrowed here for as long as the answer; the process before is dead.
+        // SAFETY: The slice is inside the mapping, which `self.buffers` keeps alive. Only this `Buf` owns the
+        // slot, it cannot be cloned, and it stays mutably borrowed while the slice lives. The previous
+        // process has exited.
         unsafe {
             &mut *self.buffers.bytes(self.class, self.slot)
         }
@@ -342,18 +350,18 @@ impl Buf {
         self.set(LEN, len as u64);
     }
 
-    /// How many bytes fit without another buffer.
+    /// Returns how many bytes can be appended without reallocating.
     pub(crate) const fn spare(&self) -> usize {
         self.size() - self.len
     }
 
-    /// Put bytes behind those that are here; all of them fit one stripe.
+    /// Appends `data`. The total length must not exceed one stripe.
     ///
     /// # Errors
-    /// `NoSpace` when it is full and all larger ones are taken: nothing has changed.
+    /// `NoSpace` if a larger buffer is needed and none is available. The contents are then unchanged.
     pub(crate) fn extend(&mut self, data: &[u8]) -> Result<()> {
         if data.len() > self.spare() {
-            // Until the old one goes both are there, and are equal.
+            // Crash-safe: until the old buffer is freed, both buffers exist with the same contents.
             *self = Self::filled(&self.buffers, self.header(), self, self.len + data.len())?;
         }
         let (from, to) = (self.len, self.len + data.len());
@@ -362,7 +370,7 @@ impl Buf {
         Ok(())
     }
 
-    /// Put bytes over those that are here, from the byte `at` on.
+    /// Overwrites existing bytes with `data`, starting at offset `at` in the buffer.
     pub(crate) fn overwrite(&mut self, at: usize, data: &[u8]) {
         let len = self.len;
         copy(&mut self.room()[..len][at..at + data.len()], data);
@@ -372,7 +380,8 @@ impl Buf {
     pub(crate) fn truncate(&mut self, len: usize) {
         assert!(len <= self.len, "a buffer that is cut grows");
         self.set_len(len);
-        // It keeps the room of the whole range, and so would each piece of one that is cut up.
+        // Move to a smaller size class. Otherwise each fragment of a split range would keep the capacity of
+        // the whole range.
         if class_of(len) < self.class
             && let Ok(smaller) = Self::filled(&self.buffers, self.header(), self, len)
         {
@@ -380,17 +389,17 @@ impl Buf {
         }
     }
 
-    /// A copy of the bytes from `at` on, which are as old.
+    /// Copies the bytes from offset `at` onwards into a new buffer with the same sequence number.
     ///
     /// # Errors
-    /// `NoSpace` when all are taken.
+    /// `NoSpace` if no buffer is available.
     pub(crate) fn tail(&self, at: usize) -> Result<Self> {
         let mut words = self.header();
         words[OFF] += at as u64;
         Self::filled(&self.buffers, words, &self[at..], 0)
     }
 
-    /// When it was last written, where that is to be the file's time.
+    /// Returns the time of the last write to this buffer, unless the file's mtime has been set since.
     pub(crate) fn written(&self) -> Option<Time> {
         time_of(self.buffers.classes[self.class].word(self.slot, WRITTEN))
     }
@@ -405,7 +414,7 @@ impl Deref for Buf {
 
     fn deref(&self) -> &[u8] {
         #[expect(unsafe_code, reason = "the bytes are shared with the process before and the one after")]
-        // SAFETY: as in `room`; what is borrowed here is not borrowed to be changed meanwhile.
+        // SAFETY: As in `room`. The shared borrow of `self` prevents mutable access while the slice lives.
         let all = unsafe { &*self.buffers.bytes(self.class, self.slot) };
         &all[..self.len]
     }
@@ -417,7 +426,7 @@ impl Drop for Buf {
     }
 }
 
-/// Tests kill it in the middle.
+/// Copies a slice. Tests can simulate a crash before the copy or halfway through it.
 fn copy(to: &mut [u8], from: &[u8]) {
     #[cfg(test)]
     if !super::kill::is_alive() {
@@ -445,7 +454,7 @@ mod tests {
         Owner { buffers: Buffers::new(Arena::new().expect("arena")), ino: Ino(1) }
     }
 
-    /// Bytes of memory that all of it takes.
+    /// Returns the bytes of memory that the whole arena occupies.
     fn memory(owner: &Owner) -> usize {
         fstat(owner.buffers.arena.memory()).expect("stat").st_blocks as usize * 512
     }

@@ -1,6 +1,9 @@
-//! Requests that take effect exactly once. A killed process may have carried out a request that it had not answered, and
-//! the next process is asked for it again. For a change of names the fabric keeps its answer with the change; the offset of
-//! an append is recorded here before its bytes are written.
+//! Makes replayed requests take effect exactly once.
+//!
+//! A process may be killed after it has executed a request but before it has replied, and the next process
+//! then replays the request. For a namespace change, the node stores the result atomically with the change,
+//! under the request ID from this module. For an append, this module records the offset before any data is
+//! written.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -11,7 +14,7 @@ use kos_types::{Once, lock};
 
 use super::{Arena, Slot, Slots};
 
-/// Words of a slot: the request's number, and the offset of an append plus one.
+/// Word indices in a slot: the FUSE request ID, and the append offset plus one (0 if none is recorded).
 const REQUEST: usize = 0;
 const OFFSET: usize = 1;
 
@@ -22,11 +25,12 @@ pub(crate) struct Table {
     mount: u64,
     /// Requests in progress when an earlier process was killed.
     left: Mutex<HashMap<u64, Slot>>,
-    /// The table was full, and that was logged.
+    /// Whether the warning about a full table has been logged.
     full: AtomicBool,
 }
 
-/// A request in progress. Its slot is free again when the last clone is dropped: after the answer.
+/// A request in progress. Dropping the last clone frees its slot, so a clone must be held until the reply is
+/// sent.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Request(Option<Arc<Begun>>);
 
@@ -35,11 +39,11 @@ struct Begun {
     all: Arc<Table>,
     slot: Slot,
     request: u64,
-    /// An earlier process began it.
+    /// Whether a previous process had already started this request.
     is_again: bool,
 }
 
-/// While it lives, its thread serves the request.
+/// Clears the calling thread's current request when dropped.
 #[derive(Debug)]
 pub(crate) struct Doing;
 
@@ -58,7 +62,7 @@ impl Table {
         lock(&self.left)
     }
 
-    /// Begin a request.
+    /// Starts tracking a request. A replayed request gets the slot that it had in the previous process.
     pub(crate) fn begin(self: &Arc<Self>, request: u64) -> Request {
         let left = self.left().remove(&request);
         let is_again = left.is_some();
@@ -69,7 +73,8 @@ impl Table {
     fn take(&self, request: u64) -> Option<Slot> {
         let words = [request, 0];
         let slot = self.slots.take(words).or_else(|| {
-            // The kernel would have asked for these by now: they were answered just before their process was killed.
+            // The table is full, so free the inherited slots. Pending requests have been replayed by now, and
+            // the remaining ones were answered just before their process was killed.
             self.left().drain().for_each(|(_, slot)| self.slots.put_back(slot));
             self.slots.take(words)
         });
@@ -84,7 +89,7 @@ impl Table {
 }
 
 impl Request {
-    /// This thread serves it until the returned guard is dropped.
+    /// Makes this the calling thread's current request until the returned guard is dropped.
     pub(crate) fn doing(&self) -> Doing {
         DOING.set(self.clone());
         Doing
@@ -107,12 +112,13 @@ fn with<R>(look: impl FnOnce(&Begun) -> R) -> Option<R> {
     DOING.with_borrow(|doing| doing.0.as_deref().map(look))
 }
 
-/// What identifies the request that this thread serves.
+/// Returns the deduplication ID of the calling thread's current request.
 pub(crate) fn request_id() -> Option<Once> {
     with(|begun| Once { slot: begun.slot.number(), mount: begun.all.mount, request: begun.request })
 }
 
-/// The offset for the append that this thread serves: `end`, unless an earlier try recorded another.
+/// Returns the offset for the current request's append. The first attempt records `end`, and later attempts
+/// reuse that offset.
 pub(crate) fn append_at(end: u64) -> u64 {
     let decide = |begun: &Begun| match begun.all.slots.get(begun.slot)[OFFSET] {
         0 => {
@@ -124,8 +130,9 @@ pub(crate) fn append_at(end: u64) -> u64 {
     with(decide).unwrap_or(end)
 }
 
-/// The append that this thread serves wrote nothing, and others may come before it is tried again. After a try of an earlier
-/// process its bytes may be there already, so the recorded offset stays.
+/// Clears the recorded offset after an append that wrote nothing, because other appends may precede the
+/// retry. A replayed request keeps its offset, because the previous process may already have written the data
+/// there.
 pub(crate) fn append_failed() {
     with(|begun| {
         if !begun.is_again {
@@ -163,7 +170,7 @@ mod tests {
         let _doing = other.doing();
         assert_ne!(request_id().expect("an id").slot, before.slot);
         assert_eq!(append_at(500), 500);
-        // Its own process is gone.
+        // A killed process runs no destructors.
         std::mem::forget(killed);
     }
 

@@ -9,36 +9,38 @@ use kos_types::{Ino, Seal, lock};
 
 use super::{Arena, Slot, Slots};
 
-/// Parts with a lock of their own: every lookup passes here.
+/// Number of independently locked shards. Every lookup uses the table, so a single lock would be contended.
 const SHARDS: usize = 16;
 
-/// What the kernel may have in its cache of a file's bytes.
+/// Which version of a file's data the kernel's page cache may hold.
 #[derive(Debug, Clone, Copy)]
 enum Pages {
-    /// Nothing: the file was not opened since the kernel has it.
+    /// No pages: the file has not been opened since the kernel cached the inode.
     None,
-    /// What they are under this seal.
+    /// Only pages that were read while the file had this seal.
     Sealed(Seal),
-    /// What they were at any time.
+    /// Pages from any version of the file.
     Any,
 }
 
 #[derive(Debug)]
 struct Inode {
-    /// Answers that named it, less those that the kernel forgot.
+    /// The FUSE lookup count: replies that returned this inode, minus those that the kernel has forgotten.
     lookups: u64,
-    /// Where the next process finds it.
+    /// The arena slot from which the next process recovers this entry. `None` if the table was full.
     slot: Option<Slot>,
-    /// It was unlinked.
+    /// Whether the inode's last link has been removed.
     orphan: bool,
-    /// An earlier process answered lookups too: its count is not known.
+    /// Whether a previous process also answered lookups of this inode, in which case `lookups` may be too
+    /// low.
     inherited: bool,
-    /// The least size that the kernel assumes, where it may have ignored an answer.
+    /// A lower bound on the file size that the kernel has cached. Set only once the kernel may have ignored
+    /// the size in a reply.
     size_least: Option<u64>,
     pages: Pages,
 }
 
-/// All of a mount.
+/// The inodes that the kernel has cached for one mount.
 #[derive(Debug)]
 pub(crate) struct KernelInodes {
     shards: [Mutex<HashMap<Ino, Inode>>; SHARDS],
@@ -49,7 +51,7 @@ impl KernelInodes {
     pub(crate) fn new(arena: &Arc<Arena>) -> Self {
         let inodes = Self { shards: Default::default(), slots: arena.kernel_inodes() };
         for (slot, [ino]) in inodes.slots.taken() {
-            // Nor is it known which sizes the kernel assumes.
+            // Neither the lookup count nor the size that the kernel has cached is known after a restart.
             let inherited = Inode {
                 lookups: 0,
                 slot: Some(slot),
@@ -67,19 +69,21 @@ impl KernelInodes {
         lock(&self.shards[(ino.0 % SHARDS as u64) as usize])
     }
 
-    /// An answer that names it is about to go to the kernel.
+    /// Increments the lookup count. Call this before sending a reply that returns the inode.
     pub(crate) fn looked_up(&self, ino: Ino) {
         self.shard(ino).entry(ino).or_insert_with(|| self.new_one(ino)).lookups += 1;
     }
 
-    /// It was just made, and no answer named it before: an earlier process that made it may have been killed before that.
+    /// Marks the lookup count of a newly created inode as exact. A previous process may have recorded the
+    /// inode but was killed before it replied, so the kernel has not seen the inode yet.
     pub(crate) fn made(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.inherited = false;
         }
     }
 
-    /// The kernel uses it, so it has it, whatever a late forget said of an inherited one.
+    /// Records that the kernel is using the inode. This restores an inherited entry that a delayed FORGET
+    /// removed too early.
     pub(crate) fn used(&self, ino: Ino) {
         self.shard(ino).entry(ino).or_insert_with(|| Inode {
             lookups: 1,
@@ -93,13 +97,14 @@ impl KernelInodes {
         Inode { lookups: 0, slot, orphan: false, inherited: false, size_least: None, pages: Pages::None }
     }
 
-    /// The kernel forgot `times` lookups. It may have looked the inode up again since it decided to. Whether the inode is to be
-    /// dropped.
+    /// Handles a FORGET of `times` lookups. The count may stay positive, because a new lookup can overtake
+    /// the FORGET. Returns true if the inode is now unlinked and unused, and should be freed.
     pub(crate) fn forgot(&self, ino: Ino, times: u64) -> bool {
         let mut shard = self.shard(ino);
         let Entry::Occupied(mut entry) = shard.entry(ino) else { return false };
         let inode = entry.get_mut();
-        // It forgets all lookups of an inode at once, and by itself only one whose answer it could not use.
+        // The kernel forgets either all lookups of an inode at once, or a single lookup whose reply it could
+        // not use. Only a count above this process's own therefore means that an inherited inode was evicted.
         if inode.inherited && times <= inode.lookups {
             inode.lookups -= times;
             return false;
@@ -108,7 +113,8 @@ impl KernelInodes {
         inode.lookups == 0 && self.gone(entry.remove())
     }
 
-    /// The kernel has forgotten it. Whether it is to be dropped.
+    /// Frees the slot of an inode that the kernel has evicted. Returns true if the inode is unlinked and
+    /// should be freed.
     fn gone(&self, inode: Inode) -> bool {
         if let Some(slot) = inode.slot {
             self.slots.put_back(slot);
@@ -116,12 +122,13 @@ impl KernelInodes {
         inode.orphan
     }
 
-    /// Whether the kernel has it though it was unlinked.
+    /// Whether the inode is unlinked but still cached by the kernel.
     pub(crate) fn is_orphan(&self, ino: Ino) -> bool {
         self.shard(ino).get(&ino).is_some_and(|inode| inode.orphan)
     }
 
-    /// It lost its last name. Whether it is to be dropped at once, because the kernel does not have it.
+    /// Records that the inode's last link was removed. Returns true if the kernel does not hold the inode,
+    /// which can then be freed immediately.
     pub(crate) fn unnamed(&self, ino: Ino) -> bool {
         match self.shard(ino).get_mut(&ino) {
             Some(inode) => {
@@ -132,21 +139,23 @@ impl KernelInodes {
         }
     }
 
-    /// It has a name, which may be the first.
+    /// Records that the inode has a link, for example after an `O_TMPFILE` file was linked into a directory.
     pub(crate) fn named(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.orphan = false;
         }
     }
 
-    /// Its pages or attributes were invalidated: the kernel ignores the attributes in answers to earlier requests.
+    /// Records an invalidation of the inode's pages or attributes, after which the kernel ignores the
+    /// attributes in replies to earlier requests.
     pub(crate) fn invalidated(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.size_least.get_or_insert(0);
         }
     }
 
-    /// An answer with its size is about to go to the kernel. Whether the kernel surely takes it.
+    /// Records that a reply is about to report `size`. Returns false if the kernel may ignore the reply and
+    /// keep a smaller size.
     pub(crate) fn sized(&self, ino: Ino, size: u64) -> bool {
         match self.shard(ino).get_mut(&ino).and_then(|inode| inode.size_least.as_mut()) {
             Some(least) if *least < size => false,
@@ -158,15 +167,16 @@ impl KernelInodes {
         }
     }
 
-    /// The kernel was made to assume at least this size.
+    /// Records that the kernel's cached file size was forced up to at least `size`.
     pub(crate) fn enlarged(&self, ino: Ino, size: u64) {
         if let Some(least) = self.shard(ino).get_mut(&ino).and_then(|inode| inode.size_least.as_mut()) {
             *least = size.max(*least);
         }
     }
 
-    /// It was opened through the page cache, with this seal if others may have changed it before. Whether the kernel may have pages
-    /// from before, which are to be thrown out.
+    /// Checks at open whether the page cache may hold stale pages of the file, which the caller must then
+    /// invalidate. `seal` is the file's current seal, if it has one and other mounts exist. If no pages are
+    /// stale, records `seal` for the next check.
     pub(crate) fn has_old_pages(&self, ino: Ino, seal: Option<Seal>) -> bool {
         let mut shard = self.shard(ino);
         let Some(inode) = shard.get_mut(&ino) else { return seal.is_some() };
@@ -181,24 +191,26 @@ impl KernelInodes {
         old
     }
 
-    /// Whether the kernel has pages of it under some seal, if any: each open looks whether that is still the same.
+    /// Whether all cached pages of the file were read under one seal. Each open checks that this seal is
+    /// still current.
     pub(crate) fn is_sealed(&self, ino: Ino) -> bool {
         self.shard(ino).get(&ino).is_some_and(|inode| matches!(inode.pages, Pages::Sealed(_)))
     }
 
-    /// What comes into its cache from now on is of the file with this seal, and nothing else is there.
+    /// Records that the file has no cached pages, and that future pages are read under `seal`.
     pub(crate) fn has_pages_of(&self, ino: Ino, seal: Option<Seal>) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.pages = seal.map_or(Pages::Any, Pages::Sealed);
         }
     }
 
-    /// All inodes that the kernel has: it may hold pages of them, also of closed files.
+    /// Returns all inodes that the kernel has cached. Any of them may have cached pages, even if the file is
+    /// closed.
     pub(crate) fn all(&self) -> Vec<Ino> {
         self.shards.iter().flat_map(|shard| lock(shard).keys().copied().collect::<Vec<_>>()).collect()
     }
 
-    /// The mount has ended, and the kernel forgot all of them. Answers those to be dropped.
+    /// Clears the table after an unmount, and returns the unlinked inodes that should now be freed.
     pub(crate) fn end(&self) -> Vec<Ino> {
         let all = self.shards.iter().flat_map(|shard| std::mem::take(&mut *lock(shard)));
         all.filter_map(|(ino, inode)| self.gone(inode).then_some(ino)).collect()

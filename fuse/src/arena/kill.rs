@@ -1,17 +1,19 @@
-//! Tests kill a thread between two changes of its arena: from there on it changes nothing, whatever it still drops.
+//! Crash injection for tests. A thread is "killed" between two arena writes: it unwinds, and its destructors
+//! no longer modify the arena.
 
 use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};
 
 thread_local! {
-    /// Changes until the end; none while nothing ends.
+    /// Arena writes that remain before the simulated crash, or `None` if no crash is scheduled.
     static LEFT: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
-/// What a killed thread unwinds with.
+/// The panic payload of a simulated crash.
 struct Killed;
 
-/// Called before each change: whether it is done.
+/// Called before each arena write, and returns whether to perform it. Starts unwinding when the simulated
+/// crash is due.
 pub(crate) fn is_alive() -> bool {
     match LEFT.get() {
         None => true,
@@ -24,13 +26,13 @@ pub(crate) fn is_alive() -> bool {
     }
 }
 
-/// From here on nothing changes: within [`after`].
+/// Makes the simulated crash happen at the next arena write. Call this only inside [`after`].
 pub(crate) fn now() {
     LEFT.set(Some(0));
 }
 
-/// Run `work`, which is killed after `changes` of them; what it owns is dropped and changes nothing then. Answers whether
-/// it came to its end first.
+/// Runs `work` and simulates a crash after `changes` arena writes. Values that are dropped after the crash
+/// leave the arena unchanged. Returns true if `work` finished without crashing.
 pub(crate) fn after(changes: usize, work: impl FnOnce()) -> bool {
     LEFT.set(Some(changes));
     let result = panic::catch_unwind(AssertUnwindSafe(work));

@@ -1,4 +1,5 @@
-//! File locks that programs hold, recorded for the next process.
+//! Records the file locks that programs hold in the arena, so that the next process can reacquire them after
+//! a crash.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -7,15 +8,16 @@ use kos_types::{Fabric, FileLock, Ino, LockAnswer, LockKind, Result, lock};
 
 use super::{Arena, Slot, Slots};
 
-/// Words of a slot: file, owner, range, process and kind, and the open file it came through.
+/// Words in a lock record: inode, lock owner, start, end, PID with lock type, and file handle.
 const WORDS: usize = 6;
 const WRITE: u64 = 1 << 32;
 const FLOCK: u64 = 1 << 33;
 
-/// Whose locks of which file; those of flock(2) are apart.
+/// Identifies a set of locks by inode, lock owner, and whether they are flock(2) locks rather than POSIX
+/// locks.
 pub(crate) type Holder = (Ino, u64, bool);
 
-/// All of a mount.
+/// The lock records of one mount.
 #[derive(Debug)]
 pub(crate) struct LockRecords {
     slots: Slots<WORDS>,
@@ -30,7 +32,7 @@ fn words(ino: Ino, handle: u64, lock: &FileLock) -> [u64; WORDS] {
 
 fn lock_of([ino, owner, start, end, how, handle]: [u64; WORDS]) -> (Ino, u64, FileLock) {
     let kind = Some(if how & WRITE != 0 { LockKind::Write } else { LockKind::Read });
-    // The process is the lower half.
+    // The PID is in the low 32 bits.
     (Ino(ino), handle, FileLock { owner, kind, start, end, pid: how as u32, flock: how & FLOCK != 0 })
 }
 
@@ -45,14 +47,17 @@ impl LockRecords {
         Self { slots, held: Mutex::new(held) }
     }
 
-    /// What an earlier process left.
+    /// Returns all recorded locks with their inode and file handle. At startup these are the previous
+    /// process's locks.
     pub(crate) fn left(&self) -> Vec<(Ino, u64, FileLock)> {
         self.slots.taken().into_iter().map(|(_, words)| lock_of(words)).collect()
     }
 
-    /// Record what an owner holds after the fabric's answer to a change. New records are written before the old ones
-    /// are cleared: a process that is killed in between leaves the request unanswered, and the next one repeats it.
-    /// Locks that find no room here are lost when the process is killed.
+    /// Updates the records of a lock owner after the node has answered a lock or unlock request.
+    ///
+    /// New records are written before the old ones are cleared. If the process is killed in between, the
+    /// request is still unanswered and the next process replays it. Locks that do not fit in the table are
+    /// lost in a crash.
     pub(crate) fn keep<F: Fabric>(
         &self,
         fabric: &F,
@@ -60,11 +65,13 @@ impl LockRecords {
         changed: &FileLock,
         answer: &Result<LockAnswer>,
     ) {
-        // What is given back is not taken again, whatever became of that.
+        // A refused lock changes nothing. An unlock is recorded even if it failed, so that the lock is not
+        // reacquired after a restart.
         if changed.kind.is_some() && !matches!(answer, Ok(LockAnswer::Granted)) {
             return;
         }
-        // Held to the end, so that two changes of one owner are written in the order that they are asked for in.
+        // Hold the mutex throughout, so that concurrent updates for one owner are recorded in the order in
+        // which they queried the node.
         let mut held = lock(&self.held);
         let now = fabric.locks_held(ino, changed.owner, changed.flock);
         let holder = (ino, changed.owner, changed.flock);
@@ -79,7 +86,8 @@ impl LockRecords {
         before.into_iter().flatten().for_each(|slot| self.slots.put_back(slot));
     }
 
-    /// An owner has lost his locks of a file: the next process is not to take them again, as nobody would give them back.
+    /// Removes the records of locks that were lost. The next process must not reacquire them, because nothing
+    /// would release them.
     pub(crate) fn lose(&self, holder: Holder) {
         lock(&self.held).remove(&holder).into_iter().flatten().for_each(|slot| self.slots.put_back(slot));
     }

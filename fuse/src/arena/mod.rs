@@ -1,6 +1,13 @@
-//! Memory that outlives the process: a memfd that a supervisor keeps, so that the next process goes on where this one
-//! was killed. It is consistent at every moment: the word that makes an entry valid is written last and cleared first.
-//! Like the page cache it is lost in a power cut.
+//! The arena: shared memory that holds a mount's state, so that a new process can take over the mount after a
+//! crash or an upgrade.
+//!
+//! The arena is a sparse memfd that the supervisor keeps open. It consists of a header page, tables of
+//! fixed-size slots (`slots`) and data buffers (`buffers`). The tables record open files, the inodes that the
+//! kernel has cached (`kernel_inodes`), requests in progress (`exactly_once`), file locks (`lock_records`)
+//! and passthrough files.
+//!
+//! The arena is consistent whenever the process is killed, because the word that makes an entry valid is
+//! written last and cleared first. Like the page cache, it is lost in a power failure.
 
 mod buffers;
 pub(crate) mod exactly_once;
@@ -24,37 +31,39 @@ pub(crate) use self::kernel_inodes::KernelInodes;
 pub(crate) use self::lock_records::LockRecords;
 pub(crate) use self::slots::{Slot, Slots};
 
-/// "kosfs ar" and the version of this layout: an arena of another version is not taken over.
+/// The arena's magic number, whose last byte is the layout version. A process takes over only an arena with
+/// the same layout.
 pub const LAYOUT: [u8; 8] = *b"kosfsar3";
 const MAGIC: u64 = u64::from_le_bytes(LAYOUT);
 const PAGE_BYTES: usize = 4096;
 const WORD_BYTES: usize = 8;
 
-/// Words of the first page.
+/// Index of the magic number in the header page. All `_AT` constants count 64-bit words.
 const MAGIC_AT: usize = 0;
 const NONCE_AT: usize = 1;
-/// When the session expires.
+/// Header word that holds the expiry time of the mount's session with the leader.
 const VALID_AT: usize = 2;
-/// How often the arena was adopted, also by a process that only watches the mount.
+/// Header word that counts how often the arena has been adopted, including by a watchdog.
 const PROCESS_AT: usize = 3;
-/// The process that serves the mount, and below it the kernel's number of the connection; 0 where neither is known.
+/// Header word with the PID of the serving process in the high half and the FUSE connection number in the low
+/// half. 0 if unknown.
 const SERVER_AT: usize = 4;
-/// For each table, the number of slots that were ever used.
+/// Start of the header words that hold, for each table, the number of slots that were ever used.
 const USED_AT: usize = 8;
-/// What the session agreed on with the kernel.
+/// Start of the header words that hold the parameters negotiated in FUSE INIT.
 const TERMS_AT: usize = 64;
-/// Words of these terms.
+/// Number of words that the negotiated FUSE parameters occupy.
 pub(crate) const TERMS: usize = 8;
 
 /// A table of slots of equal size. Slots that are never touched take no memory.
 #[derive(Debug, Clone, Copy)]
 struct Table {
-    /// Bytes before it.
+    /// Byte offset of the table in the arena.
     begin: usize,
-    /// Words of a slot.
+    /// Slot size in 64-bit words.
     words: usize,
     slots: usize,
-    /// Its number in the first page.
+    /// The table's index, which selects its usage counter in the header page.
     number: usize,
 }
 
@@ -63,7 +72,7 @@ impl Table {
         self.begin + (self.words * self.slots * WORD_BYTES).next_multiple_of(PAGE_BYTES)
     }
 
-    /// The next one, of `slots` slots with `words` words each.
+    /// Lays out the table that follows this one, with `slots` slots of `words` words each.
     const fn then(self, words: usize, slots: usize) -> Self {
         Self { begin: self.end(), words, slots, number: self.number + 1 }
     }
@@ -73,19 +82,19 @@ impl Table {
 const HANDLES: Table = Table { begin: PAGE_BYTES, words: 5, slots: 1 << 20, number: 0 };
 /// Inodes that the kernel knows.
 const KERNEL_INODES: Table = HANDLES.then(1, 1 << 24);
-/// Requests that are not to be done twice.
+/// Requests in progress that a replay must not execute twice.
 const REQUESTS: Table = KERNEL_INODES.then(2, 1 << 12);
 /// Locks that programs of the mount hold.
 const LOCKS: Table = REQUESTS.then(6, 1 << 16);
-/// Copies of sealed files that are registered with the kernel.
+/// Passthrough backing files that are registered with the kernel.
 const COPIES: Table = LOCKS.then(1, 1 << 20);
-/// Of buffers, by their size.
+/// The tables of buffer headers, one for each size class.
 const HEADERS: [Table; buffers::CLASSES] = buffers::headers(COPIES);
-/// The buffers themselves: each size begins with a page.
+/// Byte offset of the data buffers. Each size class starts on a page boundary.
 const BUFFERS: usize = HEADERS[buffers::CLASSES - 1].end();
 const BYTES: usize = BUFFERS + buffers::CLASSES * buffers::REGION_BYTES;
 
-/// The memory of one mount.
+/// The shared memory in which one mount keeps the state that must survive a crash of its process.
 #[derive(Debug)]
 pub(crate) struct Arena {
     memory: OwnedFd,
@@ -93,10 +102,10 @@ pub(crate) struct Arena {
 }
 
 impl Arena {
-    /// An empty one.
+    /// Creates an empty arena.
     ///
     /// # Errors
-    /// When the system has no memory for it.
+    /// Fails if the memory cannot be created or mapped.
     pub(crate) fn new() -> io::Result<Arc<Self>> {
         let memory = memfd_create(c"kosfs-arena", MemfdFlags::CLOEXEC)?;
         ftruncate(&memory, BYTES as u64)?;
@@ -108,10 +117,10 @@ impl Arena {
         Ok(Arc::new(arena))
     }
 
-    /// One that an earlier process left.
+    /// Maps an arena that another process created.
     ///
     /// # Errors
-    /// `InvalidData` when it is of another layout.
+    /// `InvalidData` if the arena has a different layout version.
     pub(crate) fn adopt(memory: OwnedFd) -> io::Result<Arc<Self>> {
         let other = || {
             io::Error::new(
@@ -130,7 +139,7 @@ impl Arena {
         Ok(Arc::new(arena))
     }
 
-    /// A number that is larger for each process that has it.
+    /// Returns a counter that increases each time a process adopts the arena.
     pub(crate) fn process(&self) -> u64 {
         self.word(PROCESS_AT).load(Ordering::Acquire)
     }
@@ -140,17 +149,18 @@ impl Arena {
         Ok(Self { memory, map })
     }
 
-    /// The memory, for the process that keeps it.
+    /// Returns the memfd, for passing to the supervisor or the next process.
     pub(crate) fn memory(&self) -> BorrowedFd<'_> {
         self.memory.as_fd()
     }
 
-    /// A number that no other one has.
+    /// Returns a random number that identifies this arena.
     pub(crate) fn nonce(&self) -> u64 {
         self.word(NONCE_AT).load(Ordering::Relaxed)
     }
 
-    /// What the session agreed on, once it has: the first word is not 0 then.
+    /// Returns the parameters negotiated in FUSE INIT, or `None` before the handshake, when the first word is
+    /// still 0.
     pub(crate) fn terms(&self) -> Option<[u64; TERMS]> {
         let words = std::array::from_fn(|at| self.word(TERMS_AT + at).load(Ordering::Acquire));
         (words[0] != 0).then_some(words)
@@ -162,7 +172,7 @@ impl Arena {
         }
     }
 
-    /// Change a word. A process that is killed is killed before one of these or behind it.
+    /// Stores a word atomically, so that a crash leaves either the old or the new value.
     fn store(&self, at: usize, word: u64) {
         #[cfg(test)]
         if !kill::is_alive() {
@@ -171,7 +181,8 @@ impl Arena {
         self.word(at).store(word, Ordering::Release);
     }
 
-    /// When the mount's session is over, unless it is renewed by then: microseconds of CLOCK_BOOTTIME. 0 without a session.
+    /// Returns when the mount's session expires unless it is renewed, in microseconds of CLOCK_BOOTTIME, or 0
+    /// without a session.
     pub(crate) fn valid_until(&self) -> u64 {
         self.word(VALID_AT).load(Ordering::Acquire)
     }
@@ -180,7 +191,7 @@ impl Arena {
         self.word(VALID_AT).store(micros, Ordering::Release);
     }
 
-    /// The process that serves the mount, and the kernel's number of the connection.
+    /// Returns the PID of the process that serves the mount, and the FUSE connection number.
     pub(crate) fn server(&self) -> Option<(u32, u32)> {
         let word = self.word(SERVER_AT).load(Ordering::Acquire);
         (word != 0).then_some(((word >> 32) as u32, word as u32))
@@ -190,13 +201,13 @@ impl Arena {
         self.word(SERVER_AT).store(u64::from(process) << 32 | u64::from(connection), Ordering::Release);
     }
 
-    /// The word number `at`.
+    /// Returns the 64-bit word at index `at`.
     fn word(&self, at: usize) -> &AtomicU64 {
         assert!((at + 1) * WORD_BYTES <= BUFFERS, "a word behind the tables' end");
         let word = self.map.as_mut_ptr().wrapping_add(at * WORD_BYTES).cast::<u64>();
         #[expect(unsafe_code, reason = "the memory is shared with the process before and the one after")]
-        // SAFETY: inside of the map by the assertion, which begins with a page and lives as long as `self`; all that
-        // touch these bytes do so as atomic words: the buffers lie behind.
+        // SAFETY: The assertion keeps the word inside the mapping, which is page-aligned and lives as long as
+        // `self`. Memory before `BUFFERS` is accessed only as atomic words.
         unsafe {
             AtomicU64::from_ptr(word)
         }

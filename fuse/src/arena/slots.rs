@@ -1,4 +1,5 @@
-//! A table of slots in an arena. Whenever a process is killed, each slot is either taken or free.
+//! A table of fixed-size slots in the arena. Whenever the process is killed, each slot is either completely
+//! filled or free.
 
 use std::num::NonZeroU32;
 use std::sync::atomic::Ordering;
@@ -14,17 +15,17 @@ pub(crate) struct Slot(NonZeroU32);
 
 impl Slot {
     pub(super) const fn at(place: u32) -> Self {
-        // Tables are far smaller.
+        // Tables have far fewer than `u32::MAX` slots, so this never saturates.
         Self(NonZeroU32::MIN.saturating_add(place))
     }
 
-    /// Its place in the table.
+    /// Returns the slot's zero-based index in its table.
     pub(crate) const fn number(self) -> u32 {
         self.0.get() - 1
     }
 }
 
-/// A table whose slots have `N` words. The first word of a slot that is taken is not 0.
+/// A table whose slots have `N` words. A slot is occupied if its first word is nonzero.
 #[derive(Debug)]
 pub(crate) struct Slots<const N: usize> {
     arena: Arc<Arena>,
@@ -34,16 +35,16 @@ pub(crate) struct Slots<const N: usize> {
 
 #[derive(Debug)]
 struct Free {
-    /// Below `used`, those that are free.
+    /// Indices of the free slots below `used`.
     list: Vec<u32>,
-    /// So many were ever taken.
+    /// The high-water mark: slots from this index onwards have not been allocated.
     used: u32,
 }
 
 impl<const N: usize> Slots<N> {
     pub(super) fn new(arena: Arc<Arena>, table: Table) -> Self {
         assert_eq!(table.words, N, "the table's own size of a slot");
-        // What the process before counted, and at most the table.
+        // Restore the previous process's high-water mark, clamped to the table size.
         let used = arena.word(USED_AT + table.number).load(Ordering::Acquire).min(table.slots as u64) as u32;
         let slots = Self { arena, table, free: Mutex::new(Free { list: Vec::new(), used }) };
         let list = (0..used).rev().filter(|&slot| slots.word(Slot::at(slot), 0) == 0).collect();
@@ -55,14 +56,15 @@ impl<const N: usize> Slots<N> {
         lock(&self.free)
     }
 
-    /// Take one for `words`. None when all are taken.
+    /// Stores `words` in a free slot. Returns `None` if the table is full.
     pub(crate) fn take(&self, words: [u64; N]) -> Option<Slot> {
         let slot = self.claim()?;
         self.fill(slot, words);
         Some(slot)
     }
 
-    /// One that nobody else takes, and that is free until it is filled. None when all are taken.
+    /// Reserves a slot, which still appears free in the arena until it is filled. Returns `None` if the table
+    /// is full.
     pub(super) fn claim(&self) -> Option<Slot> {
         let mut free = self.free();
         if let Some(slot) = free.list.pop() {
@@ -76,7 +78,7 @@ impl<const N: usize> Slots<N> {
         Some(Slot::at(free.used - 1))
     }
 
-    /// Take one that was claimed for `words`.
+    /// Fills a reserved slot. The first word, which marks the slot as occupied, is written last.
     pub(super) fn fill(&self, slot: Slot, words: [u64; N]) {
         assert_ne!(words[0], 0, "a slot that would be taken for a free one");
         for (at, word) in words.into_iter().enumerate().rev() {
@@ -84,7 +86,7 @@ impl<const N: usize> Slots<N> {
         }
     }
 
-    /// Set one word of a slot that is taken.
+    /// Sets one word of an occupied slot.
     pub(crate) fn set(&self, slot: Slot, at: usize, word: u64) {
         self.arena.store(self.at(slot, at), word);
     }
@@ -99,24 +101,23 @@ impl<const N: usize> Slots<N> {
         self.table.begin / WORD_BYTES + place * N + at
     }
 
-    /// What a slot holds.
     pub(crate) fn get(&self, slot: Slot) -> [u64; N] {
         std::array::from_fn(|at| self.word(slot, at))
     }
 
-    /// Give one back.
+    /// Marks a slot as free and makes it available for reuse.
     pub(crate) fn put_back(&self, slot: Slot) {
         self.set(slot, 0, 0);
         self.free().list.push(slot.number());
     }
 
-    /// Those that were taken once and are free.
+    /// Returns the free slots that have been used before.
     pub(super) fn unused(&self) -> Vec<Slot> {
         self.free().list.iter().copied().map(Slot::at).collect()
     }
 
-    /// If all are free, and at least `least` were ever taken, begin with the first one again. `clear` empties the given
-    /// number of slots before.
+    /// Resets the high-water mark if all slots are free and at least `least` have been used. `clear` receives
+    /// the number of used slots, to release their memory before any can be allocated again.
     pub(super) fn restart(&self, least: usize, clear: impl FnOnce(usize)) {
         let mut free = self.free();
         let used = free.used as usize;
@@ -129,7 +130,7 @@ impl<const N: usize> Slots<N> {
         clear(used);
     }
 
-    /// All that are taken: at first, those that an earlier process left.
+    /// Returns all occupied slots. At startup these are the slots that the previous process left.
     pub(crate) fn taken(&self) -> Vec<(Slot, [u64; N])> {
         let used = self.free().used;
         let all = (0..used).map(Slot::at).map(|slot| (slot, self.get(slot)));

@@ -1,18 +1,18 @@
-//! How long a request may wait, and a lock with a time limit.
+//! Request deadlines, and a lock with a timeout.
 //!
-//! Every call of the fabric ends within its own deadline, also on a disk that hangs, and a file's state and the tables of a
-//! mount are locked for at most three calls. What makes many calls checks a [`Deadline`] between them, and who waits for it
-//! gives up at its own.
+//! Every `Fabric` call has its own timeout, even if a disk hangs, and the mutexes of a file's state and of
+//! the mount's tables are held for at most three calls. Operations that make many calls check a [`Deadline`]
+//! between them. A request that waits for such an operation gives up at its own deadline.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use kos_types::{Error, Kind, Result, caller, lock};
 
-/// A wait for a lock checks this often whether its program was killed.
+/// How often a request that waits for a lock checks whether the calling program was killed.
 const RECHECK: Duration = Duration::from_secs(1);
 
-/// When a request has waited long enough.
+/// The time at which a request stops waiting.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Deadline {
     began: Instant,
@@ -34,13 +34,13 @@ impl Deadline {
     }
 
     /// # Errors
-    /// `TimedOut` when it has passed.
+    /// `TimedOut`, with the message `what`, if the deadline has passed.
     pub(crate) fn check(self, what: &'static str) -> Result<()> {
         if self.left().is_zero() { Err(Error::new(Kind::TimedOut, what)) } else { Ok(()) }
     }
 }
 
-/// A mutex that is waited for until a deadline.
+/// A mutex whose acquisition times out at a deadline.
 #[derive(Debug, Default)]
 pub(crate) struct TimedLock {
     held: Mutex<bool>,
@@ -57,7 +57,7 @@ impl TimedLock {
     }
 
     /// # Errors
-    /// `TimedOut` when another holds it all the time.
+    /// `TimedOut` if the lock is still held when the deadline passes or the calling program is killed.
     pub(crate) fn lock(&self, deadline: Deadline) -> Result<TimedLockGuard<'_>> {
         let mut held = self.held();
         while *held && deadline.allows_waiting() {

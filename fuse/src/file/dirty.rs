@@ -1,4 +1,4 @@
-//! Bytes that are written and not flushed: an interval map.
+//! An interval map of a file's dirty data: bytes that have been written but not flushed.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(crate) struct Dirty {
 }
 
 impl Dirty {
-    /// All bytes held.
+    /// Returns the total length of all ranges.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -34,10 +34,10 @@ impl Dirty {
         self.ranges.last_key_value().map(|(off, bytes)| off + bytes.len() as u64)
     }
 
-    /// Put bytes, over what is there.
+    /// Writes `data` at `off`, replacing any buffered bytes that it overlaps.
     ///
     /// # Errors
-    /// `NoSpace` when all buffers are taken: nothing has changed.
+    /// `NoSpace` if no buffer is available. The map is then unchanged.
     pub(crate) fn insert(&mut self, owner: &Owner, off: u64, data: &[u8]) -> Result<()> {
         if data.is_empty() {
             return Ok(());
@@ -48,7 +48,8 @@ impl Dirty {
             here.overwrite(at, data);
             return Ok(());
         }
-        // Ranges that it overlaps at either end are kept too: the one before is extended, which makes appends fast.
+        // Ranges that overlap either end of the write are reused. The preceding range is extended, which
+        // makes appends fast.
         let lapped = self.lapped(off, end);
         let before = self.ranges.range(..off).next_back().map(|(&start, before)| (start, before.len()));
         let before = before.filter(|&(start, len)| start + len as u64 >= off);
@@ -58,11 +59,12 @@ impl Dirty {
         let (over, own) = data.split_at((begin - off) as usize);
         let (own, tail) = own.split_at((end - begin) as usize);
         let (head, rest) = own.split_at(own.len().min(room));
-        // Buffers are claimed first, so that a write that fails has changed nothing. A write that is killed leaves each
-        // byte old or new.
+        // Allocate all buffers first, so that a failed write changes nothing. A crash during the write leaves
+        // each byte either old or new.
         let (mut at, mut fresh) = (begin + head.len() as u64, Vec::new());
         for part in rest.chunks(STRIPE_BYTES_MAX) {
-            // What goes on behind a full stripe will most likely fill the next one.
+            // A write that continues after a full stripe is probably sequential, so allocate a whole stripe
+            // for it.
             let follows = before.is_some() || !fresh.is_empty();
             let room = if follows { STRIPE_BYTES_MAX } else { part.len() };
             fresh.push((at, Buf::new(owner, at, part, room)?));
@@ -83,19 +85,19 @@ impl Dirty {
         Ok(())
     }
 
-    /// The range that holds all of `off..end`, and where in it that begins.
+    /// Returns the position of `off` within the range that contains all of `off..end`, and that range.
     fn around(&mut self, off: u64, end: u64) -> Option<(usize, &mut Buf)> {
         let (start, range) = self.ranges.range_mut(..=off).next_back()?;
         (start + range.len() as u64 >= end).then_some(((off - start) as usize, range))
     }
 
-    /// Where a range begins that is in `off..end` at first and goes on behind.
+    /// Returns the start of the range that begins within `off..end` and extends beyond `end`, if any.
     fn lapped(&self, off: u64, end: u64) -> Option<u64> {
         let (&start, range) = self.ranges.range(off..end).next_back()?;
         (start + range.len() as u64 > end).then_some(start)
     }
 
-    /// The range that begins before `off` ends there.
+    /// Truncates the range that spans `off`, so that it ends there.
     fn end_at(&mut self, off: u64) {
         if let Some((&start, range)) = self.ranges.range_mut(..off).next_back() {
             // The ranges are held in memory, so their lengths fit usize.
@@ -107,7 +109,7 @@ impl Dirty {
         }
     }
 
-    /// Take away what begins in `off..end`.
+    /// Removes all ranges that start in `off..end`. None of them may extend beyond `end`.
     fn clear(&mut self, off: u64, end: u64) {
         while let Some((&start, _)) = self.ranges.range(off..end).next() {
             let Some(range) = self.ranges.remove(&start) else { break };
@@ -116,10 +118,10 @@ impl Dirty {
         }
     }
 
-    /// Split the range that spans `at`.
+    /// Splits the range that spans `at`.
     ///
     /// # Errors
-    /// `NoSpace` when all buffers are taken: nothing has changed.
+    /// `NoSpace` if no buffer is available. The map is then unchanged.
     pub(crate) fn cut(&mut self, at: u64) -> Result<()> {
         if let Some((&start, range)) = self.ranges.range_mut(..at).next_back() {
             let keep = (at - start) as usize;
@@ -132,7 +134,7 @@ impl Dirty {
         Ok(())
     }
 
-    /// Take `off..end` away, which is cut at its end.
+    /// Removes the bytes in `off..end`. The caller must first split any range that spans `end`.
     pub(crate) fn remove(&mut self, off: u64, end: u64) {
         if off < end {
             self.end_at(off);
@@ -140,7 +142,7 @@ impl Dirty {
         }
     }
 
-    /// Lay the bytes over `out`, which begins at `off` of the file.
+    /// Copies the dirty bytes over `out`, which holds the file's contents from offset `off`.
     pub(crate) fn overlay(&self, off: u64, out: &mut [u8]) {
         let end = off + out.len() as u64;
         let from = self.ranges.range(..off).next_back().map_or(off, |(&start, _)| start);
@@ -154,14 +156,15 @@ impl Dirty {
         }
     }
 
-    /// Put everything of `newer` over this.
+    /// Adds all ranges of `newer`, which take precedence where they overlap.
     pub(crate) fn merge(&mut self, newer: Self) {
         for (off, range) in newer.ranges {
             self.lay(off, range);
         }
     }
 
-    /// Put a newer range over this. It takes no memory, and the newer bytes survive a kill at any moment.
+    /// Adds a buffer whose bytes take precedence over existing ranges. This needs no additional memory, and
+    /// the newer bytes survive a crash at any point.
     pub(crate) fn lay(&mut self, off: u64, mut newer: Buf) {
         if newer.is_empty() {
             return;
@@ -193,19 +196,19 @@ impl Dirty {
         self.ranges.insert(off, newer);
     }
 
-    /// The range that holds the byte at `off` was written at this time.
+    /// Sets the modification time of the range that contains `off`.
     pub(crate) fn touch(&mut self, off: u64, time: Time) {
         if let Some((_, range)) = self.ranges.range(..=off).next_back() {
             range.set_written(Some(time));
         }
     }
 
-    /// The last time that any was written.
+    /// Returns the latest modification time of any range.
     pub(crate) fn written(&self) -> Option<Time> {
         self.ranges.values().filter_map(Buf::written).max()
     }
 
-    /// The file's time is another one now.
+    /// Clears the ranges' modification times, because the file's committed mtime has superseded them.
     pub(crate) fn forget_written(&mut self) {
         let written = self.ranges.values().filter(|range| range.written().is_some());
         written.for_each(|range| range.set_written(None));
@@ -219,12 +222,12 @@ pub(super) mod tests {
     use super::{Buf, Dirty, Owner, STRIPE_BYTES_MAX};
     use crate::arena::{Arena, Buffers};
 
-    /// Of a file in an arena of its own.
+    /// Returns the buffer owner for a test file in a new arena.
     pub(in crate::file) fn owner() -> Owner {
         Owner { buffers: Buffers::new(Arena::new().expect("arena")), ino: Ino(7) }
     }
 
-    /// Numbers from a seed, xorshift.
+    /// Returns a pseudorandom number below `n`, using xorshift.
     fn below(state: &mut u64, n: u64) -> u64 {
         *state ^= *state << 13;
         *state ^= *state >> 7;
@@ -265,7 +268,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Bytes that the ranges have room for.
+    /// Returns the total capacity of the ranges' buffers.
     fn room(dirty: &Dirty) -> usize {
         dirty.ranges.values().map(|range| range.len() + range.spare()).sum()
     }
@@ -340,7 +343,7 @@ pub(super) mod tests {
     fn a_write_that_finds_no_buffer_changes_nothing() {
         let (owner, mut dirty) = (owner(), Dirty::default());
         dirty.insert(&owner, 0, &[1; 200]).expect("room");
-        // Large ones with few bytes: a page each.
+        // Exhaust the pool with large buffers that touch only one page each.
         let others = (0..).map_while(|at| Buf::new(&owner, at, &[2], STRIPE_BYTES_MAX).ok());
         let mut others: Vec<_> = others.collect();
         while let Ok(other) = Buf::new(&owner, 0, &[2], 1) {

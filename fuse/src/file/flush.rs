@@ -1,4 +1,5 @@
-//! Writing buffers out: the buffers of many files become few stripes, then each file's commit.
+//! Flushes write buffers: packs the data of many files into few stripes, writes the stripes, and then commits
+//! each file.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -10,9 +11,10 @@ use super::dirty::Dirty;
 use super::open_file::{OpenFile, Taken};
 use super::pack::{HOLE_BYTES, Packed, pack};
 
-/// Of what waits for no sync, more takes longer as a change of the metadata than as a stripe in memory.
+/// The largest flush that is stored inline in the metadata for the `memory` and `scratch` classes. These need
+/// no sync, so for more data an in-memory stripe is faster.
 const INLINE_WITHOUT_SYNC_MAX: usize = 16 << 10;
-/// Stripes coded at once by one flush.
+/// Number of stripes that one flush encodes and writes in parallel.
 const STRIPES_AT_ONCE: usize = 4;
 const SLOW: &str = "flush: timed out waiting for the nodes; the data stays buffered";
 
@@ -21,15 +23,17 @@ struct Job<'a> {
     file: &'a OpenFile,
     taken: Taken,
     policy: Policy,
-    /// The file is so small that its bytes go with the metadata.
+    /// Whether the file is small enough to be stored inline in the metadata.
     inline: bool,
-    /// Keeps other flushes and changes of committed bytes away until this one is done.
+    /// Excludes other flushes, and changes to the file's committed data, until this flush ends.
     _lock: TimedLockGuard<'a>,
 }
 
-/// Flush `files`, which are in the order of their inodes and each there once. Answers the bytes
-/// that left memory and each file's error; what failed, or was not begun at the deadline, is dirty
-/// again; what is of a file that is gone is dropped.
+/// Flushes `files`, which must be sorted by inode and free of duplicates. Returns the number of buffered
+/// bytes released, and the files that failed with their errors.
+///
+/// Data that failed, or was not started before the deadline, becomes dirty again. The data of deleted files
+/// is discarded.
 pub(crate) fn flush<'a, F: Fabric>(
     fabric: &F,
     files: impl Iterator<Item = &'a OpenFile>,
@@ -72,8 +76,9 @@ pub(crate) fn flush<'a, F: Fabric>(
         let (same, other) = jobs.into_iter().partition(|job| job.policy == policy);
         jobs = other;
         let mut results = write(fabric, policy, &same.iter().collect::<Vec<_>>(), deadline);
-        // A restarted daemon has lost stripes that no commit names yet, and a refused commit loses those that it would
-        // have brought for other files.
+        // Retry once on `Stale`, which can mean that a stripe is missing: a restarted daemon loses
+        // uncommitted stripes, and a refused commit does not register the stripes that it shares with other
+        // files.
         let (stale, jobs): (Vec<usize>, Vec<&Job<'_>>) =
             same.iter().enumerate().filter(|(at, _)| is_stale(&results[*at])).unzip();
         for (at, result) in stale.into_iter().zip(write(fabric, policy, &jobs, deadline)) {
@@ -88,17 +93,18 @@ pub(crate) fn flush<'a, F: Fabric>(
     (gone, failed)
 }
 
-/// Whether the whole file fits its metadata once this is committed. Another mount may make it longer
-/// meanwhile: then its head stays there.
+/// Whether the whole file will fit inline in the metadata after this flush. If another mount extends the file
+/// meanwhile, its first bytes stay inline.
 fn is_small<F: Fabric>(fabric: &F, ino: Ino, taken: &Taken) -> Result<bool> {
     let max = INLINE_BYTES_MAX as u64;
     let end = taken.dirty.iter().last().map_or(0, |(off, bytes)| off + bytes.len() as u64);
-    // What is known here is checked first: the committed size may need a request to the daemon.
+    // Check the local sizes first, because fetching the committed size may need a request to the daemon.
     Ok(end > 0 && end.max(taken.size.unwrap_or(0)) <= max && fabric.attr(ino)?.size <= max)
 }
 
-/// Whether all goes with the metadata, which is one change instead of six shards, and one sync instead of seven. The fabric
-/// puts it into stripes later. What may be a hole is looked at when it is packed.
+/// Whether the flush is small enough to commit inline in the metadata, which costs one write instead of six
+/// shards and one sync instead of seven. The node moves the data into stripes later. Ranges long enough to
+/// contain a hole are excluded, because only packing detects holes.
 fn are_few(policy: Policy, jobs: &[&Job<'_>]) -> bool {
     let max = if policy.class == Class::Disk { INLINE_COMMIT_MAX } else { INLINE_WITHOUT_SYNC_MAX };
     let bytes = jobs.iter().map(|job| job.taken.dirty.bytes()).sum::<usize>();
@@ -106,7 +112,7 @@ fn are_few(policy: Policy, jobs: &[&Job<'_>]) -> bool {
     policy.pin == Pin::None && bytes <= max && runs.all(|(_, run)| run.len() < HOLE_BYTES)
 }
 
-/// End one file's flush. Answers the bytes that left memory, and the error that was reported.
+/// Completes one file's flush. Returns the number of buffered bytes released, and the error, if any.
 fn finish<F: Fabric>(
     fabric: &F,
     file: &OpenFile,
@@ -114,7 +120,7 @@ fn finish<F: Fabric>(
     result: Result<Attr>,
 ) -> (usize, Option<Error>) {
     let error = result.as_ref().err().cloned();
-    // Another mount unlinked it.
+    // If the inode itself is stale, another mount has deleted the file.
     let removed = is_stale(&result) && is_stale(&fabric.attr(file.ino()));
     let gone = if removed { file.finish_flush_of_removed(&taken) } else { file.finish_flush(taken, result) };
     fabric.release(file.ino(), gone as u64);
@@ -125,7 +131,8 @@ fn finish<F: Fabric>(
     (gone, error)
 }
 
-/// It is tried again each second: only the first failure in a row is reported.
+/// Reports a flush failure to the node. Flushes are retried, so only the first of consecutive failures is
+/// reported.
 fn report<F: Fabric>(fabric: &F, file: &OpenFile, e: &Error) {
     if e.kind() != Kind::Fenced && file.begins_failing() {
         let what = format!(
@@ -140,7 +147,7 @@ fn is_stale<T>(result: &Result<T>) -> bool {
     result.as_ref().is_err_and(|e| e.kind() == Kind::Stale)
 }
 
-/// Write and commit files of one policy; an answer for each.
+/// Writes and commits files that share a storage policy. Returns one result for each file.
 fn write<F: Fabric>(fabric: &F, policy: Policy, jobs: &[&Job<'_>], deadline: Deadline) -> Vec<Result<Attr>> {
     let none = Dirty::default();
     let few = are_few(policy, jobs);
@@ -150,7 +157,8 @@ fn write<F: Fabric>(fabric: &F, policy: Policy, jobs: &[&Job<'_>], deadline: Dea
     let plan = pack(&dirty);
     let packed = &plan.stripes;
     let ids = write_stripes(fabric, policy, packed, deadline);
-    // Which file's commit registers a stripe; the commits of others find it there.
+    // For each stripe, the file whose commit registers it. The commits of other files only refer to the
+    // stripe.
     let mut brought_by = vec![None; packed.len()];
     let mut ops = Vec::with_capacity(jobs.len());
     let mut commit = |file: usize, job: &Job<'_>| {
@@ -180,14 +188,14 @@ fn write<F: Fabric>(fabric: &F, policy: Policy, jobs: &[&Job<'_>], deadline: Dea
     let answer =
         |built: Result<()>| built.and_then(|()| replies.next().unwrap_or_else(no_answer)?.into_attr());
     let results: Vec<Result<Attr>> = built.into_iter().map(answer).collect();
-    // Stripes whose commits failed are dropped: each try writes new ones.
+    // Free the stripes whose commits failed, because a retry writes new ones.
     let is_in = |by: Option<usize>| by.is_some_and(|file: usize| results[file].is_ok());
     let given_up = ids.iter().zip(&brought_by).filter(|(_, by)| !is_in(**by));
     given_up.filter_map(|(id, _)| id.as_ref().ok()).for_each(|&id| fabric.drop_stripe(id));
     results
 }
 
-/// Propose commits, as many together as the fabric takes.
+/// Proposes the commits in batches of at most `GROUP_MAX`.
 fn propose<F: Fabric>(fabric: &F, mut ops: Vec<Op>, deadline: Deadline) -> Vec<Result<Reply>> {
     let mut replies = Vec::with_capacity(ops.len());
     while !ops.is_empty() {
@@ -201,7 +209,7 @@ fn propose<F: Fabric>(fabric: &F, mut ops: Vec<Op>, deadline: Deadline) -> Vec<R
     replies
 }
 
-/// Write stripes, a few at once; an answer for each.
+/// Writes stripes, several in parallel. Returns one result for each stripe.
 fn write_stripes<F: Fabric>(
     fabric: &F,
     policy: Policy,

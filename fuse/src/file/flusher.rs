@@ -10,10 +10,10 @@ use kos_types::{Error, Fabric, Result};
 
 use super::{Files, OpenFile};
 
-/// Time between looks for old buffers.
+/// How often the flusher checks for buffers that have been dirty for too long.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// What the flusher is told.
+/// A command to the flusher thread.
 pub(super) enum Order {
     Flush,
     End,
@@ -57,7 +57,7 @@ impl Flusher {
 
 impl Drop for Flusher {
     fn drop(&mut self) {
-        // An error says that it has ended already.
+        // The send fails only if the thread has already exited.
         let _ = self.orders.send(Order::End);
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
             kos_types::log!("kos-fuse: the flusher panicked");

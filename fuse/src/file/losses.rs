@@ -8,11 +8,12 @@ use std::time::Instant;
 
 use kos_types::{Error, Ino, Kind, Loss, Losses as Report, Result};
 
-/// Files whose next fsync is remembered to fail. Beyond this, only descriptors that were open at the loss see the error.
+/// Limit on the files that are marked to fail their next fsync. For further files, only descriptors that were
+/// open at the time of the loss see the error.
 const UNSYNCED_MAX: usize = 1 << 20;
-/// Paths that are kept. All of them fit into one extended attribute of 64 KiB.
+/// Number of recent losses whose paths are recorded. The list must fit into one extended attribute of 64 KiB.
 const LISTED_MAX: usize = 100;
-/// Bytes that are kept of each path.
+/// Recorded paths are truncated to this length.
 const PATH_BYTES_MAX: usize = 512;
 
 #[derive(Debug, Default)]
@@ -21,7 +22,7 @@ pub(crate) struct Losses {
     /// The latest losses, oldest first.
     listed: VecDeque<(Instant, String)>,
     total: u64,
-    /// How many of `total` an fsync of the root has reported, before and with the latest report.
+    /// The value of `total` at the previous and at the latest fsync of the mount's root.
     reported: (u64, u64),
 }
 

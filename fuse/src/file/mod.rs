@@ -1,4 +1,13 @@
-//! The table of files that are open or dirty. Writes are buffered here, and flushed as stripes.
+//! Write buffering, and the table of files that are open or dirty.
+//!
+//! `Files` holds one `OpenFile` for each such inode. A write reserves space and is stored in the file's dirty
+//! ranges (`dirty`), which are in the arena so that they survive a crash. A flush (`flush`) packs the ranges
+//! into stripes (`pack`) and commits them, either on demand or in the background (`flusher`). A read fetches
+//! the committed data and overlays the buffered data.
+//!
+//! Data whose flush fails stays buffered. If it has to be discarded, the loss is reported (`losses`). A
+//! file's flush lock is taken before its state lock, and the flush locks of several files are taken in inode
+//! order.
 
 mod deadline;
 mod dirty;
@@ -44,40 +53,43 @@ pub(crate) use state::{Users, now};
 
 /// A buffer of this size is flushed at once: several stripes share one commit and one round of syncs.
 const FLUSH_BYTES: usize = 32 << 20;
-/// Bytes and files of one flush of several small files.
+/// Small files are flushed in batches of about this many bytes, and of at most `BATCH_FILES` files.
 const BATCH_BYTES: usize = 16 << 20;
 const BATCH_FILES: usize = 1024;
-/// Threads that flush in the background.
+/// Number of threads that flush batches of files in parallel.
 const FLUSHERS: usize = 4;
 
-/// What a request waits at most, once or for each of a few files. The kernel reports a task that is blocked longer. A
-/// full buffer is flushed within it at a megabyte a second.
+/// The timeout of a single wait within a request. A request on several files may wait this long for each. The
+/// kernel reports tasks that are blocked for longer as hung, and the time suffices to flush a full buffer at
+/// 1 MB/s.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
-/// close(2) returns before its release arrives here. Where it matters whether the file is still open, a release that may be on
-/// its way is awaited so long.
+/// How long to wait for a FUSE RELEASE that may be in flight. close(2) returns before the mount receives the
+/// RELEASE, so operations that depend on the file being closed have to wait for it.
 pub(crate) const RELEASE_MAX: Duration = Duration::from_millis(100);
 
-/// The files of one mount.
+/// The open and dirty files of one mount.
 pub(crate) struct Files<F> {
     fabric: Arc<F>,
     patience: Duration,
-    /// The memory of all buffers.
+    /// The allocator for the write buffers.
     pub(crate) buffers: Arc<Buffers>,
     table: Mutex<HashMap<Ino, Arc<OpenFile>>>,
-    /// Bytes in all buffers.
+    /// Total buffered bytes of all files.
     dirty: AtomicUsize,
     flusher: OnceLock<SyncSender<Order>>,
-    /// Unlinked inodes without a user, to be dropped together.
+    /// Unlinked inodes that are no longer in use, queued to be freed in a batch.
     reaps: Mutex<Vec<Ino>>,
-    /// Held while they are dropped.
+    /// Held while a batch of unlinked inodes is being freed.
     reaping: Mutex<()>,
-    /// Counts files that left the table: whoever read attributes meanwhile reads them again.
+    /// Counts removals from the table. If it changes while attributes are being fetched, they may predate a
+    /// flush and are fetched again.
     left: AtomicU64,
     read_cache: ReadCache,
-    /// Whether any buffer may be suspended. Until then, requests skip the check.
+    /// Whether the mount has ever been fenced. Until then no buffer can be suspended, and requests skip that
+    /// check.
     was_fenced: AtomicBool,
-    /// Held while a suspended file is resolved.
+    /// Held while the mount decides whether to resume or discard a buffer that was suspended by a fence.
     resolving: TimedLock,
     pub(crate) losses: Mutex<Losses>,
 }
@@ -101,12 +113,12 @@ impl<F: Fabric> Files<F> {
         }
     }
 
-    /// What a request waits for one thing.
+    /// Returns the timeout of a single wait within a request.
     pub(crate) const fn patience(&self) -> Duration {
         self.patience
     }
 
-    /// Of a request that begins now.
+    /// Returns the deadline for a request that starts now.
     pub(crate) fn deadline(&self) -> Deadline {
         Deadline::after(self.patience)
     }
@@ -119,15 +131,18 @@ impl<F: Fabric> Files<F> {
         self.table().get(&ino).map(Arc::clone)
     }
 
-    /// An open file, or one that is only touched: it is added to the table where it is not there.
+    /// Returns the table entry for `ino`, and creates it if necessary. The file need not be open.
     pub(crate) fn file(&self, ino: Ino) -> Arc<OpenFile> {
         let new = || Arc::new(OpenFile::new(Owner { buffers: Arc::clone(&self.buffers), ino }));
         Arc::clone(self.table().entry(ino).or_insert_with(new))
     }
 
-    /// Add a descriptor, of a file that may be `sealed` and then has these attributes. `cacheable` says whether it may use the page
-    /// cache at all, `lend` answers a copy to read in place. The first open of a file decides for all others until the last close,
-    /// also how the file is shared.
+    /// Registers a new descriptor, and returns the file, the descriptor's I/O mode and any passthrough
+    /// backing file.
+    ///
+    /// `sealed` holds the seal and attributes of a sealed file, `cacheable` says whether the descriptor may
+    /// use the page cache, and `lend` obtains a backing file. The first open fixes the backing file and the
+    /// consistency mode until the last close.
     pub(crate) fn open(
         &self,
         (ino, sealed): (Ino, Option<(Seal, Attr)>),
@@ -138,7 +153,7 @@ impl<F: Fabric> Files<F> {
         let mut unused = None;
         let mut state = file.state();
         if !state.opens.any() {
-            // Not under the lock, which each close takes too: the fabric may wait until the file is closed.
+            // Unlock first: the node may wait until the file is closed, and each close needs this lock.
             drop(state);
             unused = lend();
             state = file.state();
@@ -159,38 +174,41 @@ impl<F: Fabric> Files<F> {
         (file, way, backing)
     }
 
-    /// Remove a descriptor that was opened that way. The last one answers the copy that was read.
+    /// Unregisters a descriptor. Returns the passthrough backing file, if any, when the last descriptor
+    /// closes.
     pub(crate) fn close(&self, ino: Ino, way: Way, writes: bool) -> Option<Backing> {
         let ended = self.find(ino).and_then(|file| file.close(way, writes));
         self.leave(ino);
         ended
     }
 
-    /// A descriptor of the file was closed, perhaps the last one of its open file.
+    /// Records a close(2) of a writable descriptor, which means that a FUSE RELEASE may follow.
     pub(crate) fn quiet(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
             file.state().users.quiet = true;
         }
     }
 
-    /// Whether writes of a file may have gone past the kernel's cache.
+    /// Whether the file has a writable descriptor that bypasses the page cache.
     pub(crate) fn is_written_past(&self, ino: Ino) -> bool {
         self.find(ino).is_some_and(|file| file.state().opens.any_writes_past())
     }
 
-    /// The seal of an open file, where others could have taken an earlier one off.
+    /// Returns the seal that the file had at its last open. It is recorded only while other mounts, which
+    /// could reseal the file, exist.
     pub(crate) fn seal(&self, ino: Ino) -> Option<Seal> {
         self.find(ino)?.state().users.sealed.as_ref().map(|(seal, _)| *seal)
     }
 
-    /// The attributes that the last open of a sealed file found, if the kernel reads it in place.
+    /// Returns the attributes from the last open of a sealed file, if the file is being read by passthrough.
     pub(crate) fn attr_in_place(&self, ino: Ino) -> Option<Attr> {
         let file = self.find(ino)?;
         let users = &file.state().users;
         users.sealed.as_ref().filter(|_| users.backing.is_some()).map(|(_, attr)| attr.clone())
     }
 
-    /// The session was lost: what was sealed may not be so any more.
+    /// Forgets all recorded seals after the session was lost, because other mounts may have unsealed the
+    /// files.
     pub(crate) fn forget_seals(&self) {
         self.table().values().for_each(|file| file.state().users.sealed = None);
     }
@@ -200,13 +218,14 @@ impl<F: Fabric> Files<F> {
         self.find(ino).is_some_and(|file| file.state().opens.any_cached())
     }
 
-    /// The least size that an open file is known to have. It holds under a lease; else others may have cut the file since.
+    /// Returns a known lower bound on an open file's size. It is reliable only under a lease, because other
+    /// mounts could otherwise truncate the file.
     pub(crate) fn size_least(&self, ino: Ino) -> Option<u64> {
         self.find(ino).and_then(|file| file.state().size_least)
     }
 
-    /// The same, asked for where it is not known. The caller has a lease on some of the bytes, so nobody cuts the file
-    /// meanwhile.
+    /// Returns a lower bound on the file's size, and fetches the size if none is known. The caller must hold
+    /// a lease on part of the file, which prevents truncation.
     pub(crate) fn learn_size(&self, ino: Ino) -> Result<u64> {
         let file = self.file(ino);
         let known = file.state().size_least;
@@ -215,7 +234,7 @@ impl<F: Fabric> Files<F> {
         Ok(size)
     }
 
-    /// A lease on the bytes is given back: others may cut the file.
+    /// Forgets the known size when a data lease is returned, because other mounts may then truncate the file.
     pub(crate) fn forget_size(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
             file.state().size_least = None;
@@ -242,7 +261,7 @@ impl<F: Fabric> Files<F> {
         table.iter().filter(|(_, file)| file.state().opens.any()).map(|(&ino, _)| ino).collect()
     }
 
-    /// Take a file that is clean and not open out of the table.
+    /// Removes a file from the table if it is clean, closed and not in use by a request.
     pub(crate) fn leave(&self, ino: Ino) {
         if let Entry::Occupied(entry) = self.table().entry(ino) {
             let state = entry.get().state();
@@ -261,7 +280,7 @@ impl<F: Fabric> Files<F> {
         self.find(ino).map_or_else(|| self.fresh(|| self.fabric.attr(ino)), |file| file.attr(&*self.fabric))
     }
 
-    /// The same, however the fabric's are found.
+    /// Fetches committed attributes with `get`, and overlays the size and mtime of any buffered writes.
     pub(crate) fn fresh(&self, get: impl Fn() -> Result<Attr>) -> Result<Attr> {
         let left = self.left.load(Ordering::SeqCst);
         let attr = get()?;
@@ -274,45 +293,49 @@ impl<F: Fabric> Files<F> {
         if self.left.load(Ordering::SeqCst) == left {
             return Ok(attr);
         }
-        // A file that was flushed and left since may have changed what was read.
+        // The file may have been flushed and removed from the table after `get` returned, so `attr` may be
+        // stale.
         let again = self.file(attr.ino).attr(&*self.fabric);
         self.leave(attr.ino);
         again
     }
 
-    /// Fill `out` from `off` on; answers how far, which is less only at the end of the file.
+    /// Reads into `out` from offset `off`. Returns the number of bytes read, which is short only at the end
+    /// of the file.
     pub(crate) fn read(&self, ino: Ino, off: u64, out: &mut [u8]) -> Result<usize> {
         self.file(ino).read((&*self.fabric, None), off, out, self.deadline()).map(|read| read.fill(out))
     }
 
-    /// The same of bytes that the kernel does not cache: this process may.
+    /// Reads through this process's read cache, for descriptors that bypass the kernel's page cache.
     pub(crate) fn read_cached(&self, ino: Ino, off: u64, out: &mut [u8]) -> Result<Read> {
         self.file(ino).read((&*self.fabric, Some(&self.read_cache)), off, out, self.deadline())
     }
 
-    /// Whether a write of a file with so many buffered bytes has to flush first: a writer that is faster than the
-    /// flushers helps them.
+    /// Whether a write to a file with `own` buffered bytes must flush first. This throttles writers that
+    /// outpace the background flusher.
     fn is_full(&self, own: usize) -> bool {
         self.dirty.load(Ordering::Relaxed) > DIRTY_BYTES_MAX || own > 2 * FLUSH_BYTES
     }
 
-    /// Whether a write that comes now would flush first.
+    /// Whether a write to the file would currently have to wait for a flush.
     pub(crate) fn holds_writers_up(&self, ino: Ino) -> bool {
         self.is_full(self.find(ino).map_or(0, |file| file.state().bytes()))
     }
 
-    /// Write at `off`, or at the end when there is none; answers where.
+    /// Buffers a write at `off`, or an append if `off` is `None`. Returns the offset that was written.
     pub(crate) fn write(&self, ino: Ino, off: Option<u64>, data: &[u8]) -> Result<u64> {
         let file = self.file(ino);
         let own = file.state().bytes();
         if self.is_full(own) {
-            // If this fails, nothing may be buffered: programs that try again would fill the memory.
+            // If the flush fails, refuse the write. Otherwise a program that keeps retrying would exhaust the
+            // memory.
             self.flush_node(&file)?;
         }
         self.reserve(ino, off, data.len() as u64)?;
         let written = match file.write(&*self.fabric, off, data) {
             Err(e) if e.kind() == Kind::NoSpace => {
-                // All buffers are taken by tiny ranges. Errors are reported to the files that they concern.
+                // Tiny ranges have used up all buffers, so flush to free some. Flush errors are reported to
+                // the affected files.
                 drop(self.flush_all(None));
                 file.write(&*self.fabric, off, data)
             }
@@ -328,8 +351,8 @@ impl<F: Fabric> Files<F> {
         Ok(at)
     }
 
-    /// Buffer what was stored into a mapping. No program can be refused it any more: where space or quota is short the
-    /// bytes are taken all the same, as long as there is memory.
+    /// Buffers pages that the kernel writes back from a memory mapping. Write-back cannot fail the
+    /// application, so it may exceed space and quota limits as long as memory is available.
     pub(crate) fn store(&self, ino: Ino, off: u64, data: &[u8]) -> Result<u64> {
         let stored = self.buffer_store(ino, off, data);
         self.note_writer(ino, writers::UNKNOWN);
@@ -354,7 +377,8 @@ impl<F: Fabric> Files<F> {
         let file = self.file(ino);
         if !file.is_beyond() {
             match self.write(ino, Some(off), data) {
-                // Beyond a quota alone the bytes are committed all the same.
+                // If only the quota is exceeded, the data will still be committed, so no error needs to be
+                // reported.
                 Err(e) if e.kind() == Kind::QuotaExceeded => file.go_beyond(e, false),
                 Err(e) if e.kind() == Kind::NoSpace => file.go_beyond(e, true),
                 // The leader is out of reach, so the bytes are buffered without a reservation.
@@ -369,10 +393,11 @@ impl<F: Fabric> Files<F> {
         Ok(at)
     }
 
-    /// Have large buffers flushed now. An order that waits already is enough.
+    /// Wakes the flusher, so that it flushes large buffers now.
     fn wake_flusher(&self) {
         if let Some(flusher) = self.flusher.get() {
-            // An error means that one waits, or that the mount ends and flushes everything.
+            // The send fails if a wake-up is already queued, or if the mount is stopping and flushes
+            // everything anyway.
             let _ = flusher.try_send(Order::Flush);
         }
     }
@@ -382,8 +407,8 @@ impl<F: Fabric> Files<F> {
         match self.fabric.reserve(ino, bytes, bytes) {
             Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::QuotaExceeded) => {
                 self.reap();
-                // Buffers may need less than they reserved, and stripes that are written and not committed count twice.
-                // Errors are reported to the files that they concern.
+                // Flushing may free space: buffers can need less than they reserved, and uncommitted stripes
+                // are counted twice. Flush errors are reported to the affected files.
                 drop(self.flush_all(None));
                 let grows = off.map_or(Ok(bytes), |off| self.unmapped(ino, off, bytes))?;
                 self.fabric.reserve(ino, bytes, grows)
@@ -392,7 +417,7 @@ impl<F: Fabric> Files<F> {
         }
     }
 
-    /// Bytes of a range that are not in the fabric yet.
+    /// Returns how many bytes of a range are not covered by committed data.
     fn unmapped(&self, ino: Ino, off: u64, len: u64) -> Result<u64> {
         let map = self.fabric.extents(ino, off, len)?;
         let mapped: u64 = map.extents.iter().filter(|e| e.source != Source::Hole).map(|e| e.len).sum();
@@ -410,7 +435,7 @@ impl<F: Fabric> Files<F> {
         failed.into_iter().next().map_or(Ok(()), |(_, e)| Err(e))
     }
 
-    /// Write a file's buffer out.
+    /// Commits a file's buffered writes.
     pub(crate) fn flush(&self, ino: Ino) -> Result<()> {
         self.find(ino).map_or(Ok(()), |file| self.flush_node(&file))
     }
@@ -442,7 +467,8 @@ impl<F: Fabric> Files<F> {
         self.find(ino).map_or(Ok(()), |file| file.unseen_error(seen))
     }
 
-    /// Write all buffers out; every file is tried, the first error is answered. For a user only what concerns his own files.
+    /// Flushes every file, even if some fail, and returns the first error. If a user ID is given, only errors
+    /// of that user's files are returned.
     pub(crate) fn flush_all(&self, whose: Option<u32>) -> Result<()> {
         let is_told = |file: &OpenFile| {
             whose.is_none_or(|uid| self.fabric.attr(file.ino()).map_or(true, |attr| attr.uid == uid))
@@ -450,7 +476,8 @@ impl<F: Fabric> Files<F> {
         self.flush_those(|_| true, is_told)
     }
 
-    /// Write out the buffers of the files that `wanted` selects. Answers the first error of those for which `is_told`.
+    /// Flushes the files that `wanted` selects. Returns the first error among the files that `is_told`
+    /// selects.
     fn flush_those(
         &self,
         wanted: impl Fn(&OpenFile) -> bool,
@@ -510,14 +537,15 @@ impl<F: Fabric> Files<F> {
         Ok(())
     }
 
-    /// Share `len` bytes of one file with another.
+    /// Clones `len` bytes from one file into another by sharing their extents.
     pub(crate) fn clone_range(
         &self,
         (from, from_off): (Ino, u64),
         (to, to_off): (Ino, u64),
         len: u64,
     ) -> Result<()> {
-        // The target too: a clone beyond its committed end must find the bytes before it.
+        // Flush the target too, because a clone beyond its committed end needs the preceding bytes to be
+        // committed.
         self.flush(from)?;
         self.flush(to)?;
         let op = Op::Clone { from, from_off, to, to_off, len };
@@ -527,8 +555,8 @@ impl<F: Fabric> Files<F> {
         Ok(())
     }
 
-    /// An inode has no name and no user any more. It is dropped together with others, a second later at most, because
-    /// dropping one costs as much as its unlink.
+    /// Queues an unlinked, unused inode to be freed within a second. Inodes are freed in batches, because
+    /// freeing one separately costs as much as unlinking it.
     pub(crate) fn abandon(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
             self.shrunk(ino, file.drop_buffer(self.deadline()));
@@ -544,13 +572,14 @@ impl<F: Fabric> Files<F> {
         }
     }
 
-    /// The abandoned inodes that are not dropped yet. `None` during a [`Self::reap`], whose inodes are no longer listed.
+    /// Returns the inodes that are queued to be freed, or `None` during a [`Self::reap`], when the list would
+    /// be incomplete.
     pub(crate) fn abandoned(&self) -> Option<Vec<Ino>> {
         let _not_reaping = self.reaping.try_lock().ok()?;
         Some(lock(&self.reaps).clone())
     }
 
-    /// Drop what was abandoned before this call.
+    /// Frees all unlinked inodes that were queued before this call.
     pub(crate) fn reap(&self) {
         let _one_at_a_time = lock(&self.reaping);
         let inodes = std::mem::take(&mut *lock(&self.reaps));
@@ -564,12 +593,14 @@ impl<F: Fabric> Files<F> {
         }
     }
 
-    /// Apply a change that takes space or quota. If there is none, abandoned inodes are dropped first.
+    /// Proposes a change that needs space or quota. If either is exhausted, frees the queued unlinked inodes
+    /// and retries.
     pub(crate) fn propose(&self, op: Op) -> Result<Reply> {
         self.with_room(|| self.fabric.propose_once(op.clone(), exactly_once::request_id()))
     }
 
-    /// The same, however it is applied.
+    /// Runs `apply`. If it fails for lack of space or quota, frees the queued unlinked inodes and retries
+    /// once.
     pub(crate) fn with_room<R>(&self, apply: impl Fn() -> Result<R>) -> Result<R> {
         match apply() {
             Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::QuotaExceeded) => {
@@ -581,8 +612,7 @@ impl<F: Fabric> Files<F> {
     }
 }
 
-/// Cut files into flushes of about [`BATCH_BYTES`]: files that are small share stripes, commits
-/// and syncs.
+/// Splits files into batches of about [`BATCH_BYTES`], so that small files share stripes, commits and syncs.
 fn batches(files: &[(Ino, Arc<OpenFile>)]) -> Vec<&[(Ino, Arc<OpenFile>)]> {
     let mut batches = Vec::new();
     let (mut start, mut bytes) = (0, 0);

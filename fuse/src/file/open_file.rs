@@ -1,4 +1,4 @@
-//! One open or dirty file: its buffered bytes over the committed ones.
+//! A single open or dirty file, whose contents are its committed data overlaid with its buffered writes.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -17,34 +17,37 @@ use super::state::{State, Users, now};
 use crate::arena::{Left, Owner, exactly_once};
 use crate::kernel_cache::Backing;
 
-/// Times that a read starts anew because a flush or another commit came in between.
+/// Maximum attempts of a read that is restarted because of concurrent flushes or commits.
 const READ_TRIES: usize = 16;
-/// Of these, the first ones let flushes go on: on a busy machine one may end each time.
+/// Read attempts that run without the flush lock. Later attempts take the lock, because on a busy machine a
+/// flush could invalidate every attempt.
 const READ_TRIES_BESIDE: usize = 3;
 
-/// What a flush in progress writes.
+/// The data, size and mtime that a flush in progress commits.
 #[derive(Debug)]
 pub(crate) struct Taken {
     pub(crate) dirty: Arc<Dirty>,
     pub(crate) size: Option<u64>,
     pub(crate) mtime: Option<Time>,
-    /// Some bytes were taken beyond a quota.
+    /// Whether some of the data was accepted beyond a space or quota limit, so that the commit must not
+    /// enforce the quota.
     pub(crate) promised: bool,
 }
 
-/// One file.
+/// The write buffer and usage state of a file that is open or dirty.
 #[derive(Debug)]
 pub(crate) struct OpenFile {
     owner: Owner,
     state: Mutex<State>,
     /// Held by flushes and by changes of committed bytes; taken before `state`.
     flush: TimedLock,
-    /// Notified when a writer closed, a seal is done or a cut has ended.
+    /// Notified when a writer closes the file, or when sealing or a truncation finishes.
     closed: Condvar,
 }
 
-/// A cut in progress: the committed bytes first, then the buffer. The state is not locked meanwhile, because the fabric may take
-/// long, and that lock is taken to find any file.
+/// Blocks reads and writes during a truncation, hole punch or clone, which changes the committed data first
+/// and then the buffer. Holding the state mutex instead would stall access to the whole file table during a
+/// slow call to the node.
 struct Cut<'a>(&'a OpenFile);
 
 impl Drop for Cut<'_> {
@@ -63,7 +66,7 @@ impl OpenFile {
         lock(&self.state)
     }
 
-    /// The state, once no cut is in progress.
+    /// Locks the state, after waiting for any truncation, hole punch or clone to finish.
     fn uncut(&self) -> Result<MutexGuard<'_, State>> {
         let state = self.state();
         if !state.cutting {
@@ -77,7 +80,7 @@ impl OpenFile {
         Ok(state)
     }
 
-    /// Begin a cut, which ends when the returned guard is dropped. The caller holds the lock of flushes.
+    /// Blocks reads and writes until the returned guard is dropped. The caller must hold the flush lock.
     fn cut(&self) -> Cut<'_> {
         self.state().cutting = true;
         Cut(self)
@@ -87,7 +90,8 @@ impl OpenFile {
         self.owner.ino
     }
 
-    /// Remove a descriptor; the last one answers the copy that was read.
+    /// Unregisters a descriptor. Returns the passthrough backing file, if any, when the last descriptor
+    /// closes.
     pub(crate) fn close(&self, way: Way, writes: bool) -> Option<Backing> {
         let mut state = self.state();
         state.opens.close(way);
@@ -99,20 +103,21 @@ impl OpenFile {
         if state.opens.any() { None } else { state.users.backing.take() }
     }
 
-    /// A seal or a last close is done.
+    /// Ends a seal operation, or a close that might have sealed the file, and wakes the opens that wait for
+    /// it.
     pub(crate) fn end_sealing(&self) {
         let mut state = self.state();
         state.users.sealing = state.users.sealing.saturating_sub(1);
         self.closed.notify_all();
     }
 
-    /// Wait until `done`, at most `time`: whether it is.
+    /// Waits up to `time` for `done` to become true. Returns false on timeout.
     pub(crate) fn await_close(&self, time: Duration, done: impl Fn(&Users) -> bool) -> bool {
         let state = self.closed.wait_timeout_while(self.state(), time, |state| !done(&state.users));
         !state.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }
 
-    /// The lock of flushes. It is taken before the state's, and those of several files in the order of their inodes.
+    /// Takes the flush lock. Take it before the state lock, and lock several files in inode order.
     pub(crate) fn lock_flush(&self, deadline: Deadline) -> Result<TimedLockGuard<'_>> {
         self.flush.lock(deadline)
     }
@@ -122,14 +127,15 @@ impl OpenFile {
         self.shown(fabric).map(|(_, attr)| attr)
     }
 
-    /// The same, with the locked state that it belongs to. The fabric is not asked under that lock, which each close
-    /// takes too: the fabric may wait until the file is closed.
+    /// Returns the attributes including buffered writes, together with the matching locked state. The node is
+    /// queried without the lock, because it may wait for a close, which needs the lock.
     fn shown<F: Fabric>(&self, fabric: &F) -> Result<(MutexGuard<'_, State>, Attr)> {
         loop {
             let flushes = self.uncut()?.flushes;
             let attr = fabric.attr(self.ino())?;
             let state = self.uncut()?;
-            // A flush that ended meanwhile has forgotten what it committed.
+            // If a flush finished meanwhile, its changes may be in neither `attr` nor the buffer, so try
+            // again.
             if state.flushes == flushes {
                 let attr = state.overlay(attr);
                 return Ok((state, attr));
@@ -137,7 +143,8 @@ impl OpenFile {
         }
     }
 
-    /// Write at `off`, or at the end when there is none. Answers where, and the change of buffered bytes.
+    /// Buffers a write at `off`, or an append if `off` is `None`. Returns the offset written and the growth
+    /// of the buffer in bytes.
     pub(crate) fn write<F: Fabric>(&self, fabric: &F, off: Option<u64>, data: &[u8]) -> Result<(u64, usize)> {
         let (mut state, off) = match (off, self.uncut()?) {
             (Some(off), state) => (state, off),
@@ -163,27 +170,28 @@ impl OpenFile {
         Ok((off, state.dirty.bytes() - before))
     }
 
-    /// Whether bytes were taken for which there is no room.
+    /// Whether the buffer holds data that was accepted beyond a space or quota limit.
     pub(crate) fn is_beyond(&self) -> bool {
         self.state().beyond.is_some()
     }
 
-    /// From now on bytes are taken for which there is no space or quota, for the reason `why`. `untold`: no program
-    /// knows.
+    /// Starts to accept data although a reservation failed with `why`. If `untold` is true, no program has
+    /// seen the error, and the next open reports it.
     pub(crate) fn go_beyond(&self, why: Error, untold: bool) {
         let mut state = self.state();
         state.untold |= untold;
         state.beyond = Some(why);
     }
 
-    /// Report once why bytes cannot be committed, if no program knows.
+    /// Returns the space error that no program has seen yet, if any, and marks it as reported.
     pub(crate) fn tell_untold(&self) -> Result<()> {
         let mut state = self.state();
         let untold = std::mem::take(&mut state.untold);
         state.beyond.clone().filter(|_| untold).map_or(Ok(()), Err)
     }
 
-    /// Take over the buffers of an earlier process, the oldest first. Answers the bytes.
+    /// Restores the previous process's buffers, which must be ordered oldest first. Returns the number of
+    /// bytes added.
     pub(crate) fn recover(&self, left: Vec<Left>) -> usize {
         let mut state = self.state();
         let before = state.dirty.bytes();
@@ -198,7 +206,7 @@ impl OpenFile {
         state.dirty.bytes() - before
     }
 
-    /// Fill `out` from `off` on; answers how far, which is less only at the end of the file.
+    /// Reads `out.len()` bytes from offset `off`. The result is short only at the end of the file.
     pub(super) fn read<F: Fabric>(
         &self,
         (fabric, cache): (&F, Option<&ReadCache>),
@@ -224,7 +232,8 @@ impl OpenFile {
         Ok(Read::Filled(done))
     }
 
-    /// The same of a sealed file, from a copy that is on its way to this machine.
+    /// Reads a sealed file from the cached copy that this machine is still building. Returns `None` if the
+    /// range is not available there.
     fn read_copy<F: Fabric>(&self, fabric: &F, off: u64, out: &mut [u8]) -> Option<usize> {
         let size = self.state().users.sealed.as_ref().map(|(_, attr)| attr.size);
         let size = size.filter(|&size| size >= limits::COPY_BYTES_MIN)?;
@@ -232,7 +241,7 @@ impl OpenFile {
         (len > 0 && fabric.read_copy(self.ino(), off, &mut out[..len])).then_some(len)
     }
 
-    /// The same as far as one answer of extents reaches, and whether that was all.
+    /// Reads as much as one extent query covers. Also returns whether the read is complete.
     fn read_mapped<F: Fabric>(
         &self,
         (fabric, cache): (&F, Option<&ReadCache>),
@@ -280,11 +289,11 @@ impl OpenFile {
             }
             let size = map.size.max(state.size.unwrap_or(0));
             let wanted = size.min(off.saturating_add(len));
-            // The extents were cut short: answer the bytes that they cover.
+            // If the extent list was truncated, return only the bytes that it covers.
             let complete = end >= wanted.min(map.size);
             let upto = if complete { wanted } else { end };
             let out = &mut out[..upto.saturating_sub(off) as usize];
-            // Beyond the committed end there is what is buffered, and zeros between.
+            // Zero the part beyond the committed end of the file. Buffered data is overlaid next.
             if let Some(rest) = out.get_mut((end - off) as usize..) {
                 rest.fill(0);
             }
@@ -298,7 +307,8 @@ impl OpenFile {
         Err(Error::new(Kind::TimedOut, "read: the file changes faster than it can be read"))
     }
 
-    /// Begin a flush, under the flush lock: none when there is nothing to write.
+    /// Starts a flush by taking the dirty data, or returns `None` if there is nothing to flush. The caller
+    /// must hold the flush lock.
     pub(crate) fn take(&self) -> Option<Taken> {
         let mut state = self.state();
         if state.is_clean() || state.dropped {
@@ -310,7 +320,8 @@ impl OpenFile {
         Some(Taken { dirty: Arc::clone(&state.flushing), size, mtime, promised })
     }
 
-    /// End a flush, under the same lock; after an error the bytes stay. Answers those that left memory.
+    /// Ends a flush, and returns the number of buffered bytes released. After an error the data stays
+    /// buffered. The caller must hold the flush lock.
     pub(crate) fn finish_flush(&self, taken: Taken, result: Result<Attr>) -> usize {
         let mut state = self.state();
         state.flushing = Arc::default();
@@ -329,7 +340,7 @@ impl OpenFile {
             }
             Err(_) if state.dropped => bytes,
             Err(e) => {
-                // Kept, under what was written since; a later flush tries again.
+                // Put the data back for a later flush. Writes made since this flush began take precedence.
                 let both = bytes + state.dirty.bytes();
                 let Some(mut kept) = Arc::into_inner(taken.dirty) else {
                     unreachable!("only the flush that ends, and the state, had the ranges")
@@ -337,7 +348,8 @@ impl OpenFile {
                 kept.merge(std::mem::take(&mut state.dirty));
                 state.dirty = kept;
                 state.since.get_or_insert_with(Instant::now);
-                // A fence loses nothing yet: a discard reports it if it does.
+                // Being fenced loses no data by itself. If the buffer is discarded later, the error is
+                // reported then.
                 if e.kind() != Kind::Fenced {
                     state.errors += 1;
                     state.error = Some(e);
@@ -347,7 +359,8 @@ impl OpenFile {
         }
     }
 
-    /// End a flush of a file that is gone. Answers the bytes that left memory.
+    /// Ends the flush of a deleted file by discarding its buffer. Returns the number of buffered bytes
+    /// released.
     pub(crate) fn finish_flush_of_removed(&self, taken: &Taken) -> usize {
         let mut state = self.state();
         let bytes = taken.dirty.bytes() + state.dirty.bytes();
@@ -355,8 +368,8 @@ impl OpenFile {
         bytes
     }
 
-    /// Change attributes; a size cuts the buffer too. Answers what stat shows then, and the
-    /// bytes that left memory.
+    /// Changes attributes. A new size also truncates the buffer. Returns the resulting attributes and the
+    /// number of buffered bytes released.
     pub(crate) fn set_attr<F: Fabric>(
         &self,
         fabric: &F,
@@ -382,8 +395,8 @@ impl OpenFile {
         Ok((state.overlay(attr), before - state.dirty.bytes()))
     }
 
-    /// Make a range a hole; with `size_min` the file is at least that long then. Answers the
-    /// bytes that left memory.
+    /// Punches a hole, and extends the file to at least `size_min` if that is given. Returns the number of
+    /// buffered bytes released.
     pub(crate) fn punch<F: Fabric>(
         &self,
         fabric: &F,
@@ -398,10 +411,11 @@ impl OpenFile {
         let size_min = {
             let mut state = self.state();
             state.dirty.cut(end)?;
-            // The buffered range that makes the file so long may be removed.
+            // Commit the buffered size too, because the hole may remove the buffered range that extends the
+            // file.
             size_min.max(state.size)
         };
-        // The size in the same command: another mount may make the file longer meanwhile.
+        // Set a minimum size in the same command, because another mount may extend the file concurrently.
         let change = match size_min {
             None => Op::Punch { ino: self.ino(), off, len },
             Some(size_min) => Op::Commit {
@@ -425,8 +439,8 @@ impl OpenFile {
         Ok(before - state.dirty.bytes())
     }
 
-    /// Run `change`, which replaces the bytes of `off..end`, buffered ones too. Answers the
-    /// bytes that left memory.
+    /// Runs `change`, which replaces the committed data in `off..end`, and discards the buffered data in that
+    /// range. Returns the number of buffered bytes released.
     pub(crate) fn replace(
         &self,
         (off, end): (u64, u64),
@@ -445,10 +459,10 @@ impl OpenFile {
         Ok(before - state.dirty.bytes())
     }
 
-    /// Discard the buffer, and report that to all who have the file open. Answers the bytes that left memory, if
-    /// anything was lost.
+    /// Discards the buffer and records `why` for all open descriptors to report. Returns the number of bytes
+    /// discarded, or `None` if the file was clean.
     pub(crate) fn discard(&self, why: &Error, deadline: Deadline) -> Option<usize> {
-        // A flush in progress puts back what it cannot commit before it unlocks.
+        // Wait for any flush in progress, which returns uncommitted data to the buffer before it unlocks.
         let _no_flush = self.lock_flush(deadline);
         let mut state = self.state();
         if state.is_clean() {
@@ -464,9 +478,10 @@ impl OpenFile {
         Some(bytes)
     }
 
-    /// Forget the buffer: the file is gone. Answers the bytes that left memory.
+    /// Discards the buffer of a deleted file. Returns the number of buffered bytes released.
     pub(crate) fn drop_buffer(&self, deadline: Deadline) -> usize {
-        // A flush that takes longer finds the file gone, and drops its bytes.
+        // A timeout is harmless: the flush that holds the lock will find the file deleted and discard its own
+        // data.
         let _no_flush = self.lock_flush(deadline);
         let mut state = self.state();
         let bytes = state.dirty.bytes();
@@ -475,7 +490,7 @@ impl OpenFile {
         bytes
     }
 
-    /// The flush error that a descriptor which has seen `seen` of them has not seen.
+    /// Returns the latest flush error if there have been more than `seen` errors, and updates `seen`.
     pub(crate) fn unseen_error(&self, seen: &mut u64) -> Result<()> {
         let state = self.state();
         let unseen = state.errors > *seen;
@@ -486,18 +501,19 @@ impl OpenFile {
         }
     }
 
-    /// Whether this failure is the first since a flush went well.
+    /// Records a flush failure. Returns true if it is the first since the last successful flush.
     pub(crate) fn begins_failing(&self) -> bool {
         !std::mem::replace(&mut self.state().failing, true)
     }
 
-    /// Errors so far: a new descriptor has nothing to do with them.
+    /// Returns the number of flush errors so far. A new descriptor reports only later errors.
     pub(crate) fn errors(&self) -> u64 {
         self.state().errors
     }
 }
 
-/// All `len` bytes that these extents were asked for, where they are one piece of the cache.
+/// Returns the data without copying it, if `map` is a single extent of `len` bytes that one cache entry
+/// covers.
 fn kept_whole(cache: &ReadCache, map: &ExtentMap, len: usize) -> Option<Read> {
     let [extent] = &map.extents[..] else { return None };
     let Source::Stripe(id, at) = extent.source else { return None };

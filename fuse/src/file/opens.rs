@@ -1,34 +1,34 @@
-//! Which descriptors of a file go past the page cache.
+//! Decides which descriptors of a file bypass the page cache (direct I/O).
 //!
-//! A descriptor that only writes has no use for the cache: past it, bytes are copied once less and take no page. But
-//! the kernel does not update cached pages by such a write, and a reader would see old bytes. So no file has both:
-//! while one descriptor writes past the cache, all others go past it too.
+//! A write-only descriptor gains nothing from the cache, and bypassing it saves memory and one copy. However,
+//! direct writes do not update cached pages, so a cached reader would see stale data. While one descriptor
+//! writes directly, all other descriptors of the file therefore use direct I/O too.
 
 /// What a descriptor may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     Read,
-    /// Both, or appending.
+    /// Reading and writing, or appending.
     Write,
-    /// Nothing but writing where it says.
+    /// Writing that should bypass the page cache if possible, typically through a write-only descriptor.
     Stream,
 }
 
-/// How the bytes of a descriptor reach the mount.
+/// The path that a descriptor's reads and writes take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Way {
     /// Through the page cache.
     Cached,
-    /// Past it, and never written.
+    /// Read-only, bypassing the page cache.
     ReadPast,
-    /// Past it.
+    /// Writable, bypassing the page cache.
     WritePast,
-    /// The kernel reads a copy.
+    /// The kernel reads a cached copy of a sealed file directly, without sending requests.
     InPlace,
 }
 
-/// The descriptors of one file, those of mappings too: the kernel closes one when nothing uses it
-/// any more.
+/// Counts a file's descriptors by I/O mode. Memory mappings count too, because the kernel releases an open
+/// file only after its last mapping is gone.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Opens {
     cached: u32,
@@ -38,7 +38,8 @@ pub(crate) struct Opens {
 }
 
 impl Opens {
-    /// Add a descriptor; `cacheable` says whether it may use the page cache at all.
+    /// Registers a descriptor and chooses its I/O mode. `cacheable` says whether it may use the page cache at
+    /// all.
     pub(crate) const fn open(&mut self, access: Access, cacheable: bool) -> Way {
         let stream = matches!(access, Access::Stream) && self.cached == 0;
         let way = match access {
@@ -55,13 +56,13 @@ impl Opens {
         *self.count(way) += 1;
     }
 
-    /// Add a descriptor that reads a copy. All others of the file do too.
+    /// Registers a passthrough descriptor. All other descriptors of the file use passthrough too.
     pub(crate) const fn open_in_place(&mut self) -> Way {
         self.in_place += 1;
         Way::InPlace
     }
 
-    /// Remove a descriptor that was opened that way.
+    /// Unregisters a descriptor with the given I/O mode.
     pub(crate) const fn close(&mut self, way: Way) {
         let count = self.count(way);
         *count = count.saturating_sub(1);
@@ -110,7 +111,7 @@ mod tests {
         assert_eq!(opens.open(Read, false), ReadPast);
     }
 
-    /// Whatever is opened and closed: never a cached descriptor beside one that writes past it.
+    /// No sequence of opens and closes may leave a cached descriptor and a direct writer open together.
     #[test]
     fn no_file_has_both() {
         let mut state = 1_u64;
@@ -120,7 +121,7 @@ mod tests {
         };
         let (mut opens, mut open, mut seen) = (Opens::default(), Vec::new(), [0; 3]);
         for _ in 0..100_000 {
-            // Few at a time: all kinds of company come up.
+            // Keep few descriptors open, so that every combination of modes occurs.
             if below(6) >= open.len() as u64 {
                 let access = [Read, Write, Stream][below(3) as usize];
                 let way = opens.open(access, true);

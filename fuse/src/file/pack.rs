@@ -1,4 +1,4 @@
-//! Cutting the dirty ranges of files into stripes.
+//! Packs the dirty ranges of files into stripes.
 
 use std::borrow::Cow;
 
@@ -8,14 +8,14 @@ use kos_types::{ExtentPut, StripeId};
 use super::dirty::Dirty;
 use super::zeros::is_zero;
 
-/// Zeros that fill whole aligned blocks of this are holes: small enough for sparse images, large
-/// enough that a file of holes and data has few extents.
+/// Aligned all-zero blocks of this size are stored as holes. The size is small enough for sparse images, and
+/// large enough to keep the number of extents low.
 pub(super) const HOLE_BYTES: usize = 64 << 10;
 
 /// A range of a file and where its bytes are in the stripe.
 #[derive(Debug)]
 struct Range {
-    /// Which of the packed files.
+    /// Index of the file in the list that is being packed.
     file: usize,
     off: u64,
     len: u64,
@@ -30,30 +30,30 @@ pub(crate) struct Packed<'a> {
 }
 
 impl Packed<'_> {
-    /// What a commit of file number `file` says of the stripe once it has an id.
+    /// Returns the extents that the file with index `file` has in this stripe, given the stripe's ID.
     pub(crate) fn extents(&self, file: usize, stripe: StripeId) -> impl Iterator<Item = ExtentPut> {
         let own = self.ranges.iter().filter(move |range| range.file == file);
         own.map(move |r| ExtentPut { off: r.off, len: r.len, stripe, at: r.at })
     }
 }
 
-/// What a flush of files writes.
+/// The stripes and holes that a flush writes.
 #[derive(Debug, Default)]
 pub(crate) struct Plan<'a> {
     pub(crate) stripes: Vec<Packed<'a>>,
-    /// Ranges of zeros, which are kept as holes: the file, offset and bytes.
+    /// All-zero ranges that become holes, as file index, offset and length.
     holes: Vec<(usize, u64, u64)>,
 }
 
 impl Plan<'_> {
-    /// What a commit of file number `file` says of holes.
+    /// Returns the offset and length of each hole in the file with index `file`.
     pub(crate) fn holes(&self, file: usize) -> Vec<(u64, u64)> {
         self.holes.iter().filter(|hole| hole.0 == file).map(|&(_, off, len)| (off, len)).collect()
     }
 }
 
-/// The first part of `bytes`, which are at `off` of a file: either no block of it is zeros or all
-/// are; and whether they are.
+/// Returns the longest prefix of `bytes` that consists only of hole blocks or only of data blocks, and
+/// whether it is a hole. `off` is the file offset of `bytes`.
 fn run(off: u64, bytes: &[u8]) -> (&[u8], bool) {
     let block = |at: usize| {
         let to_boundary = HOLE_BYTES - (off as usize + at) % HOLE_BYTES;
@@ -81,7 +81,7 @@ pub(crate) fn pack<'a>(files: &[&'a Dirty]) -> Plan<'a> {
                 (off, bytes) = (off + run.len() as u64, &bytes[run.len()..]);
                 continue;
             }
-            // What fills a stripe is not copied, whatever else is packed.
+            // A run that fills a whole stripe is borrowed instead of copied.
             let whole = run.len() >= STRIPE_BYTES_MAX;
             let room = if whole { STRIPE_BYTES_MAX } else { STRIPE_BYTES_MAX - rest.data.len() };
             let (head, _) = run.split_at(run.len().min(room));
@@ -91,7 +91,7 @@ pub(crate) fn pack<'a>(files: &[&'a Dirty]) -> Plan<'a> {
                 plan.stripes.push(Packed { data: Cow::Borrowed(head), ranges });
             } else {
                 match rest.ranges.last_mut() {
-                    // Neighbours in the file are neighbours in the stripe.
+                    // Merge ranges that are adjacent in the file into one extent.
                     Some(last) if last.file == file && last.off + last.len == off => last.len += len,
                     _ => rest.ranges.push(Range { file, off, len, at }),
                 }
@@ -157,7 +157,7 @@ mod tests {
         let block = HOLE_BYTES as u64;
         let (owner, mut dirty) = (owner(), Dirty::default());
         let mut insert = |off, data: &[u8]| dirty.insert(&owner, off, data).expect("room");
-        // From the middle of a block: half of it, two whole ones, and a part of the next.
+        // These zeros start mid-block: they cover half a block, two whole blocks and half of the next.
         insert(block / 2, &vec![0; 3 * HOLE_BYTES]);
         insert(10 * block, &vec![7; HOLE_BYTES]);
         insert(11 * block, &vec![0; HOLE_BYTES]);

@@ -1,14 +1,15 @@
-//! Where the bytes of a read are: those that are kept in one piece go to the kernel from there, which saves a copy.
+//! The result of a read. Data that is contiguous in the read cache is sent to the kernel from there, which
+//! saves a copy.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-/// What a read has found.
+/// Where the data of a completed read is.
 #[derive(Debug)]
 pub(crate) enum Read {
-    /// So many are at the start of the caller's buffer.
+    /// This many bytes were written to the start of the caller's buffer.
     Filled(usize),
-    /// These, and the buffer is as it was.
+    /// The data is this range of a cache entry. The caller's buffer was not filled.
     Kept(Arc<[u8]>, Range<usize>),
 }
 
@@ -20,7 +21,7 @@ impl Read {
         }
     }
 
-    /// The bytes, of a read with this buffer.
+    /// Returns the data. `out` must be the buffer that was passed to the read.
     pub(crate) fn bytes<'a>(&'a self, out: &'a [u8]) -> &'a [u8] {
         match self {
             Self::Filled(len) => &out[..*len],
@@ -28,7 +29,7 @@ impl Read {
         }
     }
 
-    /// Have them in that buffer; answers how many they are.
+    /// Copies the data into `out` unless it is already there, and returns its length.
     pub(crate) fn fill(self, out: &mut [u8]) -> usize {
         if let Self::Kept(piece, range) = &self {
             out[..range.len()].copy_from_slice(&piece[range.clone()]);

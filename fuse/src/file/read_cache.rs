@@ -1,6 +1,7 @@
-//! Bytes of stripes that programs read again and again past the kernel's page cache. A stripe never changes and its number is never
-//! used again, so nothing here is ever old: a change of a file leads to other stripes. What is read once is only noted, so that
-//! a long read costs no copy and pushes nothing out.
+//! Caches stripe data that programs read repeatedly while bypassing the kernel's page cache.
+//!
+//! Entries never become stale, because stripes are immutable and their IDs are never reused. A range is
+//! cached only on its second read, so a large scan costs no extra copy and evicts nothing.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -9,22 +10,23 @@ use kos_types::{Result, StripeId, lock};
 
 use super::Read;
 
-/// The budget of one mount.
+/// The cache capacity of one mount.
 const BYTES_MAX: u64 = 256 << 20;
-/// What a piece takes in the tables.
+/// The bookkeeping overhead that is charged for each entry.
 const PIECE_BYTES: u64 = 192;
 
-/// A stripe, and a byte in it.
+/// A stripe and a byte offset within it.
 type Place = (StripeId, u64);
 
 struct Piece<T> {
     len: u64,
-    /// When it was last used.
+    /// The logical time of the entry's last use, for LRU eviction.
     turn: u64,
     value: T,
 }
 
-/// Ranges of stripes that do not overlap. Beyond the budget those go that were not used for longest.
+/// Non-overlapping ranges of stripes. The least recently used ranges are evicted when the capacity is
+/// exceeded.
 struct Pieces<T> {
     pieces: BTreeMap<Place, Piece<T>>,
     order: BTreeMap<u64, Place>,
@@ -38,7 +40,8 @@ impl<T: Clone> Pieces<T> {
         Self { pieces: BTreeMap::new(), order: BTreeMap::new(), turns: 0, bytes: 0, bytes_max }
     }
 
-    /// The pieces that have all of a range, in order, each with its first byte.
+    /// Returns the entries that cover a range, in order and with their start offsets, or `None` if there is a
+    /// gap.
     fn cover(&mut self, (stripe, at): Place, len: u64) -> Option<Vec<(u64, T)>> {
         let (mut found, mut next) = (Vec::new(), at);
         while next < at + len {
@@ -52,7 +55,7 @@ impl<T: Clone> Pieces<T> {
         Some(found)
     }
 
-    /// Add a piece in place of those that it overlaps.
+    /// Inserts an entry, and removes any entries that it overlaps.
     fn insert(&mut self, (stripe, at): Place, len: u64, value: T) {
         let before = self.pieces.range((stripe, 0)..(stripe, at + len)).rev();
         let overlapped =
@@ -75,9 +78,9 @@ impl<T: Clone> Pieces<T> {
     }
 }
 
-/// Of one mount.
+/// The stripe data cache of one mount.
 pub(super) struct ReadCache {
-    /// What would be there if all that is read were kept.
+    /// Recently read ranges, without their data. A range is admitted to the cache if it is found here.
     seen: Mutex<Pieces<()>>,
     kept: Mutex<Pieces<Arc<[u8]>>>,
 }
@@ -93,14 +96,14 @@ impl ReadCache {
         Self { seen: Mutex::new(Pieces::new(bytes_max)), kept: Mutex::new(Pieces::new(bytes_max)) }
     }
 
-    /// So many bytes from a place on, if one piece has them all.
+    /// Returns `len` bytes without copying them, if a single entry contains them all.
     pub(super) fn whole(&self, place: Place, len: usize) -> Option<Read> {
         let [(start, piece)] = <[_; 1]>::try_from(lock(&self.kept).cover(place, len as u64)?).ok()?;
         let from = (place.1 - start) as usize;
         Some(Read::Kept(piece, from..from + len))
     }
 
-    /// Fill `out` with the bytes from a place on: from here, or else by `read`.
+    /// Fills `out` from the cache, or calls `read` on a miss.
     pub(super) fn read(
         &self,
         place: Place,

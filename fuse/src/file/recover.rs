@@ -1,4 +1,4 @@
-//! Taking over what an earlier process of the mount had buffered when it was killed.
+//! Recovers the writes that the mount's previous process had buffered when it was killed.
 
 use std::sync::atomic::Ordering;
 
@@ -7,11 +7,11 @@ use kos_types::{Fabric, Kind};
 use super::Files;
 
 impl<F: Fabric> Files<F> {
-    /// Buffer it again, before anything else is written. Bytes that were committed and not dropped yet are written once
-    /// more. Answers the bytes.
+    /// Restores the previous process's buffered writes, and returns their size in bytes. Must run before any
+    /// new write. Data that was committed but not yet released is written again.
     pub(crate) fn recover(&self) -> usize {
         let mut left = self.buffers.left();
-        // In the order of the inodes, and of each the oldest first: the sort is stable.
+        // The sort is stable, so each inode's ranges stay ordered oldest first.
         left.sort_by_key(|range| range.ino);
         let mut all = 0;
         while let Some(ino) = left.last().map(|range| range.ino) {
@@ -20,8 +20,8 @@ impl<F: Fabric> Files<F> {
                 continue;
             }
             let bytes = self.file(ino).recover(own);
-            // The earlier process had reserved the space. Even if it is taken since, programs were told that these
-            // bytes are written.
+            // Renew the previous process's reservation. Keep the data even if that fails, because the writes
+            // were already acknowledged.
             if let Err(e) = self.fabric.reserve(ino, bytes as u64, bytes as u64) {
                 kos_types::log!(
                     "kos-fuse: inode {}: cannot reserve space for {bytes} buffered bytes: {e}",
@@ -49,7 +49,7 @@ mod tests {
 
     const BYTES: usize = 9000;
 
-    /// What a mount has of a file.
+    /// The buffered state of the test file.
     #[derive(Default)]
     struct Buffered {
         dirty: Dirty,
@@ -71,7 +71,7 @@ mod tests {
             let (off, len) = (rng.below(BYTES), 1 + rng.below(len_max));
             let end = (off + len).min(BYTES);
             match rng.below(12) {
-                // No byte is what a hole reads as.
+                // Write only nonzero bytes, so that data can be told from holes.
                 0..7 => Self::Write(off, rng.bytes(end - off).into_iter().map(|byte| byte | 1).collect()),
                 7 => Self::Remove(off, BYTES),
                 8 => Self::Remove(off, end),
@@ -81,7 +81,7 @@ mod tests {
             }
         }
 
-        /// What it changes.
+        /// Returns the byte range that this step modifies.
         fn range(&self) -> std::ops::Range<usize> {
             match self {
                 Self::Write(off, data) => *off..off + data.len(),
@@ -138,10 +138,10 @@ mod tests {
             let mut expected = committed.clone();
             for nth in 0..300 {
                 let step = Step::random(&mut rng);
-                // The fabric comes first.
+                // As in the real mount, the committed data changes before the buffer.
                 match &step {
                     Step::Commit => file.flushing.overlay(0, &mut committed),
-                    // What a flush under way writes is not removed: a change waits for it.
+                    // A real removal waits for the flush in progress, so the two never overlap.
                     Step::Remove(..) if !file.flushing.is_empty() => continue,
                     Step::Remove(off, end) => committed[*off..*end].fill(0),
                     _ => (),
@@ -170,7 +170,7 @@ mod tests {
                     continue;
                 }
                 cut_off += 1;
-                // Who takes it over may be killed too.
+                // The recovering process may crash too.
                 while !recover_and_die(&memory, rng.below(40)) {
                     cut_off_again += 1;
                 }
@@ -190,7 +190,8 @@ mod tests {
         assert!(cut_off > 1000 && cut_off_again > 100, "{cut_off} {cut_off_again}");
     }
 
-    /// Recover, and die at the end at the latest: whether it came there.
+    /// Runs a recovery that crashes after `changes` arena writes, or else at its end. Returns whether the
+    /// recovery completed.
     fn recover_and_die(memory: &OwnedFd, changes: usize) -> bool {
         let mut ended = false;
         kill::after(changes, || {

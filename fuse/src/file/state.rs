@@ -1,4 +1,4 @@
-//! What is known of one open or dirty file: its buffer, and who uses it.
+//! The mutable state of an open or dirty file: its write buffer, flush errors and descriptors.
 
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -17,29 +17,31 @@ pub(crate) fn now() -> Time {
     }
 }
 
-/// What a file's buffer holds.
+/// The state of an `OpenFile` that its mutex protects.
 #[derive(Debug, Default)]
 pub(crate) struct State {
     /// Written since the last flush began.
     pub(super) dirty: Dirty,
-    /// What the flush in progress writes; under `dirty`.
+    /// The data of the flush in progress. `dirty` is newer where the two overlap.
     pub(super) flushing: Arc<Dirty>,
-    /// The size, where it is beyond the committed one.
+    /// The file size implied by buffered writes, if it may exceed the committed size.
     pub(super) size: Option<u64>,
-    /// The least size, known until a lease on the bytes is given back.
+    /// A lower bound on the file size, valid until a data lease on the file is returned.
     pub(crate) size_least: Option<u64>,
-    /// When it was last written, where that is not committed.
+    /// The time of the last write, if it is not committed yet.
     pub(super) mtime: Option<Time>,
-    /// Since when it is dirty.
+    /// When the file became dirty, or `None` if it is clean.
     pub(crate) since: Option<Instant>,
-    /// Flushes done: a read that saw another number starts anew.
+    /// Counts flushes and other changes to the committed file. A read restarts if the count changes while it
+    /// runs.
     pub(super) flushes: u64,
-    /// The last flush error and its number.
+    /// The latest flush error. `errors` counts all errors so far.
     pub(super) error: Option<Error>,
     pub(super) errors: u64,
     /// A buffer of this file was discarded, so `error` must not be withdrawn.
     pub(super) has_lost: bool,
-    /// The buffer was written in this session, which was fenced. It must not be flushed until it is resolved.
+    /// The fenced session in which the buffer was written. While this is set, the buffer must not be flushed,
+    /// because another mount may have changed the file.
     pub(super) suspended: Option<SessionId>,
     /// A lock was released although the buffer could not be committed. After a fence, a commit could land inside the next
     /// holder's transaction.
@@ -48,34 +50,38 @@ pub(crate) struct State {
     pub(crate) writers: Writers,
     /// The last flush failed, and that was reported.
     pub(super) failing: bool,
-    /// Why there is no space for bytes that were taken all the same, because no program could be refused them.
+    /// The space or quota error that was overridden to buffer data that could not be refused, such as
+    /// write-back of mapped pages.
     pub(super) beyond: Option<Error>,
-    /// The next open reports it: the program that stored them has ended by now.
+    /// Whether the next open must report the error in `beyond`. The program that wrote the data may have
+    /// exited.
     pub(super) untold: bool,
     pub(crate) opens: Opens,
     pub(crate) users: Users,
     /// The file is unlinked and unused: nothing is to be written.
     pub(super) dropped: bool,
-    /// The committed bytes are being cut, and the buffer is not yet: nobody may read either, nor write.
+    /// Whether a truncation, hole punch or clone is in progress. The committed data and the buffer may
+    /// disagree, so reads and writes must wait.
     pub(super) cutting: bool,
 }
 
-/// Who has a file open, as far as others wait for it.
+/// The state that a file's descriptors share, including the counts that opens and seal operations wait on.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Users {
-    /// Opens for writing.
+    /// Number of descriptors that are open for writing.
     pub(crate) writers: u32,
-    /// Of the writers, those that are closing.
+    /// Number of writable descriptors whose release is in progress.
     pub(crate) leaving: u32,
     /// A descriptor was closed since the last write.
     pub(crate) quiet: bool,
-    /// Seals and last closes under way: until they end, nobody begins to write.
+    /// Number of operations in progress that may seal the file. Opens for writing wait until it is zero.
     pub(crate) sealing: u32,
-    /// The copy that all of them read.
+    /// The passthrough backing file that all descriptors read, if any.
     pub(crate) backing: Option<Backing>,
-    /// As the first open found it.
+    /// The file's consistency mode at its first open.
     pub(crate) consistency: Consistency,
-    /// The seal that the last open found, and the attributes, where others could have taken an earlier one off.
+    /// The seal and attributes at the last open. Recorded only while other mounts, which could reseal the
+    /// file, exist.
     pub(crate) sealed: Option<(Seal, Attr)>,
 }
 
@@ -85,7 +91,8 @@ impl State {
         self.dirty.bytes() + self.flushing.bytes()
     }
 
-    /// Worth a flush of its own now; one that failed waits as long as an old one.
+    /// Whether the buffer is large enough to flush immediately. After a failed flush, the retry waits for the
+    /// age limit instead.
     pub(crate) fn is_large(&self) -> bool {
         self.dirty.bytes() >= super::FLUSH_BYTES && !self.failing
     }
@@ -94,7 +101,7 @@ impl State {
         self.since.is_none()
     }
 
-    /// The committed time is the newest one, also for the next process.
+    /// Discards the buffered mtime, including its record in the arena, because the committed mtime is newer.
     pub(super) fn forget_mtime(&mut self) {
         self.mtime = None;
         self.dirty.forget_written();

@@ -5,9 +5,9 @@
 
 use std::path::Path;
 
-/// A thread that the kernel did not name, or one too many.
+/// Stands for a thread that the kernel did not identify, or that exceeded `THREADS_MAX`.
 pub(super) const UNKNOWN: u32 = 0;
-/// Threads that are told apart.
+/// Number of writer threads that are tracked individually.
 const THREADS_MAX: usize = 16;
 
 #[derive(Debug, Clone, Default)]

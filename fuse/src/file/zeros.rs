@@ -10,7 +10,7 @@ pub(crate) fn is_zero(data: &[u8]) -> bool {
     lanes.iter().all(|lane| folded(lane) == 0) && folded(rest) == 0
 }
 
-/// All bytes or-ed, without a branch per byte.
+/// Returns the bitwise OR of all bytes, without a branch per byte.
 fn folded(bytes: &[u8]) -> u8 {
     bytes.iter().fold(0, |all, byte| all | byte)
 }

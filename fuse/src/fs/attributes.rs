@@ -1,4 +1,4 @@
-//! Attributes of inodes.
+//! Gets and sets the attributes of inodes.
 
 use kos_types::{Attr, Fabric, Ino, Result, SetAttr};
 
@@ -6,7 +6,8 @@ use super::Fs;
 use super::place::{Place, fixed};
 use crate::control::WriteControl;
 
-/// Whether nothing but a size is set, as a shell's redirection does. For users the kernel asks to clear setuid bits with it.
+/// Whether `set` only truncates, as a shell redirection does. The kernel may add the mtime and, for
+/// unprivileged users, a request to clear setuid bits.
 pub(super) fn is_truncation(set: &SetAttr) -> bool {
     let SetAttr { size, mtime, kill_suidgid, .. } = *set;
     *set == SetAttr { size, mtime, kill_suidgid, ..SetAttr::default() }
@@ -32,7 +33,8 @@ impl<F: Fabric> Fs<F> {
         }
         self.job_settled(ino);
         if let Some(attr) = self.drops.left.set(ino, &set) {
-            // A copier's, of what is a job already.
+            // A tool such as cp is setting attributes of a job file that was already submitted. Report
+            // success.
             return Ok(attr);
         }
         let attr = self.files.set_attr(ino, set);

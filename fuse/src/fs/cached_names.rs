@@ -1,5 +1,5 @@
-//! Names under leases: a change of a directory has an exclusive lease on its names. So a mount whose fabric is another process
-//! may cache them, and the directory's attributes, until the lease is recalled.
+//! Caches directory entries under leases. Changing a directory requires an exclusive lease on its names, so a
+//! client mount may cache the entries and the directory's attributes until its shared lease is recalled.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,21 +11,22 @@ use super::Fs;
 use crate::jobs;
 use crate::leases::{OwnedName, Version, whole};
 
-/// A directory with fewer names is cached whole once names are missed there: listing it costs as much as a few lookups.
+/// A directory with fewer entries than this is cached completely after repeated lookups of missing names.
+/// Listing it costs only as much as a few lookups.
 const WHOLE_MAX: usize = 256;
 
-/// What a lookup has found.
+/// The outcome of a lookup in a directory whose entries may be cached.
 pub(crate) enum Found {
     Nothing,
-    /// Current attributes.
+    /// The name exists, and these are its inode's current attributes.
     Attr(Attr),
-    /// An inode whose attributes need this lease.
+    /// The name exists, but reading its inode's attributes requires this lease.
     Inode(Want),
 }
 
 impl<F: Fabric> Fs<F> {
-    /// Run a thread's change of these directories. `names` are those in them that may be directories themselves, which the change
-    /// moves or removes.
+    /// Runs a namespace change under exclusive leases on `dirs`. `names` are entries that the change moves or
+    /// removes, whose inodes need leases too.
     pub(crate) fn under_names(
         self: &Arc<Self>,
         (dirs, thread): (Vec<Ino>, u32),
@@ -64,10 +65,11 @@ impl<F: Fabric> Fs<F> {
         for (dir, name) in names {
             match self.lookup((*dir, name)) {
                 Ok(attr) if attr.kind == FileKind::Dir => add(Want::names(attr.ino, Mode::Exclusive)),
-                // It is flushed before it replaces another file, and its bytes may be in another mount's buffer.
+                // A file is flushed before it replaces another one. The lease makes other mounts flush their
+                // writes to it too.
                 Ok(attr) if attr.kind == FileKind::File => add(whole(attr.ino, Mode::Shared)),
                 Ok(_) => {}
-                // The change itself reports it.
+                // The operation itself will report this error.
                 Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotDir) => {}
                 Err(e) => return Err(e),
             }
@@ -75,19 +77,22 @@ impl<F: Fabric> Fs<F> {
         Ok(wants)
     }
 
-    /// Begin to cache a directory, if it may be. The daemon changes jobs' directories itself, without a lease.
+    /// Starts caching a directory, or returns `None` for job directories, which the daemon changes without
+    /// taking a lease.
     fn begin_keeping(&self, dir: Ino) -> Result<Option<Version>> {
         let kept = &self.leases.names;
         let may = !jobs::is_ours(dir) && (kept.has(dir) || dir == ROOT || self.fabric.parent(dir)? != JOBS);
         Ok(may.then(|| kept.begin(dir)))
     }
 
-    /// The lease under which a directory's names and attributes are cached; none while it bounces.
+    /// Returns the lease needed to cache a directory's entries and attributes, or `None` while caching is
+    /// paused because of frequent recalls.
     pub(crate) fn to_keep(&self, dir: Ino) -> Option<Want> {
         (!self.leases.names.bounces(Instant::now(), dir)).then(|| Want::names(dir, Mode::Shared))
     }
 
-    /// What a name stands for. It is cached under a shared lease on the names of its directory.
+    /// Looks up a name. The name cache is used and filled only if `is_leased`, meaning that the caller holds
+    /// a shared lease on the directory.
     pub(crate) fn find(&self, (dir, name): (Ino, &[u8]), is_leased: bool) -> Result<Found> {
         let kept = &self.leases.names;
         match kept.target(dir, name).filter(|_| is_leased) {
@@ -109,7 +114,8 @@ impl<F: Fabric> Fs<F> {
         };
         let target = found.as_ref().map(|attr| (attr.ino, attr.kind));
         if let Some(version) = version.filter(|&version| kept.keep_name(version, name, target)) {
-            // A guest may be let through a directory and not list it: then each name is asked for.
+            // Ignore errors: a guest may be allowed to traverse a directory but not to list it, and then
+            // looks up each name separately.
             drop(self.keep_whole(dir, version));
         }
         Ok(match found {
@@ -128,7 +134,8 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// The attributes of an inode that a lookup has found, under the lease that it named.
+    /// Returns the attributes of an inode found by `find`. The caller must hold the lease that `find`
+    /// returned.
     pub(crate) fn found(&self, Want { ino, lane, .. }: Want) -> Result<Attr> {
         if lane != Lane::Names {
             return self.still_there(ino);
@@ -146,7 +153,8 @@ impl<F: Fabric> Fs<F> {
         self.attr(ino).map_err(not_found)
     }
 
-    /// The attributes of an inode, from the cache if it is there, under a shared lease on its names.
+    /// Returns a directory's attributes, from the cache if possible. The caller must hold a shared lease on
+    /// its names.
     pub(crate) fn kept_or_asked(&self, ino: Ino) -> Result<Attr> {
         self.leases.names.attr(ino).map_or_else(|| self.attr(ino), Ok)
     }
@@ -157,7 +165,7 @@ impl<F: Fabric> Fs<F> {
     }
 }
 
-/// What was removed since a lookup found it is not found.
+/// Maps `Stale` to `NotFound`, for an inode that was deleted after the lookup resolved its name.
 fn not_found(e: Error) -> Error {
     if e.kind() == Kind::Stale { Error::new(Kind::NotFound, "lookup") } else { e }
 }

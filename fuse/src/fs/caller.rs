@@ -6,35 +6,40 @@ use std::os::unix::ffi::OsStringExt;
 
 use kos_types::{Cred, Submitter, limits};
 
-/// A process that asks.
+/// The identity of the process that made a FUSE request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Caller {
-    /// As whom.
+    /// The user and group IDs in the request's header.
     pub(crate) cred: Cred,
-    /// Its thread; 0 when it is in no namespace of ours.
+    /// The calling thread's ID, or 0 if the thread is not visible in the mount's PID namespace.
     pub(crate) pid: u32,
 }
 
-/// Who asks where the kernel does not say it.
+/// The user ID that the kernel sends when it does not identify the caller.
 const UNKNOWN: u32 = u32::MAX;
-/// Nobody, who may nothing.
+/// The ID of the unprivileged user and group `nobody`, used if the caller cannot be identified.
 const NOBODY: u32 = 65534;
-/// Programs that have the environment of who typed them. That of a shell or an interpreter is the one it was started with.
+/// Programs whose environment a submitted job inherits, because it is that of the invoking user. For a shell
+/// or an interpreter, /proc shows only the environment at its start, which may be outdated.
 const COPIERS: &[&str] = &["kos", "sbatch", "cp", "mv", "ln", "install", "rsync", "dd", "tee"];
 
 impl Caller {
-    /// Where users may be shifted the kernel does not say it.
+    /// Returns the caller's user ID. On an ID-mapped mount the kernel omits it, so it is read from /proc.
     pub(crate) fn uid(self) -> u32 {
         if self.cred.uid == UNKNOWN { acts_as(&self.status()).uid } else { self.cred.uid }
     }
 
-    /// It waits for our answer, so it is still there; empty for a process that we cannot see.
+    /// Reads the caller's /proc status, or returns an empty string if the process is not visible. The caller
+    /// cannot have exited, because it is waiting for the reply.
     fn status(self) -> String {
         fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default()
     }
 
-    /// Its whole identity; of a process that we cannot see without the supplementary groups and the directory. Where users may be
-    /// shifted the kernel has told whose the file is, and a job is who dropped it.
+    /// Returns the identity under which a job submitted by this caller runs. Supplementary groups and the
+    /// working directory are empty if the process is not visible.
+    ///
+    /// On an ID-mapped mount the request names the new file's owner instead of the caller, so the credentials
+    /// are read from /proc.
     pub(crate) fn submitter(self, shifts_users: bool) -> Submitter {
         let status = self.status();
         let cred = if shifts_users { acts_as(&status) } else { self.cred };
@@ -44,7 +49,9 @@ impl Caller {
         Submitter { uid: cred.uid, gid: cred.gid, groups, cwd, env: self.environment(&status, cred.uid) }
     }
 
-    /// Empty where it is not that of who submits: by another user's program somebody could have his variables found by that one's job.
+    /// Returns the caller's environment if it is one of `COPIERS` and all its user IDs equal `uid`, and
+    /// otherwise nothing. Without the ID check, a user could inject variables into another user's job through
+    /// a setuid program.
     fn environment(self, status: &str, uid: u32) -> Vec<u8> {
         let is_copier = status.lines().find_map(|line| line.strip_prefix("Name:\t"));
         let is_copier = is_copier.is_some_and(|name| COPIERS.contains(&name));
@@ -52,20 +59,20 @@ impl Caller {
         if is_copier && ids(status, "Uid:").all(|id| id == uid) {
             let max = limits::JOB_ENV_BYTES_MAX as u64 + 1;
             let read = File::open(format!("/proc/{}/environ", self.pid));
-            // Where nothing can be read, it is not known.
+            // If the file cannot be read, the environment stays empty.
             let _ = read.and_then(|environ| environ.take(max).read_to_end(&mut env));
         }
         env
     }
 }
 
-/// As whom a process reaches files, by its status.
+/// Returns the filesystem user and group IDs from a process's /proc status.
 fn acts_as(status: &str) -> Cred {
     let id = |key| ids(status, key).nth(3).unwrap_or(NOBODY);
     Cred { uid: id("Uid:"), gid: id("Gid:") }
 }
 
-/// The numbers in a line of a process's status.
+/// Parses the numbers on the line of a /proc status that starts with `key`.
 fn ids<'a>(status: &'a str, key: &str) -> impl Iterator<Item = u32> + use<'a> {
     let line = status.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
     line.split_whitespace().filter_map(|id| id.parse().ok())

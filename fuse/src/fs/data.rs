@@ -1,4 +1,4 @@
-//! The bytes of files.
+//! Operations on file contents: read, write, fallocate, lseek and copy_file_range.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::file::{Read, Way};
 const CAPABILITY: &[u8] = b"security.capability";
 
 impl<F: Fabric> Fs<F> {
-    /// As many bytes as `out` takes from `off` on: fewer only at the end of the file.
+    /// Reads `out.len()` bytes from offset `off`. The result is short only at the end of the file.
     pub(crate) fn read(&self, ino: Ino, handle: u64, off: u64, out: &mut [u8]) -> Result<Read> {
         self.locks.check(handle)?;
         if Place::of(ino).is_stored() {
@@ -35,7 +35,7 @@ impl<F: Fabric> Fs<F> {
         Ok(Read::Filled(len))
     }
 
-    /// The contents that a file of the mount's own has now.
+    /// Generates the current contents of a control file or a job's virtual file.
     fn contents(&self, ino: Ino) -> Result<Arc<[u8]>> {
         match Place::of(ino) {
             Place::Job(id, file) => self.job_file_open(id, file, libc::O_RDONLY),
@@ -43,8 +43,9 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Write at `off`, or append: the kernel's idea of the end may be old, and the end is taken under the file's lock. `kill`
-    /// clears setuid and setgid; the kernel sets it for writers without privilege. Answers where the bytes are now.
+    /// Writes at `off`, or appends if `off` is `None`, and returns the offset written. An append finds the
+    /// end of the file under the file's lock, because the kernel's cached size may be stale. `kill` clears
+    /// setuid and setgid, which the kernel requests for unprivileged writers.
     pub(crate) fn write(&self, ino: Ino, off: Option<u64>, data: &[u8], kill: bool) -> Result<u64> {
         match Place::of(ino) {
             Place::Stored | Place::Snapshot => {
@@ -58,7 +59,8 @@ impl<F: Fabric> Fs<F> {
                         "the mount restarted while this settings file was open",
                     ));
                 };
-                // A command does not see files that were removed before it.
+                // Free unlinked inodes first, so that the command does not see files that were already
+                // deleted.
                 self.files.reap();
                 write(data, &|| self.flush_all(None)).map(|()| off.unwrap_or(0))
             }
@@ -66,18 +68,19 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Write pages that were stored into a mapping.
+    /// Buffers dirty pages that the kernel writes back from a memory mapping.
     pub(crate) fn store(&self, ino: Ino, off: u64, data: &[u8], kill: bool) -> Result<u64> {
         Place::of(ino).check_stored()?;
         let stored = self.change_bytes(ino, kill, || self.files.store(ino, off, data));
-        // The kernel drops the pages whatever the answer is.
+        // The kernel drops the pages even if the write fails, so a failure means lost data.
         stored.inspect_err(|e| {
             self.files
                 .record_loss(ino, &format!("cannot write back {} bytes of a memory mapping: {e}", data.len()))
         })
     }
 
-    /// Run a change of a file's bytes. The file loses its privileges first, and a job's file is judged again after it.
+    /// Runs a change to a file's contents. Removes the file's privileges beforehand, and afterwards marks a
+    /// job file for revalidation.
     fn change_bytes<T>(&self, ino: Ino, kill: bool, change: impl FnOnce() -> Result<T>) -> Result<T> {
         self.strip(ino, kill)?;
         let changed = change()?;
@@ -85,8 +88,8 @@ impl<F: Fabric> Fs<F> {
         Ok(changed)
     }
 
-    /// Take from a file what a change of its bytes revokes: setuid and setgid with `kill`, and capabilities, which the kernel
-    /// removes itself unless the bytes go past its cache.
+    /// Removes the privileges that a write revokes: setuid and setgid if `kill` is set, and file
+    /// capabilities. The kernel removes capabilities itself, except for writes that bypass the page cache.
     fn strip(&self, ino: Ino, kill: bool) -> Result<()> {
         if kill && self.fabric.attr(ino)?.mode & SUID_SGID != 0 {
             self.files.set_attr(ino, SetAttr { kill_suidgid: true, ..SetAttr::default() })?;
@@ -105,7 +108,7 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// `by` is the user who asks.
+    /// Implements fallocate(2). `by` is the caller's user ID.
     pub(crate) fn allocate(&self, ino: Ino, off: u64, len: u64, mode: Allocate, by: u32) -> Result<()> {
         let end = off
             .checked_add(len)
@@ -114,15 +117,16 @@ impl<F: Fabric> Fs<F> {
         self.strip(ino, !is_privileged(by))?;
         match mode {
             Allocate::Extend | Allocate::Reserve => {
-                // Stripes are never overwritten in place, so nothing can be set aside for a
-                // range; but what cannot fit is told now.
+                // Stripes are never overwritten in place, so space cannot be preallocated for a range. Only
+                // check that the range would fit now.
                 if len > self.fabric.bytes_free()? {
                     return Err(Error::new(Kind::NoSpace, "fallocate: not enough free space in the pool"));
                 }
                 self.files.reserve(ino, Some(off), len)?;
                 self.fabric.release(ino, len);
                 if mode == Allocate::Extend && self.attr(ino)?.size < end {
-                    // An empty hole at the end: never shorter than others make it meanwhile.
+                    // Extend the file with a zero-length hole. Unlike setting the size, this cannot shrink a
+                    // file that another mount has just extended.
                     self.files.punch(ino, end, 0, Some(end))?;
                 }
                 Ok(())
@@ -132,9 +136,10 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// The next data or hole from `off` on; none beyond the end of the file.
+    /// Returns the offset of the next data (if `data`) or hole at or after `off`, or `None` if there is none.
     pub(crate) fn seek(&self, ino: Ino, off: u64, data: bool) -> Result<Option<u64>> {
-        // cp(1) asks, as they take no blocks, and then reads them as they are.
+        // Generated files report no blocks, so cp(1) probes them for holes. The error makes it read them
+        // normally.
         if !Place::of(ino).is_stored() {
             return Err(Error::new(Kind::Unsupported, "lseek: not supported on generated files"));
         }
@@ -157,7 +162,8 @@ impl<F: Fabric> Fs<F> {
         Ok((!data && off < size).then_some(size))
     }
 
-    /// Answers the bytes copied: fewer at the end of the source. `by` is the user who asks.
+    /// Implements copy_file_range(2), and returns the number of bytes copied, which is short at the end of
+    /// the source. `by` is the caller's user ID.
     pub(crate) fn copy(&self, from: (Ino, u64), to: (Ino, u64), len: u64, by: u32) -> Result<u64> {
         if !Place::of(from.0).is_stored() || !Place::of(to.0).is_stored() {
             return Err(Error::new(Kind::Unsupported, "copy_file_range: not supported on generated files"));

@@ -1,5 +1,7 @@
-//! Leaving a mount to another program, where the fabric is another process: that cannot tell a request that comes twice, so none
-//! may be half done. What the arena does not have goes along as lines of text.
+//! Hands a client mount over to a new binary during an upgrade.
+//!
+//! The leader cannot recognize a request that the new binary replays, so no modifying request may be in
+//! progress. State that is not in the arena is passed as lines of text.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -9,9 +11,9 @@ use kos_types::{Error, Fabric, Ino, Kind, Result, lock};
 
 use super::Fs;
 
-/// Programs wait so long at most for a try that comes to nothing.
+/// How long one handover attempt holds back new requests while it waits for the running ones.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Between two tries.
+/// The delay between handover attempts.
 const REST: Duration = Duration::from_millis(300);
 
 fn busy(why: &str) -> Error {
@@ -19,8 +21,8 @@ fn busy(why: &str) -> Error {
 }
 
 impl<F: Fabric> Fs<F> {
-    /// Call `go` with those lines while nothing is half done, and again for as long as it answers `Busy` and there is `patience`.
-    /// Answers why the mount is still here.
+    /// Pauses modifying requests and calls `go` with the serialized state, to replace this process. Retries
+    /// on `Busy` for up to `patience`. Returns only on failure, with the reason.
     pub(crate) fn hand_over(&self, patience: Duration, go: &dyn Fn(String) -> Error) -> Error {
         let (until, sweeps) = (Instant::now() + patience, &self.leases.sweeps);
         sweeps.take_back(|times, now| {
@@ -42,7 +44,8 @@ impl<F: Fabric> Fs<F> {
         if !self.leases.sweeps.with(|times, now| times.have_lapsed(now)) {
             return busy("the kernel still has cached directory entries");
         }
-        // Most of it while programs go on. What fails stays buffered, and is told to its file.
+        // Flush most data before pausing requests. Data that fails stays buffered, and the error is recorded
+        // for its file.
         drop(self.files.flush_all(None));
         let tried = self.pause.during(PAUSE_MAX, || {
             drop(self.files.flush_all(None));
@@ -52,7 +55,7 @@ impl<F: Fabric> Fs<F> {
         tried.unwrap_or_else(|| busy("requests are waiting for the leader or for other mounts"))
     }
 
-    /// What the next process could not go on with.
+    /// Describes any state that cannot be passed to the next process, and that therefore blocks the handover.
     fn what_stays(&self) -> Option<&'static str> {
         let mut handles = self.handles.files().into_iter().filter(|(_, opened)| opened.writes);
         let is_untold = handles
@@ -79,7 +82,7 @@ impl<F: Fabric> Fs<F> {
         Some(lines.concat())
     }
 
-    /// Take over what those lines say.
+    /// Restores the state that the previous process serialized with `leftovers`.
     pub(crate) fn inherit(&self, leftovers: &str) -> Result<()> {
         let take = |line: &str| match line.split_once(' ')? {
             ("unnamed", ino) => ino.parse().ok().map(|ino| self.lost_its_names(Ino(ino))),

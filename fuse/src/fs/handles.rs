@@ -1,4 +1,4 @@
-//! The table of file handles. The next process finds them in the arena.
+//! The table of file handles. Handles are also recorded in the arena, so that they survive a restart.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,38 +9,41 @@ use kos_types::{Ino, lock};
 use crate::arena::{Arena, Slot, Slots, exactly_once};
 use crate::file::Way;
 
-/// Words of a slot: the handle's number, the inode, how it is open, the request that opened it, and the kernel's number
-/// of the copy that it reads.
+/// Words in a handle record: handle number, inode, open flags and mode, ID of the opening request, and
+/// passthrough backing ID.
 const WORDS: usize = 5;
-/// Above open(2)'s flags.
+/// Bit position of the I/O mode in a record's flags word, above the open(2) flags.
 const WAY_AT: u32 = 32;
 const WRITES: u64 = 1 << 40;
-/// A control file's or a job's.
+/// Marks the handle of a control file or of a job's virtual file.
 const CONTROL: u64 = 1 << 41;
 
-/// Handles of one process have fewer bits.
+/// Number of low bits in a handle number that count within one process. The higher bits hold the arena's
+/// generation.
 const PROCESS_BITS: u32 = 40;
 
 /// One open file description.
 #[derive(Debug, Clone)]
 pub(crate) enum Handle {
-    /// Of a file that the fabric stores.
+    /// A regular file that the node stores.
     File(Opened),
-    /// Of a control file or a job's: its contents when it was opened, unless they grow.
+    /// A control file or a job's virtual file, with its contents at open. `None` means that each read
+    /// regenerates the contents.
     Control(Option<Arc<[u8]>>),
 }
 
-/// An open file that the fabric stores.
+/// The state of a handle of a regular, stored file.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Opened {
     pub(crate) ino: Ino,
     pub(crate) way: Way,
     pub(crate) writes: bool,
-    /// The number of flush errors that it has reported, or that came before it was opened.
+    /// Number of the file's flush errors that this handle has reported, or that occurred before it was
+    /// opened.
     pub(crate) errors_seen: u64,
-    /// As open(2) was called.
+    /// The flags passed to open(2).
     pub(crate) flags: i32,
-    /// The kernel's number of the copy that it reads in place; 0 for none.
+    /// The kernel's ID of the passthrough backing file, or 0 if there is none.
     pub(crate) copy: u32,
 }
 
@@ -50,14 +53,15 @@ pub(crate) struct Handles {
     slots: Slots<WORDS>,
     all: Mutex<HashMap<u64, Entry>>,
     last: AtomicU64,
-    /// Those of an earlier process, by the requests that made them.
+    /// The previous process's handles, keyed by the ID of the request that opened them.
     left: Mutex<HashMap<u64, u64>>,
 }
 
 #[derive(Debug)]
 struct Entry {
     handle: Handle,
-    /// None where the table is full: the next process does not know it.
+    /// The handle's record in the arena. `None` if the table was full, in which case the handle does not
+    /// survive a restart.
     slot: Option<Slot>,
 }
 
@@ -78,7 +82,7 @@ fn handle_of([_, ino, how, _, copy]: [u64; WORDS]) -> Handle {
         return Handle::Control(None);
     }
     let way = [Way::Cached, Way::ReadPast, Way::WritePast, Way::InPlace][(how >> WAY_AT) as usize & 3];
-    // The words were made of these types.
+    // The casts recover the 32-bit values that were encoded.
     let (flags, copy) = ((how as u32).cast_signed(), copy as u32);
     Handle::File(Opened { ino: Ino(ino), way, writes: how & WRITES != 0, errors_seen: 0, flags, copy })
 }
@@ -86,7 +90,8 @@ fn handle_of([_, ino, how, _, copy]: [u64; WORDS]) -> Handle {
 impl Handles {
     pub(crate) fn new(arena: &Arc<Arena>) -> Self {
         let slots = arena.handles();
-        // No number is used again, also not one whose release the kernel sends once more.
+        // Handle numbers are never reused across restarts, because a RELEASE of an old handle may be
+        // replayed.
         let (mut all, mut left, mut last) = (HashMap::new(), HashMap::new(), arena.process() << PROCESS_BITS);
         for (slot, words) in slots.taken() {
             let [number, _, _, request, _] = words;
@@ -112,7 +117,8 @@ impl Handles {
         Some(gone.handle)
     }
 
-    /// The handle that an earlier process made for a request which it did not answer: the kernel does not have it.
+    /// Takes the handle that the previous process opened for a request that is now being replayed. The kernel
+    /// never received that handle.
     pub(crate) fn left_by(&self, request: u64) -> Option<u64> {
         lock(&self.left).remove(&request)
     }
@@ -121,7 +127,7 @@ impl Handles {
         lock(&self.all).get(&number).map(|entry| entry.handle.clone())
     }
 
-    /// The handle, if it is of a file that the fabric stores.
+    /// Returns the handle's state, unless it belongs to a virtual file.
     pub(crate) fn file(&self, number: u64) -> Option<Opened> {
         match lock(&self.all).get(&number)?.handle {
             Handle::File(opened) => Some(opened),
@@ -135,12 +141,12 @@ impl Handles {
         }
     }
 
-    /// Whether any is of this file.
+    /// Whether any handle refers to `ino`.
     pub(crate) fn any_of(&self, ino: Ino) -> bool {
         lock(&self.all).values().any(|open| matches!(&open.handle, Handle::File(of) if of.ino == ino))
     }
 
-    /// All handles of files that the fabric stores.
+    /// Returns all handles except those of virtual files.
     pub(crate) fn files(&self) -> Vec<(u64, Opened)> {
         let all = lock(&self.all);
         let file = |(&number, entry): (&u64, &Entry)| match entry.handle {

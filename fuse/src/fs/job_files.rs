@@ -1,5 +1,5 @@
-//! The files of a job's directory that are made from its record, as the mount shows them. All other names in the jobs' tree are
-//! ordinary inodes of the fabric.
+//! Operations on the virtual files in a job's directory, such as `status` and `ctl`, which are generated from
+//! the job's record. All other names under `jobs/` are ordinary stored inodes.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::{Fs, Name, Place};
 use crate::jobs::{COOKIE_BASE, JobFile, is_output, not_permitted, status};
 use crate::waiting::{Deliver, Requester, exit_status};
 
-/// The words that `ctl` takes.
+/// The usage text for a job's `ctl` file.
 const CTL: &str = "expected kill, suspend, resume or requeue; kill N and requeue N act on \
      task N, as numbered in the file tasks";
 
@@ -22,7 +22,7 @@ impl<F: Fabric> Fs<F> {
         self.fabric.propose(Op::Job(op))?.into_job()
     }
 
-    /// The job's file of that name, if the directory is a job's.
+    /// Returns the job and virtual file that a name refers to, if `parent` is a job's directory.
     pub(crate) fn job_file(&self, (parent, name): Name<'_>) -> Result<Option<(JobId, JobFile)>> {
         let Some(file) = JobFile::named(name) else { return Ok(None) };
         if !Place::of(parent).is_stored() {
@@ -56,7 +56,7 @@ impl<F: Fabric> Fs<F> {
             JobFile::Spec => self.fabric.job_spec(job.id),
             JobFile::Status => Ok(status::text(job).into_bytes()),
             JobFile::Ctl => Ok(format!("{CTL}\n").into_bytes()),
-            // Who reads it while the job runs waits.
+            // While the job runs, the file appears empty and reads of it block.
             JobFile::Wait if job.state.is_ended() => Ok(exit_status(job)),
             JobFile::Wait => Ok(Vec::new()),
             JobFile::Why => Ok((self.fabric.job_why(job.id)? + "\n").into_bytes()),
@@ -76,7 +76,7 @@ impl<F: Fabric> Fs<F> {
         Ok(tasks)
     }
 
-    /// What an open file of a job reads: its contents now.
+    /// Opens a job's virtual file, and returns the snapshot of its contents that the descriptor will read.
     pub(crate) fn job_file_open(&self, id: JobId, file: JobFile, flags: i32) -> Result<Arc<[u8]>> {
         if flags & libc::O_ACCMODE != libc::O_RDONLY && file != JobFile::Ctl {
             return Err(not_permitted("ctl is the only writable control file of a job"));
@@ -84,7 +84,8 @@ impl<F: Fabric> Fs<F> {
         Ok(self.job_file_text(&self.fabric.job(id)?, file)?.into())
     }
 
-    /// A shell's redirection truncates `ctl` first.
+    /// Handles setattr on a job's virtual file. Only truncating `ctl` is allowed, because a shell redirection
+    /// does that before it writes.
     pub(crate) fn job_file_set(&self, id: JobId, file: JobFile, set: &SetAttr) -> Result<Attr> {
         if file != JobFile::Ctl || !is_truncation(set) {
             return Err(not_permitted("ctl is the only writable control file of a job"));
@@ -115,14 +116,16 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Also the unlink of a job's own file, which `rm -r` of its directory begins with.
+    /// Cancels a job. Unlinking one of its virtual files also cancels it, so that `rm -r` of the directory
+    /// stops the job.
     pub(crate) fn job_cancel(&self, id: JobId) -> Result<()> {
         self.job_op(JobOp::Cancel(id)).map(drop)
     }
 
-    /// Whether a process opens anew what a job prints to, and it prints there itself.
+    /// Whether `ino` is in a job's directory and is already the standard output or error of process `pid`.
     pub(crate) fn is_own_output(&self, ino: Ino, pid: u32) -> bool {
-        // Seldom is a file opened or emptied that somebody writes.
+        // Check the cheap condition first: a file that is already open for writing is rarely reopened or
+        // truncated.
         self.leases.is_writable(ino)
             && is_output(ino, pid)
             && self.fabric.parent(ino).is_ok_and(|dir| self.fabric.job_of(dir).is_ok_and(|job| job.is_some()))
@@ -141,7 +144,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Give the entries of a job's directory that are made from its record to `add`. True when it is full.
+    /// Passes the virtual entries of a job's directory to `add`. Returns true if `add` reported that the
+    /// listing is full.
     pub(crate) fn job_files_list(
         &self,
         dir: Ino,

@@ -1,11 +1,12 @@
-//! `rejected/`: for each name the last file that was refused under it, and why.
+//! Maintains `jobs/rejected/`, which holds the most recently rejected job file of each name, and the reason
+//! in `NAME.error`.
 
 use kos_types::{Cred, Fabric, FileKind, Ino, JOBS, JOBS_REJECTED, Kind, Op, Result, Submitter, limits};
 
 use super::Fs;
 use crate::jobs::is_ignored;
 
-/// Entries kept; the oldest go first.
+/// Maximum number of entries in `rejected/`. The oldest are removed first.
 const REJECTED_MAX: usize = 512;
 
 fn error_name(name: &[u8]) -> Vec<u8> {
@@ -13,7 +14,8 @@ fn error_name(name: &[u8]) -> Vec<u8> {
 }
 
 impl<F: Fabric> Fs<F> {
-    /// Write down why a file was refused. If this fails it is logged, and the refusal stands.
+    /// Writes the reason for a rejection to `rejected/NAME.error`. If that fails, the error is logged and the
+    /// file is still rejected.
     pub(super) fn refuse(&self, name: &[u8], submitter: &Submitter, why: &str) {
         let written = self.clear(&error_name(name)).and_then(|()| self.bound_rejected()).and_then(|()| {
             let cred = Cred { uid: submitter.uid, gid: submitter.gid };
@@ -25,7 +27,7 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// A later file of that name was accepted.
+    /// Removes a name's entries from `rejected/`, after a later file of that name was accepted.
     pub(super) fn unrefuse(&self, name: &[u8]) {
         for entry in [error_name(name), name.to_vec()] {
             if let Err(e) = self.clear(&entry) {
@@ -34,12 +36,13 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Keep the refused file there, so that nothing that was written is lost. It is a copy: the kernel still knows the file
-    /// itself by its name in `jobs/`, and the next one of that name is another file.
+    /// Moves a rejected file's contents to `rejected/`, so that they are not lost. The file is copied instead
+    /// of renamed, because the kernel still caches its name in `jobs/`, and the next submission of that name
+    /// must be a different file.
     pub(super) fn keep_refused(&self, name: &[u8], ino: Ino) -> Result<()> {
         let attr = match self.fabric.lookup(JOBS, name) {
             Ok(attr) if attr.ino == ino => attr,
-            // It was kept at an earlier close.
+            // An earlier close has already moved the file.
             _ => {
                 if let Ok(attr) = self.fabric.attr(ino) {
                     self.drop_unused(&attr);
@@ -86,12 +89,12 @@ impl<F: Fabric> Fs<F> {
         entries.iter().take(surplus).try_for_each(|entry| self.drop_name((JOBS_REJECTED, &entry.name)))
     }
 
-    /// Refuse files that were being dropped when the node ended. If this process resumes its mount, they are still
-    /// being dropped.
+    /// Handles job files that were still being written when the node stopped. They are rejected, unless this
+    /// process took over the running mount (`resumes`), in which case their submission continues.
     pub(crate) fn job_leftovers(&self, resumes: bool) -> Result<()> {
         let mut after = 0;
         match self.fabric.attr(JOBS) {
-            // This fabric runs no jobs.
+            // This node has no jobs directory.
             Err(e) if e.kind() == Kind::Stale => return Ok(()),
             other => other?,
         };

@@ -1,4 +1,5 @@
-//! When a file becomes a job: after its last writer closed it, or at once when it is renamed or linked in.
+//! Job submission. A file in `jobs/` becomes a job when its last writer closes it, or immediately if it is
+//! renamed or linked there.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ fn has_left() -> Error {
 }
 
 impl<F: Fabric> Fs<F> {
-    /// Whether a new inode may be made there. Answers the mode bits that it may have.
+    /// Checks a create against the rules for the `jobs/` tree, and returns the permitted mode bits.
     pub(crate) fn job_create(&self, (parent, name): Name<'_>, kind: FileKind, mode: u32) -> Result<u32> {
         if self.job_file((parent, name))?.is_some() {
             return Err(Error::new(Kind::Exists, "create: the name is reserved for a job's control file"));
@@ -30,12 +31,13 @@ impl<F: Fabric> Fs<F> {
         Ok(mode)
     }
 
-    /// The same for a file without a name: it is a job when it is linked in, wherever it was made.
+    /// Checks an `O_TMPFILE` create against the rules for the `jobs/` tree, and returns the permitted mode
+    /// bits. Such a file becomes a job only when it is linked into `jobs/`.
     pub(crate) fn job_create_unnamed(dir: Ino, mode: u32) -> Result<u32> {
         check_place(dir, FileKind::File, mode)
     }
 
-    /// A name was created.
+    /// Starts tracking a newly created file as a submission, if it is a job file in `jobs/`.
     pub(crate) fn job_created(&self, (parent, name): Name<'_>, ino: Ino, who: Caller) {
         if parent == JOBS && !is_ignored(name) {
             self.drops.begin(ino, name, who.submitter(self.shifts_users));
@@ -48,7 +50,9 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Before a name is looked up by a thread. Answers what a copier finds that goes on by the name of what is a job already.
+    /// Runs before a lookup, and waits for a finishing submission of that name. Returns the former attributes
+    /// of a just-submitted file if `thread` is trying to set its attributes by name, as copy tools do after
+    /// closing.
     pub(crate) fn job_awaited(&self, (parent, name): Name<'_>, thread: u32) -> Option<Attr> {
         if parent != JOBS {
             return None;
@@ -67,13 +71,14 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Wait until a file that was accepted has left, if its release is on its way.
+    /// If the job file was just closed, waits for its RELEASE to complete the submission.
     pub(super) fn job_settled(&self, ino: Ino) {
         self.drops.await_leaving(|leaving, _| leaving == ino);
     }
 
-    /// Before attributes are looked at, perhaps by a name in `jobs/` that the kernel still knows: it looks that up again after an
-    /// error. Answers what a copier sees that has not set all of them.
+    /// Runs before getattr, which may reach a just-submitted file through a name that the kernel still
+    /// caches. Returns the former attributes while a copy tool is setting them, and otherwise fails with
+    /// `Stale` to make the kernel repeat the lookup. Returns `None` for other files and for open ones.
     pub(crate) fn job_found(&self, ino: Ino) -> Result<Option<Attr>> {
         self.job_settled(ino);
         if !self.drops.left.has(ino) || self.is_open(ino) {
@@ -82,18 +87,19 @@ impl<F: Fabric> Fs<F> {
         self.drops.left.being_set(ino).map(Some).ok_or_else(has_left)
     }
 
-    /// The same before a file is opened.
+    /// Runs before open. Fails with `Stale` for a just-submitted job file, which makes the kernel repeat the
+    /// lookup.
     pub(crate) fn job_opening(&self, ino: Ino) -> Result<()> {
         self.job_settled(ino);
         if self.drops.left.has(ino) { Err(has_left()) } else { Ok(()) }
     }
 
-    /// How long the kernel may keep the name of a file that was just created.
+    /// Returns how long the kernel may cache the name of a newly created job file, or `None` for other files.
     pub(crate) fn job_name_ttl(&self, ino: Ino) -> Option<Duration> {
         self.drops.find(ino).map(|_| KEPT)
     }
 
-    /// Before all is made durable.
+    /// Waits for the submissions of all closed job files to complete, so that a following sync includes them.
     pub(crate) fn jobs_awaited(&self) {
         self.drops.await_leaving(|_, _| true);
     }
@@ -102,7 +108,8 @@ impl<F: Fabric> Fs<F> {
         self.drops.written(ino);
     }
 
-    /// close(2) of one descriptor: what was written by then is judged.
+    /// Validates and submits a job file's current contents at close(2), so that the close can report a
+    /// rejection.
     pub(crate) fn job_flushed(&self, ino: Ino, handle: u64) -> Result<()> {
         let Some(dropped) = self.drops.find(ino) else { return Ok(()) };
         let mut dropped = lock(&dropped);
@@ -114,7 +121,8 @@ impl<F: Fabric> Fs<F> {
         }
         let judged = self.judge(ino, &mut dropped);
         if judged.is_err() && dropped.writers.len() == 1 {
-            // At once, because the kernel sends the release only after close(2) has returned.
+            // Move the file to `rejected/` now, because the kernel sends RELEASE only after close(2) has
+            // returned.
             self.keep(ino, &dropped);
             self.drops.leaves(ino);
         } else if judged.is_ok() {
@@ -123,7 +131,7 @@ impl<F: Fabric> Fs<F> {
         judged
     }
 
-    /// A handle is released. If it was the last one that may write, the file leaves the listing.
+    /// Completes a submission when the job file's last writable handle is released.
     pub(crate) fn job_released(&self, ino: Ino, handle: u64) {
         let Some(found) = self.drops.find(ino) else { return };
         let mut dropped = lock(&found);
@@ -132,24 +140,25 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Nobody writes it any more.
+    /// Completes the submission of a job file that has no writers left.
     fn leave(&self, ino: Ino, dropped: &mut Dropped) {
         if dropped.written {
-            // Stores into a mapping come after the close. No program waits for the result, which stands in `rejected/`.
+            // Mapped pages can be written back after the close. No program waits for this result, so an error
+            // appears only in `rejected/`.
             let _ = self.judge(ino, dropped);
         }
-        // An empty file stays, to be written.
+        // A file that was never written stays in `jobs/`, so that it can be written later.
         if dropped.verdict != Verdict::None {
             self.keep(ino, dropped);
             self.drops.take(ino);
         }
     }
 
-    /// Go on with a file that was being dropped when an earlier process of this mount was killed. Its creator's groups
-    /// are only known if it was a job by then.
+    /// Resumes a submission that was in progress when the mount's previous process was killed. The
+    /// submitter's supplementary groups are known only if the job had already been created.
     pub(super) fn job_goes_on(&self, entry: &Dirent, owner: Submitter) -> Result<()> {
         let (ino, name) = (entry.attr.ino, &entry.name);
-        // Buffered bytes count.
+        // This size includes buffered writes, unlike the one in `entry`.
         let is_empty = self.attr(ino)?.size == 0;
         let before = if is_empty { None } else { self.accepted(name)? };
         let submitter = before.as_ref().map_or(owner, |job| job.submitter.clone());
@@ -163,13 +172,15 @@ impl<F: Fabric> Fs<F> {
         dropped.written = !is_empty;
         dropped.verdict = before.map_or(Verdict::None, |job| Verdict::Good(job.id));
         if writers.is_empty() && dropped.verdict != Verdict::None {
-            // Its last close was in progress. A file without a verdict may be written by another mount.
+            // The last close was interrupted, so finish it. A file that was not accepted yet is left alone,
+            // because another mount may be writing it.
             self.leave(ino, &mut dropped);
         }
         Ok(())
     }
 
-    /// The job that a file of this name already is, though it may still be written.
+    /// Returns the job that was created from a file of this name, if it is still waiting for the file's last
+    /// close.
     fn accepted(&self, name: &[u8]) -> Result<Option<Job>> {
         let link = match self.fabric.lookup(JOBS_BY_NAME, name) {
             Ok(link) => self.fabric.readlink(link.ino)?,
@@ -182,7 +193,8 @@ impl<F: Fabric> Fs<F> {
         Ok((job.state == JobState::New).then_some(job))
     }
 
-    /// Take a judged file out of the listing: an accepted one becomes ready to run, a refused one moves to `rejected/`.
+    /// Removes a validated file from `jobs/`. An accepted job becomes ready to run, and a rejected file moves
+    /// to `rejected/`.
     fn keep(&self, ino: Ino, dropped: &Dropped) {
         let done = match dropped.verdict {
             Verdict::None => Ok(()),
@@ -194,8 +206,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// A name is about to be removed. Its job is withdrawn first: if this process is killed in between, the file is
-    /// submitted again and not lost.
+    /// Withdraws a job file's pending job before the file is unlinked. If this process is killed between the
+    /// two steps, the file is submitted again instead of being lost.
     pub(crate) fn job_unlinking(&self, (parent, name): Name<'_>) {
         if parent != JOBS {
             return;
@@ -209,7 +221,7 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// A name was removed from the jobs' directory, and its job is withdrawn.
+    /// Ends the submission of a file that was removed from `jobs/`, and withdraws its job.
     pub(crate) fn job_unlinked(&self, parent: Ino, ino: Ino) {
         if parent != JOBS {
             return;
@@ -251,7 +263,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Make a file a job, or say in `rejected/` why not.
+    /// Submits a file as a job, or records the reason for its rejection in `rejected/`. `again` is the job
+    /// that an earlier close of the file created.
     fn submit(&self, name: &[u8], ino: Ino, submitter: &Submitter, again: Option<JobId>) -> Result<JobId> {
         let submitted = self.attr(ino).and_then(|attr| {
             check_file(&attr, submitter)?;
@@ -273,12 +286,12 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Unlink a dropped file; its inode is dropped as soon as nobody reads it.
+    /// Unlinks a submitted file from `jobs/`. Its inode is freed once it is no longer open.
     fn leave_jobs(&self, name: &[u8], ino: Ino) -> Result<()> {
         let attr = match self.fabric.lookup(JOBS, name) {
             Ok(attr) if attr.ino == ino => attr,
             Err(e) if e.kind() != Kind::NotFound => return Err(e),
-            // Somebody removed it, or renamed another one over it.
+            // The file was already removed, or replaced by a rename.
             _ => return Ok(()),
         };
         self.drops.left.add(name, attr);
@@ -295,16 +308,18 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// Drop an inode that nobody has open and that has no name.
+    /// Frees an inode immediately if it has no links and is not open.
     pub(super) fn drop_unused(&self, attr: &Attr) {
         if attr.nlink == 0 && !self.is_open(attr.ino) {
             self.files.abandon(attr.ino);
-            // The kernel may have the name cached: the inode is dropped now, and not a second later.
+            // Do not wait for the next batch, because the kernel could still reach the inode through a cached
+            // name.
             self.files.reap();
         }
     }
 
-    /// rename(2) that touches the jobs' tree. True when nothing is left to do.
+    /// Handles a rename(2) that involves the `jobs/` tree. Returns true if the rename is complete, and false
+    /// if the caller must perform an ordinary rename.
     pub(crate) fn job_renamed(
         &self,
         from: Name<'_>,
@@ -335,7 +350,8 @@ impl<F: Fabric> Fs<F> {
             return Ok(true);
         }
         self.job_unlinked(from.0, source.ino);
-        // An open file would still be found under its new name.
+        // Wait for a pending RELEASE. If the file still counted as open, it would stay visible under its new
+        // name.
         self.await_release(source.ino);
         let submitted = self.submit(to.1, source.ino, &who.submitter(self.shifts_users), None);
         let id = submitted.map_err(|e| match e.kind() {
@@ -351,7 +367,7 @@ impl<F: Fabric> Fs<F> {
         Ok(true)
     }
 
-    /// Replace a file of that name that was not written yet.
+    /// Removes an unfinished job file that the rename replaces, if there is one.
     fn replace(&self, name: &[u8]) -> Result<()> {
         match self.fabric.lookup(JOBS, name) {
             Ok(attr) => {
@@ -363,7 +379,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// link(2) that touches the jobs' tree. The inode as it is now when nothing is left to do.
+    /// Handles a link(2) that involves the `jobs/` tree. Returns the inode's attributes if it was submitted
+    /// as a job, and `None` if the caller must create an ordinary link.
     pub(crate) fn job_linked(&self, ino: Ino, to: Name<'_>, who: Caller) -> Result<Option<Attr>> {
         if self.job_file(to)?.is_some() {
             return Err(Error::new(Kind::Exists, "link: a job's control file cannot be linked or replaced"));

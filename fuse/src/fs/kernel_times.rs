@@ -1,5 +1,8 @@
-//! Beside other mounts the kernel answers names and attributes by itself while the fabric keeps their inodes. With
-//! `default_permissions` each walk through a directory needs that one's attributes, so these are the gate to its names.
+//! Chooses the TTLs for which the kernel may cache names and attributes while other mounts exist.
+//!
+//! A reply gets a TTL only while the mount holds the inode's read lease. With `default_permissions`, every
+//! path walk needs the attributes of each directory on the path. By delaying those attributes, the mount can
+//! stop walks from using stale names.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,17 +13,19 @@ use super::{Fs, Name, Place};
 use crate::leases::{Loose, TIME, Times};
 
 impl<F: Fabric> Fs<F> {
-    /// Only a fabric in another process keeps anything.
+    /// Whether TTLs of this inode depend on read leases, which only client mounts take.
     fn has_times(&self, ino: Ino) -> bool {
         self.is_remote && Place::of(ino).is_shared()
     }
 
-    /// Whether listings are to have attributes. Where they can have no time, they would only end that of earlier answers.
+    /// Whether to enable READDIRPLUS. A client mount could not give those attributes a TTL, so they would
+    /// only replace validly cached ones.
     pub(crate) const fn lists_attributes(&self) -> bool {
         !self.is_remote
     }
 
-    /// Note an answer with attributes, and give a time if the inode is kept and `gets` says so.
+    /// Records a reply that carries attributes, and returns its TTL. The TTL is zero unless the inode's read
+    /// lease is held and `gets` returns true.
     fn time(
         &self,
         (attr, counts): (&Attr, bool),
@@ -33,7 +38,8 @@ impl<F: Fabric> Fs<F> {
             times.is_busy(now, attr.ino)
         });
         let mut time = Duration::ZERO;
-        // What this mount changes would be recalled at once.
+        // Give no TTL to inodes that this mount is changing, because their read leases would be recalled
+        // immediately.
         if !is_busy && !self.leases.is_writable(attr.ino) && !self.changes_unasked(attr) {
             self.fabric.while_kept(attr, &mut |left| {
                 if sweeps.with(&mut gets) {
@@ -44,16 +50,21 @@ impl<F: Fabric> Fs<F> {
         time
     }
 
-    /// For how long the kernel may keep attributes that a thread has asked for, under their lease. Those in other answers it
-    /// may not keep: it could not be told of an inode that is still on its way. `is_sure`: it takes the size as it is.
+    /// Returns the TTL for a GETATTR reply, or `None` if read leases do not apply to the inode. `is_sure`
+    /// says that the kernel will accept the size without a forced update.
+    ///
+    /// Attributes in other replies get no TTL, because the kernel ignores invalidations of an inode that it
+    /// has not set up yet.
     pub(crate) fn attr_time(&self, attr: &Attr, thread: u32, is_sure: bool) -> Option<Duration> {
-        // Without a lease nobody says when others have buffered something.
+        // Files with relaxed consistency have no data lease, so this mount would not learn of other mounts'
+        // buffered writes.
         let may = !self.is_relaxed(attr.ino);
         let gets = |times: &mut Times, _| may && times.time_attr(attr);
         self.has_times(attr.ino).then(|| self.time((attr, is_sure), thread, gets))
     }
 
-    /// The same of a name that a thread has looked up. Whoever changes it has its inode's keep recalled.
+    /// Returns the TTL of the name in a LOOKUP reply. The inode's read lease protects the name, because
+    /// changing the name recalls that lease.
     pub(crate) fn name_time(
         &self,
         (dir, name): Name<'_>,
@@ -62,14 +73,16 @@ impl<F: Fabric> Fs<F> {
         is_sure: bool,
     ) -> Duration {
         if Place::of(dir) == Place::Control {
-            // It is fixed.
+            // Names in the control tree never change.
             return TIME;
         }
         self.tells_name((dir, name), attr);
-        // An answer with another size waits for the thread that tells it.
+        // Give no TTL if the size must be forced first, because the reply then waits for the notification
+        // thread.
         let may = is_sure && self.expires_names.load(Ordering::Relaxed);
         self.time((attr, is_sure), thread, |times, now| {
-            // The lease that it was found under may be gone.
+            // Check the name cache again, because the directory's lease may have been recalled since the
+            // lookup.
             may && self.is_known((dir, name), attr.ino)
                 && times.time_name(now, thread, (dir, name.to_vec()), attr.ino)
         })
@@ -79,14 +92,15 @@ impl<F: Fabric> Fs<F> {
         matches!(self.leases.names.target(dir, name), Some(Some((known, _))) if known == ino)
     }
 
-    /// An answer names an inode that the kernel may have by another name.
+    /// Records that a reply returns a directory under `name`. If the kernel has cached the directory under
+    /// another name, it moves that entry and its TTL.
     pub(crate) fn tells_name(&self, name: Name<'_>, attr: &Attr) {
         if attr.kind == FileKind::Dir && self.has_times(name.0) {
             self.leases.sweeps.take_back(|times, now| times.tells(now, name, attr));
         }
     }
 
-    /// A thread begins to change directories.
+    /// Records that `thread` is about to modify `dirs`, which suspends kernel caching in those directories.
     pub(crate) fn changes_names(&self, dirs: &[Ino], thread: u32) {
         if self.is_remote {
             self.leases.sweeps.with(|times, now| {
@@ -96,10 +110,12 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Before a rename, under its leases: the kernel takes what it has by the old name to the new one, with its time.
+    /// Checks under a rename's leases that the kernel's cached source entry is current, because the kernel
+    /// moves that entry and its TTL to the new name.
     ///
     /// # Errors
-    /// `Stale` where that was replaced since the kernel looked. It tries again, and the gate is shut by now.
+    /// `Stale` if another mount has replaced the source. The kernel then retries, and the new path walk waits
+    /// until the stale entry is gone.
     pub(super) fn check_moved(&self, from: Name<'_>, to: Name<'_>, mode: RenameMode) -> Result<()> {
         let moved = [Some(from), (mode == RenameMode::Exchange).then_some(to)];
         for (dir, name) in moved.into_iter().flatten().filter(|&(dir, _)| self.has_times(dir)) {
@@ -111,7 +127,8 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// A rename is about to be answered, and neither name is known here any more.
+    /// Records that the kernel is about to move its cached entries for a rename. Both names must already be
+    /// removed from the mount's name cache.
     pub(super) fn renames(&self, from: Name<'_>, to: Name<'_>, mode: RenameMode) {
         if self.is_remote {
             let [from, to] = [from, to].map(|(dir, name)| (dir, name.to_vec()));
@@ -123,8 +140,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// The names that must be out of the kernel before a walk goes through a directory. It is asked under a lease, so what this
-    /// mount knows of names is right.
+    /// Returns the possibly stale names that the kernel must drop before a path walk may pass through `dir`.
+    /// The caller holds a lease, so the mount's own name cache is current.
     pub(crate) fn wrong_names(&self, dir: &Attr) -> Result<Vec<Loose>> {
         if dir.kind != FileKind::Dir || !self.has_times(dir.ino) {
             return Ok(Vec::new());
@@ -134,7 +151,8 @@ impl<F: Fabric> Fs<F> {
         for loose in all {
             let is_right = match loose.ino {
                 Some(ino) if self.is_known((dir.ino, &loose.name), ino) => true,
-                // It would be dropped as if it were removed, and what is mounted on it with it.
+                // Ask the leader first. A name with a reply in flight must be invalidated as if deleted,
+                // which would also unmount anything mounted on it.
                 Some(ino) if loose.is_under_way => match self.fabric.lookup(dir.ino, &loose.name) {
                     Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => false,
                     found => found?.ino == ino,

@@ -1,5 +1,5 @@
-//! Requests under leases: what a mount must hold before it may answer from memory, or keep an answer in memory. While it is
-//! the only mount it has the whole tree, and asks for nothing.
+//! Acquires the leases that a request needs before it may use cached data or buffer a write. While a mount is
+//! the only one, it needs no leases.
 
 use std::sync::{Arc, Weak};
 
@@ -10,26 +10,27 @@ use super::{Fs, Place};
 use crate::file::PATIENCE;
 use crate::leases::{Alone, Range, Tell, Touched, bytes, whole};
 
-/// Inodes whose leases one listing asks for at once.
+/// Maximum number of inodes that one directory listing leases at once.
 pub(crate) const LISTED_MAX: usize = 32;
 
-/// Tries to lease a part of a file whose size others change meanwhile. After these the whole file is leased.
+/// Attempts to lease a range for a write while other mounts keep changing the file's size. Afterwards the
+/// whole file is leased.
 const TRIES: u32 = 3;
 
 impl<F: Fabric> Fs<F> {
-    /// Begin a request without a lease, if this is the only mount. Another one joins only after the returned guard is
-    /// dropped.
+    /// Starts a request without leases if this is the only mount. A second mount cannot join until the
+    /// returned guard is dropped.
     pub(crate) fn alone(&self) -> Option<Alone<'_>> {
         self.leases.gate.enter(|| self.fabric.shared())
     }
 
-    /// Wait for requests that began without a lease, now that one is needed.
+    /// Waits for the requests that started without leases, when a second mount joins.
     pub(crate) fn drain(&self) -> Result<()> {
         self.leases.gate.drain(PATIENCE)
     }
 
-    /// Run something under leases: at once, or later in another thread. It is given an error where a lease was not
-    /// granted.
+    /// Calls `run` under the leases from `wants`, either immediately or later on another thread. `run`
+    /// receives an error if a lease was not granted. The only mount of a filesystem skips the leases.
     pub(crate) fn under(
         self: &Arc<Self>,
         wants: impl FnOnce() -> Vec<Want>,
@@ -43,7 +44,7 @@ impl<F: Fabric> Fs<F> {
         self.ask(wants(), run);
     }
 
-    /// The same, once it is known that a lease is needed.
+    /// Acquires `wants` and then calls `run`, for callers that already know that other mounts exist.
     pub(crate) fn ask(
         self: &Arc<Self>,
         wants: Vec<Want>,
@@ -54,7 +55,8 @@ impl<F: Fabric> Fs<F> {
         self.ask_for(wants, Holds::Nothing, None, run);
     }
 
-    /// The same for a request that holds pages meanwhile, and may bring a range of bytes into the page cache.
+    /// Acquires `wants` and then calls `run`. `holds` describes the pages that the kernel keeps locked while
+    /// the request waits, and `range` the bytes that the request may add to the page cache.
     pub(crate) fn ask_for(
         self: &Arc<Self>,
         mut wants: Vec<Want>,
@@ -86,7 +88,8 @@ impl<F: Fabric> Fs<F> {
                     fs.files.forget_size(ino);
                     fs.leases.pages.ended(ino, range);
                 }
-                // Changes of a lost session are discarded, and reported to their files.
+                // If the session was lost, its buffered writes are dealt with separately, and any loss is
+                // reported to their files.
                 let _kept = held.end();
             }
             Err(e) => run(&fs, Err(e)),
@@ -94,12 +97,14 @@ impl<F: Fabric> Fs<F> {
         leases.when(&wants, holds, PATIENCE, Box::new(run));
     }
 
-    /// A lease on the stripes around a range, or on the whole file where it is cached.
+    /// Returns a lease request for the stripes that cover a range, or for the whole file if it uses the page
+    /// cache.
     fn part(&self, ino: Ino, (off, len): Range, mode: Mode) -> Want {
         if self.files.is_cached(ino) { whole(ino, mode) } else { Want::data(ino, off, len, mode) }
     }
 
-    /// Read under a lease on the range, within which no other mount changes the file's end.
+    /// Runs a read under a lease on its range, which also stops other mounts from moving the end of the file
+    /// within that range.
     pub(crate) fn read_under(
         self: &Arc<Self>,
         ino: Ino,
@@ -110,14 +115,16 @@ impl<F: Fabric> Fs<F> {
     {
         let mode = self.leases.to_fill(ino);
         let want = self.part(ino, touched.range, mode);
-        // The kernel asks for several pages ahead, and for each by itself where that failed.
+        // A read that spans several stripes may be failed to break a deadlock. The kernel then requests each
+        // page separately.
         let holds = match want.span {
             _ if !touched.pages => Holds::Nothing,
             span if span == Span::ALL || span.is_one_stripe() => Holds::Pages(bytes(touched.range)),
             _ => Holds::Several(bytes(touched.range)),
         };
         self.ask_for(vec![want], holds, Some(touched.range), move |fs, leased| {
-            // It may have been opened for writing meanwhile, which needs an exclusive lease.
+            // The file may have been opened for writing meanwhile, in which case filling pages needs an
+            // exclusive lease.
             if leased.is_ok() && mode == Mode::Shared && fs.leases.is_writable(ino) {
                 return fs.read_under(ino, touched, run);
             }
@@ -125,8 +132,8 @@ impl<F: Fabric> Fs<F> {
         });
     }
 
-    /// Write `len` bytes under a lease, at the end of the file without an offset. `range` is what the kernel may bring
-    /// into its page cache by it.
+    /// Runs a write of `len` bytes under an exclusive lease. `at` is `None` for an append. `range` is what
+    /// the write may add to the page cache.
     pub(crate) fn write_under(
         self: &Arc<Self>,
         ino: Ino,
@@ -154,7 +161,7 @@ impl<F: Fabric> Fs<F> {
             Ok(want) => want,
             Err(e) => return run(self, Err(e)),
         };
-        // A write past the page cache holds no pages.
+        // A write that bypasses the page cache locks no pages.
         let holds = if self.files.is_cached(ino) { Holds::Written(bytes(range)) } else { Holds::Nothing };
         self.ask_for(vec![want], holds, Some(range), move |fs, leased| {
             match leased.and_then(|()| fs.is_enough(&want, at, len)) {
@@ -168,7 +175,7 @@ impl<F: Fabric> Fs<F> {
     fn to_write(&self, ino: Ino, at: Option<u64>, len: u64) -> Result<Want> {
         let known = self.files.size_least(ino);
         let size = match (at, known) {
-            // It most likely is long enough.
+            // Assume that the write does not extend the file. This is verified once the lease is held.
             (Some(off), None) => off.saturating_add(len),
             (None, None) => self.files.attr(ino)?.size,
             (_, Some(size)) => size,
@@ -179,8 +186,8 @@ impl<F: Fabric> Fs<F> {
         Ok(self.part(ino, range, Mode::Exclusive))
     }
 
-    /// Whether a lease is enough for a write. One that extends the file needs all bytes from the end on, so that no
-    /// other mount moves the end.
+    /// Whether the lease `want` suffices for a write. An extending write needs everything from the current
+    /// end of the file onwards, so that no other mount can move the end.
     fn is_enough(&self, want: &Want, at: Option<u64>, len: u64) -> Result<bool> {
         if want.span == Span::ALL || !Place::of(want.ino).is_shared() || self.is_relaxed(want.ino) {
             return Ok(true);
@@ -190,16 +197,17 @@ impl<F: Fabric> Fs<F> {
         Ok(is_inside || want.span.end == u64::MAX && want.span.start <= size)
     }
 
-    /// An append landed behind the offset that the kernel assumed, so the pages there are wrong. They are dropped after
-    /// the answer, until which the kernel holds them.
+    /// Schedules an invalidation if an append was written at `at` but the kernel cached it at `off`. The
+    /// kernel keeps those pages locked until the reply, so they are invalidated afterwards.
     pub(crate) fn landed(&self, ino: Ino, (off, len): Range, at: u64) {
         if at != off && self.files.is_cached(ino) {
             self.leases.pages.wrong(ino, (off, len));
         }
     }
 
-    /// An append went past the page cache where others use it. Run something once the kernel knows the new end, behind which
-    /// they go on, and has no page from before.
+    /// Invalidates the file's pages and updates the kernel's cached size after a direct append, and then
+    /// calls `then`. Descriptors that use the page cache would otherwise continue from the old end of the
+    /// file.
     pub(crate) fn told_of_end(self: &Arc<Self>, ino: Ino, then: impl FnOnce() + Send + 'static)
     where
         F: 'static,
@@ -219,7 +227,7 @@ impl<F: Fabric> Fs<F> {
             return Ok(Vec::new());
         }
         let entries = match self.fabric.list(dir, after, LISTED_MAX) {
-            // The listing itself reports it.
+            // The listing itself will report this error.
             Err(e) if matches!(e.kind(), Kind::Stale | Kind::NotDir) => Vec::new(),
             other => other?,
         };

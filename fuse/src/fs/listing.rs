@@ -6,14 +6,15 @@ use super::Fs;
 use super::place::Place;
 use crate::control::{SNAP, TOP, TREES};
 
-/// Positions of `.` and `..`.
+/// The readdir cookies of `.` and `..`.
 const DOT: u64 = 1;
 const DOTDOT: u64 = 2;
-/// Entries asked for at once: the kernel wants a page's worth, at most some hundred.
+/// Entries fetched from the node per call. The kernel asks for one page of entries, which is about a hundred.
 const BATCH: usize = 128;
 
 impl<F: Fabric> Fs<F> {
-    /// Give entries behind position `after` to `add` until it is full. Without `sizes` those of files leave out what is buffered.
+    /// Passes the entries after the cookie `after` to `add`, until it returns true to say that it is full.
+    /// File attributes include buffered writes only if `sizes` is set.
     pub(crate) fn list(
         &self,
         dir: Ino,
@@ -45,7 +46,7 @@ impl<F: Fabric> Fs<F> {
         Ok(Dirent { cookie, name: name.to_vec(), attr: self.attr(ino)? })
     }
 
-    /// What `..` is in a directory.
+    /// Returns the inode that `..` refers to in `dir`.
     pub(super) fn parent(&self, dir: Ino) -> Result<Ino> {
         match Place::of(dir) {
             Place::Stored if TREES.iter().any(|&(_, tree)| tree == dir) => Ok(TOP),
@@ -55,7 +56,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Positions are made of the snapshots' own numbers, which stay while others come and go.
+    /// Lists `snap/`. Cookies are derived from snapshot IDs, so they stay stable when other snapshots are
+    /// created or deleted.
     fn list_snapshots(&self, after: u64, mut add: impl FnMut(&Dirent) -> bool) -> Result<()> {
         let mut all = self.fabric.snapshots()?;
         all.sort_unstable_by_key(|snapshot| snapshot.view);
@@ -85,7 +87,7 @@ impl<F: Fabric> Fs<F> {
             after = last.cookie;
             for mut entry in entries {
                 if sizes && entry.attr.kind == FileKind::File {
-                    // It may be gone since the listing was read.
+                    // The file may have been deleted since the listing was fetched.
                     match self.attr(entry.attr.ino) {
                         Ok(attr) => entry.attr = attr,
                         Err(e) if e.kind() == Kind::Stale => continue,

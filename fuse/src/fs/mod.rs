@@ -1,4 +1,13 @@
-//! File operations on a mounted fabric, independent of the kernel's protocol. Each file here has the operations of one kind.
+//! Filesystem semantics, independent of the FUSE wire protocol.
+//!
+//! `Fs` holds all state of a mount, and each submodule adds one group of methods to it. An operation first
+//! classifies its inode as stored or virtual (`place`), and then calls the node or generates the result.
+//! While other mounts exist, the caller must hold the leases that the operation needs.
+//!
+//! - POSIX operations: `names`, `listing`, `attributes`, `xattrs`, `open`, `data` and `sync`.
+//! - Coherence between mounts: `leased`, `cached_names`, `kernel_times`, `recall` and `relaxed`.
+//! - Recovery: `reclaim` after a fence, `recover` after a crash, and `hand_over` for an upgrade.
+//! - Sealed files and jobs: `seal`, `job_submit`, `job_rejected` and `job_files`.
 
 mod attributes;
 mod cached_names;
@@ -47,11 +56,11 @@ use crate::waiting::{JobEnds, Locks, Signals};
 
 const SUID_SGID: u32 = 0o6000;
 
-/// How long the kernel may answer from its caches while only this mount changes the tree. It bounds how old the block count of a
-/// file flushed in the background may be, and how long another mount waits until the caches have expired.
+/// How long the kernel may cache names and attributes while this is the only mount. It bounds how stale a
+/// block count can be after a background flush, and how long a joining mount waits for the caches to expire.
 pub(crate) const TTL: Duration = Duration::from_secs(1);
 
-/// Used and most bytes, and inodes, as [`USAGE`] says them.
+/// Parses the [`USAGE`] attribute into `(used, limit)` pairs, first for bytes and then for inodes.
 fn limits_in(text: &[u8]) -> Option<[(u64, u64); 2]> {
     let mut pairs = str::from_utf8(text).ok()?.split(' ').map(|word| {
         let (used, max) = word.split_once('=')?.1.split_once('/')?;
@@ -60,15 +69,15 @@ fn limits_in(text: &[u8]) -> Option<[(u64, u64); 2]> {
     Some([pairs.next()??, pairs.next()??])
 }
 
-/// A file system call's target by name.
+/// A directory and a name within it.
 pub(crate) type Name<'a> = (Ino, &'a [u8]);
 
 /// fallocate(2)'s operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Allocate {
-    /// Make room; the file grows.
+    /// Checks for free space, and extends the file to cover the range.
     Extend,
-    /// Make room beyond the end without growing.
+    /// Checks for free space without changing the file's size (`KEEP_SIZE`).
     Reserve,
     /// `PUNCH_HOLE`.
     Punch,
@@ -76,16 +85,16 @@ pub(crate) enum Allocate {
     Zero(bool),
 }
 
-/// A mounted fabric.
+/// The state of a mounted filesystem. `F` is the interface to the node.
 pub(crate) struct Fs<F> {
     pub(crate) fabric: Arc<F>,
-    /// What the next process finds.
+    /// Shared memory with the state that survives a restart of this process.
     pub(crate) arena: Arc<Arena>,
-    /// Requests that must not be done twice.
+    /// Requests in progress that a replay must not execute twice.
     requests: Arc<exactly_once::Table>,
     pub(crate) files: Arc<Files<F>>,
     pub(crate) control: Tree,
-    /// Files being dropped into the jobs' tree.
+    /// Job files that are being written in `jobs/`.
     drops: Drops,
     pub(crate) outputs: Outputs,
     pub(crate) job_ends: Arc<JobEnds>,
@@ -96,29 +105,32 @@ pub(crate) struct Fs<F> {
     pub(crate) signals: Arc<Signals>,
     pub(crate) confined: Confined,
     pub(crate) pause: Arc<Pause>,
-    /// Held for reading while an inode moves from `kernel_inodes` to the abandoned inodes, and is in neither.
+    /// Read-locked while an inode moves from `kernel_inodes` to the queue of inodes to free, so that a
+    /// handover cannot miss it.
     forgetting: RwLock<()>,
-    /// Descriptors that only write go past the page cache: the kernel can map a file that is open that way.
+    /// Whether write-only descriptors may bypass the page cache. This needs a kernel that can mmap direct-I/O
+    /// files and does not split 1 MiB writes.
     pub(crate) streams: AtomicBool,
-    /// The fabric is another process.
+    /// Whether this is a client mount, which runs in a different process from the leader.
     pub(crate) is_remote: bool,
-    /// Another process may go on with this mount.
+    /// Whether another process may take over this mount, after a crash or in an upgrade.
     pub(crate) outlives: AtomicBool,
-    /// POSIX locks are asked of the fabric.
+    /// Whether the leader manages file locks for all mounts, instead of the local kernel.
     pub(crate) share_locks: bool,
     /// See [`crate::MountOptions::shifts_users`].
     pub(crate) shifts_users: bool,
     /// See [`crate::MountOptions::wanted_on_gpus`].
     pub(crate) wanted_on_gpus: Option<SyncSender<Ino>>,
-    /// Relaxed files have been opened while other mounts were there.
+    /// Whether a file with `release` or `eventual` consistency has been opened while other mounts existed.
     pub(crate) was_shared: AtomicBool,
-    /// The kernel reads copies in place when it is told of them.
+    /// Whether FUSE passthrough is available for sealed files.
     pub(crate) in_place: AtomicBool,
-    /// The kernel can end a name's time without dropping the name.
+    /// Whether the kernel can expire a cached name without treating it as deleted (`EXPIRE_ONLY`).
     pub(crate) expires_names: AtomicBool,
 }
 
-/// Whose changes leave setuid and setgid alone. In the kernel that is CAP_FSETID, which requests do not show.
+/// Whether a user's writes preserve setuid and setgid. The kernel tests CAP_FSETID, but FUSE requests do not
+/// carry capabilities.
 pub(crate) const fn is_privileged(user: u32) -> bool {
     user == 0
 }
@@ -129,7 +141,7 @@ impl<F: Fabric> Fs<F> {
         Self::with_patience(fabric, control, arena, crate::file::PATIENCE)
     }
 
-    /// `patience` is what a request waits for one thing.
+    /// Creates the mount's state. `patience` limits each single wait within a request.
     pub(crate) fn with_patience(
         fabric: Arc<F>,
         control: Vec<ControlFile>,
@@ -167,35 +179,38 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Begin a request that must not be done twice. Another process that is asked sees to that itself.
+    /// Starts tracking a request that a replay must not execute twice. Client mounts skip this, because their
+    /// RPC layer deduplicates requests.
     pub(crate) fn exactly_once(&self, unique: u64) -> exactly_once::Request {
         if self.is_remote { exactly_once::Request::default() } else { self.requests.begin(unique) }
     }
 
-    /// How long the kernel may cache attributes without a keep.
+    /// Returns how long the kernel may cache attributes that no read lease covers.
     pub(crate) fn ttl(&self, attr: &Attr) -> Duration {
-        // The mount's root and its like are on the way to all others, and fixed.
+        // Control directories, including the mount's root, have fixed attributes and are needed for every
+        // path walk.
         if attr.kind != FileKind::File && Place::of(attr.ino) == Place::Control {
             return TTL;
         }
         if self.changes_unasked(attr) || self.fabric.shared() { Duration::ZERO } else { TTL }
     }
 
-    /// Files that the mount makes change by themselves. And after a write that cleared a setuid bit the kernel does not look at the
-    /// mode again.
+    /// Whether a file's attributes can change without the kernel noticing. This applies to generated files,
+    /// to just-submitted job files, and to setuid and setgid files, whose mode the kernel does not refresh
+    /// after a write has cleared those bits.
     fn changes_unasked(&self, attr: &Attr) -> bool {
         let changes = attr.mode & SUID_SGID != 0 || !Place::of(attr.ino).is_stored();
         attr.kind == FileKind::File && changes || self.drops.left.has(attr.ino)
     }
 
-    /// An answer that names an inode is about to go to the kernel, and counts as a lookup.
+    /// Increments an inode's FUSE lookup count. Call this before sending a reply that returns the inode.
     pub(crate) fn looked_up(&self, ino: Ino) {
         if Place::of(ino).is_stored() {
             self.kernel_inodes.looked_up(ino);
         }
     }
 
-    /// The kernel forgot so many lookups of an inode.
+    /// Handles a FORGET of `times` lookups, and frees the inode if it is now unlinked and unused.
     pub(crate) fn forget(&self, ino: Ino, times: u64) {
         let _moving = self.forgetting.read().unwrap_or_else(PoisonError::into_inner);
         if self.kernel_inodes.forgot(ino, times) {
@@ -203,14 +218,16 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// The same of a file without a name, told to an earlier process: others may have been looked up again since.
+    /// Handles a FORGET that the previous process received but did not finish. It applies only to unlinked
+    /// files, because others may have been looked up again since.
     pub(crate) fn forget_unnamed(&self, ino: Ino) {
         if self.kernel_inodes.is_orphan(ino) && !self.is_open(ino) {
             self.forget(ino, u64::MAX);
         }
     }
 
-    /// A file lost a name. Without any, it is dropped when the kernel forgets it, which is when its last user closes it.
+    /// Records the removal of a link. A file without links is freed when the kernel forgets it, after its
+    /// last user has closed it.
     pub(crate) fn unlinked(&self, attr: &Attr) {
         if attr.nlink == 0 {
             self.lost_its_names(attr.ino);
@@ -223,13 +240,13 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// The mount is gone, and with it all users of its files.
+    /// Frees all unlinked files after the unmount, when none can be in use any more.
     pub(crate) fn end(&self) {
         self.kernel_inodes.end().into_iter().for_each(|ino| self.files.abandon(ino));
         self.files.reap();
     }
 
-    /// Of the pool, or what the quota around an inode leaves of it.
+    /// Returns the space figures for statfs(2): those of the pool, limited by any quota that applies to `at`.
     pub(crate) fn usage(&self, at: Ino) -> Result<SpaceUsage> {
         self.files.reap();
         let pool = self.fabric.usage()?;

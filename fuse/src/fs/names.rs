@@ -1,4 +1,5 @@
-//! Names: lookups, and changes of directories. Making and removing directories in `snap/` takes and drops snapshots.
+//! Namespace operations: lookup, create, link, unlink and rename. In `snap/`, mkdir and rmdir create and
+//! delete snapshots.
 
 use kos_types::fabric::Changed;
 use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, Op, ROOT, RenameMode, Reply, Result};
@@ -23,8 +24,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// What the kernel asks for that has forgotten an inode and finds it by a handle: `.` is the inode itself, and `..` where a
-    /// directory is. None for other names.
+    /// Handles lookups of `.` and `..`, which the kernel sends to resolve an exported file handle whose inode
+    /// it no longer caches. Returns `None` for other names.
     pub(crate) fn by_handle(&self, (ino, name): Name<'_>) -> Option<Result<Attr>> {
         match name {
             b"." => Some(self.attr(ino)),
@@ -33,7 +34,7 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// The directory of the fabric that a name in the control tree stands for.
+    /// Returns the stored directory, such as `mem`, that a name in the control tree refers to.
     pub(crate) fn control_target(&self, (parent, name): Name<'_>) -> Option<Ino> {
         let found = if Place::of(parent).is_stored() { None } else { self.control.lookup(parent, name).ok() };
         found.filter(|&ino| Place::of(ino).is_shared())
@@ -50,7 +51,8 @@ impl<F: Fabric> Fs<F> {
         self.make(name, (kind, target), bits, who, None).map(|(attr, _)| attr)
     }
 
-    /// The same of what `opens` next. Also answers whether the fabric has it open already.
+    /// Creates an inode. If `opens` is set, asks the node to open it in the same call. Also returns whether
+    /// the node did open it.
     pub(crate) fn make(
         &self,
         (parent, name): Name<'_>,
@@ -74,15 +76,16 @@ impl<F: Fabric> Fs<F> {
         Ok((attr, is_open))
     }
 
-    /// Apply a change of one name, and have what is cached of its directory follow.
+    /// Applies an operation on one name, and updates the cache of its directory.
     fn change_name(&self, name: Name<'_>, op: Op, opens: Option<Access>) -> Result<Changed> {
         let mut changed = self.fabric.propose_in(op, exactly_once::request_id(), name.0, opens);
         self.leases.names.changed(name, changed.as_mut().ok().and_then(|changed| changed.dir.take()));
         changed
     }
 
-    /// Make a file without a name, as O_TMPFILE does. It is dropped as an unlinked file is, unless a link names it: the caller
-    /// hands its attributes to [`Fs::unlinked`] once the kernel has them, or will not get them.
+    /// Creates a file for `O_TMPFILE`, which is freed like an unlinked file unless it is linked later. The
+    /// caller must pass the attributes to [`Fs::unlinked`] after counting the kernel's lookup, or after the
+    /// request has failed.
     pub(crate) fn create_unnamed(&self, parent: Ino, (mode, umask): (u32, u32), who: Caller) -> Result<Attr> {
         Place::of(parent).check_stored()?;
         let mode = Self::job_create_unnamed(parent, mode)?;
@@ -139,7 +142,7 @@ impl<F: Fabric> Fs<F> {
         // empty file in place of both.
         if mode != RenameMode::NoReplace
             && self.fabric.lookup(to.0, to.1).is_ok()
-            // Where it is gone, an earlier process may have carried this request out.
+            // A missing source is not an error here, because this may be the replay of a completed rename.
             && let Ok(source) = self.fabric.lookup(from.0, from.1)
         {
             self.files.flush(source.ino)?;
@@ -152,7 +155,7 @@ impl<F: Fabric> Fs<F> {
             mode,
         };
         let renamed = self.files.propose(op).and_then(Reply::into_renamed);
-        // What was moved or replaced may be a directory.
+        // The moved or replaced inode may be a directory, whose cached state must be dropped too.
         let kept = &self.leases.names;
         match &renamed {
             Ok((moved, replaced)) if mode != RenameMode::Exchange => {
@@ -173,14 +176,14 @@ impl<F: Fabric> Fs<F> {
         self.fabric.readlink(ino)
     }
 
-    /// It has all that programs have written, also what is not flushed yet.
+    /// Takes a snapshot. Buffered writes are flushed first, so that the snapshot includes them.
     fn take_snapshot(&self, name: &[u8]) -> Result<Attr> {
-        // A mount in another process is asked for its mapped pages by the leader.
+        // For a client mount, the leader triggers the write-back of mapped pages.
         if !self.is_remote {
             self.write_back_mappings();
         }
         self.across_fences(|| self.files.flush_all(None))?;
-        // Or it would hold the space of files that are unlinked.
+        // Free unlinked files first, or the snapshot would retain their space.
         self.files.reap();
         let take = Op::TakeSnapshot { name: name.to_vec() };
         let taken = self.fabric.propose_once(take, exactly_once::request_id())?.into_snapshot()?;

@@ -40,8 +40,9 @@ impl<F: Fabric> Fs<F> {
         Ok((self.handles.add(Handle::Control(contents)), Caching::Direct))
     }
 
-    /// Open a file that the fabric stores; it may be gone since the kernel looked it up. Also answers the attributes that the
-    /// fabric has, which are known of what it has `opened` as it was made.
+    /// Opens a stored file, which may have been deleted since its lookup. Returns the handle, its caching
+    /// mode and the committed attributes. `opened` holds the attributes if the node already opened the file
+    /// while creating it.
     pub(crate) fn open_stored(
         &self,
         (ino, opened): (Ino, Option<Attr>),
@@ -49,9 +50,9 @@ impl<F: Fabric> Fs<F> {
         register: Register<'_>,
     ) -> Result<((u64, Caching), Attr)> {
         self.files.find(ino).map_or(Ok(()), |file| file.tell_untold())?;
-        // O_DIRECT and O_APPEND use the page cache, which the kernel keeps coherent with them; it does not with descriptors whose
-        // bytes all come here. Where other mounts change the file too, the kernel may not know where it ends: then the cache is
-        // for relaxed files and sealed ones only.
+        // O_DIRECT and O_APPEND descriptors use the page cache too, because the kernel keeps it coherent with
+        // them but not with FUSE direct I/O. While other mounts exist, the kernel's file size may be stale,
+        // so only sealed files and files with relaxed consistency use the cache.
         let shared = self.fabric.shared();
         let appends = flags & libc::O_APPEND != 0;
         let access = match flags & libc::O_ACCMODE {
@@ -97,7 +98,7 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Whether any handle is of this file.
+    /// Whether any handle refers to `ino`.
     pub(crate) fn is_open(&self, ino: Ino) -> bool {
         self.handles.any_of(ino)
     }

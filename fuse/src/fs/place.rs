@@ -1,22 +1,22 @@
-//! Which part of a mount an inode belongs to. Each operation asks once, and does what that part does.
+//! Classifies inodes as stored, snapshot or virtual, so that each operation can dispatch on the result.
 
 use kos_types::{Error, Ino, JobId, Kind, Result};
 
 use crate::control::{self, SNAP};
 use crate::jobs::{self, JobFile};
 
-/// Where an inode belongs.
+/// The part of the mount that an inode belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// The fabric stores it: all below `mem/`, `jobs/` and `kernels/`, but for files of jobs.
+    /// An ordinary stored inode, for example under `mem/`, `jobs/` or `kernels/`.
     Stored,
-    /// The fabric stores it in a snapshot, which never changes.
+    /// An immutable inode in a snapshot.
     Snapshot,
     /// The directory of snapshots.
     Snapshots,
-    /// The control tree: the mount's root, and files whose contents are made when they are opened.
+    /// The mount's root, or a control file or directory.
     Control,
-    /// A file that is made from a job's record.
+    /// A virtual file that is generated from a job's record.
     Job(JobId, JobFile),
 }
 
@@ -32,24 +32,24 @@ impl Place {
         }
     }
 
-    /// Whether the fabric has the inode. Others are made by the mount.
+    /// Whether the node stores the inode. The mount generates all other inodes.
     pub(crate) const fn is_stored(self) -> bool {
         matches!(self, Self::Stored | Self::Snapshot)
     }
 
-    /// Whether other mounts may change the inode, and want leases on it.
+    /// Whether other mounts can change the inode, so that caching it needs a lease.
     pub(crate) const fn is_shared(self) -> bool {
         matches!(self, Self::Stored)
     }
 
     /// # Errors
-    /// `NotPermitted` for what the mount makes itself: its names and attributes are fixed.
+    /// `NotPermitted` for a virtual inode, whose names and attributes cannot be changed.
     pub(super) fn check_stored(self) -> Result<()> {
         if self.is_stored() { Ok(()) } else { Err(fixed()) }
     }
 }
 
-/// The error of changes to what the mount makes itself.
+/// Returns the error for an attempt to modify a virtual inode.
 pub(super) fn fixed() -> Error {
     Error::new(Kind::NotPermitted, "the mount's root holds only kosfs's own directories: use mem/")
 }

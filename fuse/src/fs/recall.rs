@@ -1,5 +1,7 @@
-//! Giving leases back: buffers are committed, and caches emptied. It happens in threads of the leases and of
-//! [`CacheThreads`], never in one that serves requests: the kernel needs those meanwhile.
+//! Handles lease recalls by committing buffers and invalidating caches.
+//!
+//! This runs on the lease client's threads and on [`CacheThreads`]. It must never run on a thread that serves
+//! FUSE requests, because an invalidation may wait for requests to be served.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -14,12 +16,13 @@ use super::relaxed::Seen;
 use crate::kernel_cache::Caches;
 use crate::leases::{Pages, drop_free, range};
 
-/// Between tries to flush.
+/// The delay between flush attempts during a recall.
 const PAUSE: Duration = Duration::from_millis(200);
-/// After so long a buffer that cannot be flushed is discarded, because another mount waits for the lease.
+/// How long a recall retries a failing flush. The buffer is then discarded, because another mount is waiting
+/// for the lease.
 const TRIED: Duration = Duration::from_secs(8);
 
-/// What a mount buffers and caches under leases.
+/// Lets the lease client flush the mount's buffers and invalidate its caches.
 pub(crate) struct MountCache<F> {
     pub(crate) fs: Arc<Fs<F>>,
     pub(crate) kernel: Arc<dyn Caches>,
@@ -40,7 +43,7 @@ impl<F: Fabric> MountCache<F> {
     }
 
     fn files(&self, ino: Ino) -> Vec<Ino> {
-        // Closed ones may have a buffer still.
+        // Include closed files, which may still have buffered writes.
         if ino == TREE { self.fs.files.known_files() } else { vec![ino] }
     }
 
@@ -59,7 +62,8 @@ impl<F: Fabric> MountCache<F> {
         }
     }
 
-    /// Forget what is known without the kernel. Answers the files of which that may have pages.
+    /// Clears the names and sizes cached in this process. Returns the open files, whose pages the kernel may
+    /// have cached.
     fn forget(&self) -> Vec<Ino> {
         self.fs.leases.names.forget_all();
         let files = self.fs.files.open_files();
@@ -78,8 +82,8 @@ impl<F: Fabric> MountCache<F> {
 }
 
 impl<F: Fabric + 'static> Cache for MountCache<F> {
-    /// A write through the page cache holds its pages until it is answered, and may span two parts with leases of their
-    /// own. If another mount had one of them, each could wait for the other.
+    /// A file that uses the page cache is leased as a whole. A cached write keeps its pages locked until the
+    /// reply and may span two lease ranges, so two mounts with one range each could deadlock.
     fn is_undivided(&self, ino: Ino) -> bool {
         self.fs.leases.recovery.try_read().is_err() || self.fs.files.is_cached(ino)
     }
@@ -112,14 +116,16 @@ impl<F: Fabric + 'static> Cache for MountCache<F> {
         }
         if ino == TREE {
             self.fs.leases.names.forget_all();
-            // Others may buffer from now on, also of files that are not open here.
+            // Other mounts may now buffer writes to any file, so revoke all TTLs, including those of closed
+            // files.
             self.fs.leases.sweeps.take_back(|times, now| times.unkept(now, TREE));
         }
         let start = Instant::now();
         for ino in self.files(ino) {
             self.fs.files.forget_size(ino);
-            // Files that are open for writing have pages only under an exclusive lease. Under this shared one a request
-            // for such a page may wait for the exclusive lease, and dropping the page would wait for that request.
+            // A file that is open for writing caches pages only under an exclusive lease, so a shared recall
+            // has none to drop. Trying could deadlock with a request that has locked a page and is waiting
+            // for the exclusive lease.
             let is_written = mode == Mode::Shared && self.fs.leases.to_fill(ino) == Mode::Exclusive;
             if is_written || self.fs.has_lasting_pages(ino) {
                 if let Err(e) = self.kernel.drop_attributes(ino) {
@@ -144,7 +150,8 @@ impl<F: Fabric + 'static> Cache for MountCache<F> {
 
     fn freeze(&self) {
         self.await_recovery();
-        // On the leader's own machine another process may have to go on, and this one cannot end while the kernel waits here.
+        // Only a client mount skips locked pages. The daemon's own mount may have to hand over to another
+        // process, and could not exit while one of its threads is still blocked in an invalidation.
         let leases = self.fs.leases.client.get().and_then(Weak::upgrade).filter(|_| self.fs.is_remote);
         let Some(leases) = leases else { return self.empty() };
         let kernel = Arc::clone(&self.kernel);
@@ -170,7 +177,7 @@ impl<F: Fabric + 'static> Cache for MountCache<F> {
     }
 }
 
-/// The kernel's caches, with a record of what was invalidated.
+/// Forwards invalidations to the kernel, and records them in the table of the kernel's inodes.
 pub(crate) struct TrackedCaches<F> {
     pub(crate) fs: Arc<Fs<F>>,
     pub(crate) kernel: Arc<dyn Caches>,
@@ -198,8 +205,9 @@ impl<F: Fabric> Caches for TrackedCaches<F> {
     }
 }
 
-/// Three threads: one admits requests that the kernel waits for while it drops pages, one invalidates pages for
-/// other reasons than a recall, and one has names swept. They end when this is dropped.
+/// The background threads for cache invalidation, which stop when this value is dropped. One runs parked
+/// requests that block a page invalidation, one invalidates pages outside of recalls, and on a client mount a
+/// third invalidates stale names.
 pub(crate) struct CacheThreads {
     pages: Arc<Pages>,
     threads: Vec<JoinHandle<()>>,

@@ -19,9 +19,10 @@ use kos_types::{Error, Fabric, Ino, Kind, Result};
 use super::Fs;
 use crate::leases::whole;
 
-/// Between attempts of an operation that the fence interrupted.
+/// The delay before retrying an operation that failed because the session was fenced.
 pub(crate) const PAUSE: Duration = Duration::from_millis(20);
-/// Attempts of a request under a lease. The mount learns of its fence within a few, and the next attempt then waits for the lease.
+/// Maximum attempts of a request that fails with `Fenced`. The mount notices the fence within a few attempts,
+/// and the next attempt then waits for a lease in the new session.
 pub(crate) const ATTEMPTS_MAX: u32 = 50;
 /// Leases that the background pass requests at once: well below the number of requests that may wait.
 const RESOLVING_MAX: usize = 256;
@@ -36,7 +37,9 @@ pub(crate) fn should_retry<T>(result: &Result<T>, attempts: u32) -> bool {
 }
 
 impl<F: Fabric> Fs<F> {
-    /// The session is lost. The kernel's caches are empty by now, so all stores into mappings are in the buffers.
+    /// Suspends all buffers after the session was lost, or discards them if there is no fenced session to
+    /// reclaim. The page cache must already be invalidated, so that the buffers include all writes to
+    /// mappings.
     pub(super) fn suspend(&self, fenced: Option<kos_types::SessionId>) {
         match fenced {
             Some(fenced) => self.files.suspend_all(fenced),
@@ -44,13 +47,14 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// The next session is open, and no request has run in it yet.
+    /// Reclaims the mount's locks in a new session, before any request runs. Discards all buffered writes if
+    /// a lock was lost.
     pub(super) fn resume(&self) -> Result<()> {
         self.fabric.reclaim_locks(&|lost| {
             self.locks.lose(lost);
             self.files.discard_all(&Error::new(Kind::Io, "the mount lost a lock while it was fenced"));
         })?;
-        // These files have no leases: the later flush wins, as it does without an outage.
+        // Files with relaxed consistency have no leases: the later flush wins, as it does without an outage.
         let relaxed = self.files.suspended().into_iter().filter(|&ino| self.is_relaxed(ino));
         relaxed.for_each(|ino| self.files.resume(ino));
         Ok(())

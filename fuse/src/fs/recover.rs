@@ -1,4 +1,4 @@
-//! Taking a mount over from an earlier process that was killed, by what it left in the arena.
+//! Takes over a mount from a killed process, using the state that the process left in the arena.
 
 use std::collections::HashMap;
 
@@ -9,10 +9,11 @@ use super::handles::Opened;
 use crate::kernel_cache::{Backing, Caches};
 
 impl<F: Fabric> Fs<F> {
-    /// Restore buffers, open files and locks before requests come. Of the registered `copies`, those that no open file
-    /// reads are released.
+    /// Restores buffers, open files and locks before any request is served. Passthrough backing files that no
+    /// handle uses are released. Items that cannot be restored are logged and skipped.
     ///
-    /// # Errors When the fabric does not answer. What cannot be restored is left out and logged.
+    /// # Errors
+    /// Fails if the node does not respond.
     pub(crate) fn recover(&self, mut copies: HashMap<u32, Backing>) -> Result<()> {
         let bytes = self.files.recover();
         let files = self.handles.files();
@@ -25,7 +26,8 @@ impl<F: Fabric> Fs<F> {
         drop(copies);
         self.fabric.reopened();
         self.locks.recover(&*self.fabric);
-        // Those of another machine are its own.
+        // The stored confinement records describe namespaces on the daemon's machine, so client mounts ignore
+        // them.
         if !self.is_remote {
             self.confined.recover(&*self.fabric)?;
         }
@@ -52,7 +54,8 @@ impl<F: Fabric> Fs<F> {
             if id > 0 && state.users.backing.is_none() {
                 state.users.backing = copies.remove(&id);
                 drop(state);
-                // The kernel goes on reading its copy; lending it again keeps the file sealed.
+                // The kernel is still reading the cached copy. Borrowing the copy again prevents the file
+                // from being unsealed.
                 drop(self.fabric.lend_copy(ino));
             }
         }
@@ -66,8 +69,8 @@ impl<F: Fabric> Fs<F> {
         all.filter(|(_, opened)| opened.ino == ino && opened.writes).map(|(number, _)| number).collect()
     }
 
-    /// The leases of an earlier process are gone. So the kernel's pages are dropped and buffers committed, before other
-    /// mounts can get those leases. Requests are served meanwhile.
+    /// Invalidates the page cache and commits all buffers, because the previous process's leases no longer
+    /// protect them. This must finish before other mounts are granted leases. Requests are served meanwhile.
     pub(crate) fn forget_leases_before(&self, kernel: &dyn Caches) {
         if !self.fabric.shared() {
             return;
@@ -81,7 +84,7 @@ impl<F: Fabric> Fs<F> {
                 );
             }
         }
-        // What fails stays buffered, and is reported to the file.
+        // Data that cannot be flushed stays buffered, and the error is recorded for its file.
         if let Err(e) = self.files.flush_all(None) {
             kos_types::log!(
                 "kos-fuse: cannot flush writes from before the restart, so other \
@@ -90,7 +93,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Close the handle that an earlier process made for a request and did not answer with.
+    /// Closes the handle that the previous process opened for request `unique` but never returned to the
+    /// kernel.
     pub(crate) fn forget_opened(&self, unique: u64) {
         if let Some(handle) = self.handles.left_by(unique) {
             self.release(handle);

@@ -1,5 +1,6 @@
-//! Relaxed files, whose `user.kos.consistency` is release or eventual: mounts share them without leases. Committed
-//! bytes are seen everywhere at once; here is when buffers are committed, and cached pages dropped.
+//! Files with relaxed consistency (`user.kos.consistency` is `release` or `eventual`), which mounts share
+//! without leases. Committed data is visible to all mounts immediately. This module decides when buffers are
+//! committed and cached pages are invalidated.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -14,7 +15,7 @@ use crate::leases::Tell;
 pub(crate) type Seen = HashMap<Ino, (Time, Time, u64)>;
 
 impl<F: Fabric> Fs<F> {
-    /// How a file that is about to be opened is shared.
+    /// Returns the consistency mode of a file that is about to be opened.
     pub(crate) fn consistency_of(&self, ino: Ino) -> Result<Consistency> {
         if Place::of(ino).is_shared() {
             self.fabric.sharing(ino).map(|said| said.consistency)
@@ -23,12 +24,12 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// The same of one that was just made in this directory.
+    /// Returns the consistency mode that a new file in `dir` inherits.
     pub(crate) fn consistency_in(&self, dir: Ino) -> Result<Consistency> {
         self.fabric.sharing_in(dir).map(|said| said.consistency)
     }
 
-    /// How a file that is open here is shared, as its first open found it.
+    /// Returns the consistency mode that an open file had at its first open on this mount.
     fn consistency(&self, ino: Ino) -> Consistency {
         self.files.find(ino).map_or(Consistency::Strong, |file| file.state().users.consistency)
     }
@@ -38,13 +39,13 @@ impl<F: Fabric> Fs<F> {
         self.consistency(ino) != Consistency::Strong
     }
 
-    /// How a file is opened through the page cache.
+    /// Decides whether an open that uses the page cache keeps or invalidates the file's cached pages.
     pub(crate) fn cached(&self, consistency: Consistency) -> Caching {
         let shared = self.fabric.shared() || self.was_shared.load(Ordering::Relaxed);
         if !shared || consistency == Consistency::Strong {
             return Caching::Keep;
         }
-        // Pages that were filled while others shared the file stay when those are gone.
+        // Remember this, because stale pages can remain after the other mounts have disconnected.
         self.was_shared.store(true, Ordering::Relaxed);
         Caching::Fresh
     }
@@ -58,8 +59,8 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// Answer a request for a lock. Its holder must read what others wrote before they released it, so cached pages are
-    /// dropped first.
+    /// Delivers the result of a lock request. With `release` consistency, a granted lock first invalidates
+    /// the file's pages, so that the new holder reads the previous holder's writes.
     pub(crate) fn acquire_from_others(
         &self,
         ino: Ino,
@@ -79,9 +80,10 @@ impl<F: Fabric> Fs<F> {
         let open = if self.fabric.shared() { self.files.eventual_files() } else { HashSet::new() };
         seen.retain(|ino, _| open.contains(ino));
         for ino in open {
-            // Removed, or no answer: it is checked again.
+            // The file was deleted or the node did not respond. The next call checks again.
             let Ok(attr) = self.fabric.attr(ino) else { continue };
-            // A write from before a chmod(2) that is committed after it changes the first alone.
+            // Compare mtime as well as ctime: a write made before a chmod(2) but committed after it changes
+            // only the mtime.
             let now = (attr.mtime, attr.ctime, attr.size);
             if seen.insert(ino, now).is_some_and(|before| before != now)
                 && let Err(e) = kernel.drop_pages(ino)

@@ -1,5 +1,6 @@
-//! Sealed files: their bytes never change, so the kernel may read a copy in place. The fabric refuses changes; here
-//! files are sealed at their last close, and copies lent at open.
+//! Sealed files, whose contents are immutable so that the kernel can read a cached copy by passthrough. The
+//! node enforces the seal. This module seals files on request or at their last close, and sets up passthrough
+//! at open.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,7 +20,7 @@ use crate::leases::Tell;
 const RELEASE_PAUSE: Duration = Duration::from_millis(2);
 
 impl<F: Fabric> Fs<F> {
-    /// Open an inode in the fabric; for writing when no seal is under way.
+    /// Registers an open with the node. An open for writing first waits for any seal operation in progress.
     pub(crate) fn open_in_fabric(&self, ino: Ino, writes: bool) -> Result<Attr> {
         if writes {
             self.await_seal(ino)?;
@@ -27,7 +28,8 @@ impl<F: Fabric> Fs<F> {
         self.fabric.open(ino, if writes { Access::Write } else { Access::Read })
     }
 
-    /// A copy for the kernel to read, for the first open of a file.
+    /// Borrows the node's cached copy of a sealed file at its first open, and registers the copy for
+    /// passthrough. Returns `None` if passthrough is not possible.
     pub(crate) fn lend(&self, attr: &Attr, register: Register<'_>) -> Option<Backing> {
         if !attr.sealed || attr.size < COPY_BYTES_MIN || !self.in_place.load(Ordering::Relaxed) {
             return None;
@@ -46,7 +48,8 @@ impl<F: Fabric> Fs<F> {
         backing.ok()
     }
 
-    /// Answer an open once the kernel has no page of the file from before its seal, or from one that others have taken off since.
+    /// Replies to an open by calling `answer`, after invalidating any pages that were cached before the
+    /// file's seal last changed.
     pub(crate) fn without_old_pages(self: &Arc<Self>, ino: Ino, answer: impl FnOnce() + Send + 'static)
     where
         F: 'static,
@@ -63,13 +66,14 @@ impl<F: Fabric> Fs<F> {
         self.leases.after(ino, Tell::Drop, Box::new(then));
     }
 
-    /// Whether all pages that the kernel has of a file stay right, whatever others do: they are of a seal that is still on it, or
-    /// that the next open asks for.
+    /// Whether a file's cached pages can survive a recall. This holds if they were read under a seal that is
+    /// still in force, or if the file is closed, because the next open verifies the seal.
     pub(crate) fn has_lasting_pages(&self, ino: Ino) -> bool {
         self.kernel_inodes.is_sealed(ino) && (self.files.seal(ino).is_some() || !self.is_open(ino))
     }
 
-    /// What stat answers of a file that is read in place while nobody knows whether the session lives: as it was at its last open.
+    /// Returns a passthrough file's attributes from its last open, but only while the mount has no valid
+    /// session. This lets stat succeed while the leader is unreachable.
     pub(crate) fn attr_unasked(&self, ino: Ino) -> Option<Attr> {
         let is_alone = self.fabric.shared() && self.arena.valid_until() == 0;
         if is_alone { self.files.attr_in_place(ino) } else { None }
@@ -77,7 +81,8 @@ impl<F: Fabric> Fs<F> {
 
     pub(crate) fn reader_closed(&self, ino: Ino, way: Way) {
         if let Some(backing) = self.files.close(ino, way, false) {
-            // The kernel releases it first: a returned copy may be gone at once.
+            // Unregister the copy from the kernel first, because the node may evict it as soon as it is
+            // returned.
             drop(backing);
             self.fabric.return_copy(ino);
         }
@@ -88,7 +93,7 @@ impl<F: Fabric> Fs<F> {
         let file = self.files.file(ino);
         let is_last = {
             let mut state = file.state();
-            // Opens for writing wait from now on until it is decided.
+            // Block opens for writing until it is known whether this close seals the file.
             state.users.sealing += 1;
             state.users.leaving += 1;
             state.users.writers == state.users.leaving
@@ -100,11 +105,11 @@ impl<F: Fabric> Fs<F> {
         }
         file.end_sealing();
         drop(file);
-        // A writer has no copy: a file that is open for writing is not sealed.
+        // There is no backing file to return, because a file that is open for writing is not sealed.
         drop(self.files.close(ino, way, true));
     }
 
-    /// The value in force; on a directory, for the files in it.
+    /// Returns the effective value of `user.kos.seal`. For a directory, the value applies to the files in it.
     pub(crate) fn seal_xattr(&self, ino: Ino) -> Result<Vec<u8>> {
         self.await_seal(ino)?;
         let attr = self.fabric.attr(ino)?;
@@ -124,7 +129,8 @@ impl<F: Fabric> Fs<F> {
 
     pub(crate) fn set_seal(&self, ino: Ino, value: &[u8], mode: XattrMode) -> Result<()> {
         let file = self.files.file(ino);
-        // Nobody opens it for writing until this is done, and buffered bytes are sealed too.
+        // Block opens for writing until the seal is set. Buffered writes are flushed first, so that the seal
+        // covers them.
         file.state().users.sealing += 1;
         let released = file.await_close(RELEASE_MAX, |users| users.writers == 0);
         let sealed = if released || value != b"1" {
@@ -145,15 +151,15 @@ impl<F: Fabric> Fs<F> {
         if seals {
             self.want_on_gpu(ino);
         }
-        // Also for a value that does not seal: only sealed files are copied.
+        // This is harmless if the value did not seal the file, because the node caches only sealed files.
         if self.in_place.load(Ordering::Relaxed) {
             self.fabric.want_copy(ino);
         }
         Ok(())
     }
 
-    /// A sealed file is to lie in GPU memory, if its attributes say so. One that is not told of, as too many wait, is loaded when
-    /// somebody takes it.
+    /// Requests that a sealed file be loaded into GPU memory, if its attributes ask for that. If the queue is
+    /// full, the file is loaded on first use instead.
     pub(super) fn want_on_gpu(&self, ino: Ino) {
         if let Some(wanted) = &self.wanted_on_gpus
             && self.fabric.sharing(ino).is_ok_and(|sharing| sharing.on_gpu)
@@ -163,12 +169,12 @@ impl<F: Fabric> Fs<F> {
     }
 
     pub(crate) fn remove_seal(&self, ino: Ino) -> Result<()> {
-        // A close that has returned is decided by the old value.
+        // A close(2) that has already returned must be handled under the old setting.
         self.await_release(ino);
         self.patiently(&Op::RemoveXattr { ino, name: SEAL.to_vec() })
     }
 
-    /// Try again while the file is in use: its release may be on the way.
+    /// Proposes `op`, and retries briefly while the file is in use, because its RELEASE may be in flight.
     fn patiently(&self, op: &Op) -> Result<()> {
         let start = Instant::now();
         loop {
@@ -186,7 +192,7 @@ impl<F: Fabric> Fs<F> {
         let asked = self.fabric.sharing(ino).map(|sharing| sharing.seal_on_close);
         match asked.and_then(|seals| if seals { self.files.flush(ino).map(|()| true) } else { Ok(false) }) {
             Ok(seals) => seals,
-            // Its directory is removed.
+            // The file's directory has been removed.
             Err(e) if e.kind() == Kind::Stale => false,
             Err(e) => {
                 self.unsealed(ino, &e);
@@ -206,7 +212,7 @@ impl<F: Fabric> Fs<F> {
             self.set(ino, b"1", XattrMode::Any)
         };
         match seal() {
-            // Another mount writes it still, and its last close seals it; or it is gone.
+            // Either the file was deleted, or another mount is still writing it and will seal it on close.
             Err(e) if matches!(e.kind(), Kind::InUse | Kind::Stale) => (),
             Err(e) => self.unsealed(ino, &e),
             Ok(()) => (),

@@ -7,8 +7,9 @@ use crate::control::TOP;
 use crate::file::Way;
 
 impl<F: Fabric> Fs<F> {
-    /// close(2) of one descriptor. It reports a flush error of the background, and leaves it for fsync to report again:
-    /// a forked child that closes its copy would take the error away otherwise.
+    /// Handles close(2) of one descriptor. A background flush error is returned but not cleared, so that
+    /// fsync reports it again. Otherwise a forked child that closes an inherited descriptor would consume the
+    /// error.
     pub(crate) fn closing(&self, ino: Ino, handle: u64, (owner, thread): (u64, u32)) -> Result<()> {
         let writes = self.handles.file(handle).is_some_and(|opened| opened.writes);
         if writes {
@@ -53,7 +54,7 @@ impl<F: Fabric> Fs<F> {
         let lost = lock(&self.files.losses).check_file(ino);
         let told = self.tell_error(handle).and(lost);
         flushed.and(told).and_then(|()| self.locks.check(handle))?;
-        // Files of memory and scratch are to survive a killed process, which needs no disk.
+        // The `memory` and `scratch` classes only have to survive a process crash, which needs no disk sync.
         match self.fabric.policy(ino)?.class {
             Class::Disk => self.fabric.sync(),
             Class::Memory | Class::Scratch => Ok(()),
@@ -67,8 +68,11 @@ impl<F: Fabric> Fs<F> {
         if flags & libc::O_DSYNC != 0 && is_past() { self.fsync(ino, handle) } else { Ok(()) }
     }
 
-    /// Names are not buffered. For the mount's root everything is flushed, also by other mounts, whose leases may need
-    /// this one's threads: so it must not run in a thread that serves requests.
+    /// Handles fsync(2) of a directory. Namespace changes are not buffered, so a stored directory needs only
+    /// a metadata sync.
+    ///
+    /// On the mount's root, all mounts are flushed. That case must not run on a thread that serves requests,
+    /// because the other mounts' flushes may need those threads.
     pub(crate) fn fsync_dir(&self, ino: Ino) -> Result<()> {
         let flushed = if Place::of(ino).is_stored() { Ok(()) } else { self.flush_everywhere() };
         self.jobs_awaited();
@@ -82,7 +86,7 @@ impl<F: Fabric> Fs<F> {
         self.fabric.flush_mounts().and(flushed)
     }
 
-    /// Has the kernel write back what programs stored into mappings, and waits for it.
+    /// Makes the kernel write back the dirty pages of all memory mappings, and waits for it.
     pub(crate) fn write_back_mappings(&self) {
         let (done, all_done) = std::sync::mpsc::channel::<()>();
         for ino in self.leases.mappable_files().into_iter().filter(|&ino| self.leases.may_have_stores(ino)) {
@@ -96,7 +100,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// For one user only errors of his own files are reported.
+    /// Flushes all files and makes them durable. If a user ID is given, only flush errors of that user's
+    /// files are returned.
     pub(crate) fn flush_all(&self, whose: Option<u32>) -> Result<()> {
         self.files.reap();
         let flushed = self.files.flush_all(whose);

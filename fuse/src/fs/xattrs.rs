@@ -1,4 +1,5 @@
-//! Extended attributes. Those named `user.kos.` say how the fabric keeps a file, or the files below a directory.
+//! Extended attributes. The `user.kos.*` attributes control how a file, or the files below a directory, are
+//! stored.
 
 use kos_types::xattr::{COMPRESS, CONSISTENCY, DURABILITY, EC, LOSSES, PIN, SEAL, TIER, TYPE};
 use kos_types::{Error, Fabric, Ino, Kind, Op, Result, XattrMode};
@@ -7,7 +8,8 @@ use super::place::Place;
 use super::{Fs, is_privileged};
 use crate::arena::exactly_once;
 
-/// Pinned files take memory from everybody else: only root pins, and bounds it by a quota there. A type may pin.
+/// Allows only root to set attributes that can pin files, including the file type. Pinned files take memory
+/// from all other users, so root decides where pinning applies and can limit it with a quota.
 fn may_pin(name: &[u8], user: u32) -> Result<()> {
     if matches!(name, PIN | TYPE) && !is_privileged(user) {
         return Err(Error::new(
@@ -26,7 +28,7 @@ impl<F: Fabric> Fs<F> {
         if !Place::of(ino).is_stored() {
             return Err(Error::new(Kind::NoAttr, "xattr"));
         }
-        // The policy in force, also where a directory above sets it.
+        // Return the effective setting, which may be inherited from an ancestor directory.
         match name {
             DURABILITY => Ok(self.fabric.policy(ino)?.class.to_string().into_bytes()),
             COMPRESS => Ok(self.fabric.policy(ino)?.compress.to_string().into_bytes()),
@@ -45,14 +47,15 @@ impl<F: Fabric> Fs<F> {
             return Ok(Vec::new());
         }
         let mut names = self.fabric.xattrs(ino)?;
-        // Copiers set what is listed, and a copy is not sealed.
+        // Hide the seal, because tools such as cp copy all listed attributes, and a copy should not be
+        // sealed.
         if names.iter().any(|name| name == SEAL) && self.fabric.attr(ino)?.sealed {
             names.retain(|name| name != SEAL);
         }
         Ok(names)
     }
 
-    /// `by` is the user who asks.
+    /// Sets an extended attribute. `by` is the caller's user ID.
     pub(crate) fn set_xattr(
         &self,
         ino: Ino,
@@ -62,7 +65,8 @@ impl<F: Fabric> Fs<F> {
     ) -> Result<()> {
         Place::of(ino).check_stored()?;
         if self.drops.left.has(ino) {
-            // A copier's, of what is a job already.
+            // A tool such as cp is setting attributes of a job file that was already submitted. Report
+            // success.
             return Ok(());
         }
         if name == SEAL {
@@ -77,7 +81,7 @@ impl<F: Fabric> Fs<F> {
         if let Err(e) = set.as_ref()
             && e.kind() == Kind::Invalid
         {
-            // setfattr has no room for the reason.
+            // The caller sees only an errno, so report the reason as an event.
             self.fabric.report("attribute", &format!("{}: {e}", String::from_utf8_lossy(name)));
         }
         if name == TIER && set.is_ok() && self.fabric.attr(ino).is_ok_and(|attr| attr.sealed) {
@@ -86,13 +90,13 @@ impl<F: Fabric> Fs<F> {
         set.map(drop)
     }
 
-    /// `by` is the user who asks.
+    /// Removes an extended attribute. `by` is the caller's user ID.
     pub(crate) fn remove_xattr(&self, ino: Ino, name: &[u8], by: u32) -> Result<()> {
         Place::of(ino).check_stored()?;
         if name == SEAL {
             return self.remove_seal(ino);
         }
-        // The directory above may be pinned.
+        // Removing the attribute can pin the file, by letting it inherit the setting of a pinned directory.
         may_pin(name, by)?;
         let remove = Op::RemoveXattr { ino, name: name.to_vec() };
         let removed = self.fabric.propose_once(remove, exactly_once::request_id());

@@ -1,6 +1,8 @@
-//! Jobs that may change only the regions they name. A job runs in a mount namespace of its own, by which its processes are
-//! recognised here: modes, owners, times and attributes of everything else are refused to them. A bind mount of each region
-//! would do that in the kernel, but renames between them would fail with EXDEV.
+//! Confines jobs to the files and directories that they declare as writable.
+//!
+//! Each job runs in its own mount namespace, which identifies its processes. They may not change the mode,
+//! owner, times or extended attributes of any other file. Bind mounts could enforce this in the kernel, but
+//! renames between them would fail with EXDEV.
 
 use std::collections::HashMap;
 use std::fs;
@@ -12,39 +14,40 @@ use kos_types::{Error, Fabric, Ino, JOBS, Kind, Op, Result, XattrMode, lock};
 
 use crate::control;
 
-/// The attribute of the mount's root by which a job's first process confines itself and all that it starts. The value has the
-/// inode numbers of the regions that they may change.
+/// The attribute of the mount's root that a job's first process sets to confine itself and its descendants.
+/// The value lists the inode numbers of the files and directories that they may change.
 pub(crate) const CONFINE: &[u8] = b"user.kos.confine";
-/// Attributes of the jobs' directory, one for each confined job, where the next process of the mount finds them.
+/// The prefix of the attributes on `jobs/` that record confined jobs, so that confinement survives a restart
+/// of the mount.
 const KEPT: &str = "trusted.kosfs.confined.";
-/// Regions of one job.
+/// Maximum number of writable files and directories that one job may list.
 const REGIONS_MAX: usize = 1024;
-/// Directories above a file.
+/// Maximum number of ancestor directories that a permission check visits.
 const DEPTH_MAX: usize = 4096;
 
 /// The confined jobs of a mount, by their namespaces.
 #[derive(Debug, Default)]
 pub(crate) struct Confined {
-    /// Whether there are any: else no process is looked up.
+    /// Whether any job is confined. If not, checks skip the lookup of the process in /proc.
     any: AtomicBool,
     jobs: RwLock<HashMap<u64, Job>>,
-    /// Held by whoever adds one.
+    /// Serializes additions to `jobs`.
     adding: Mutex<()>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Job {
-    /// Its namespace ends with this process.
+    /// The PID of the job's first process. The namespace is considered gone when this process exits.
     first: u32,
     own: Vec<Ino>,
 }
 
-/// The number of a process's namespace of mounts; none when it has ended.
+/// Returns the ID of a process's mount namespace, or `None` if the process has exited.
 fn namespace(pid: u32) -> Option<u64> {
     fs::metadata(format!("/proc/{pid}/ns/mnt")).map(|found| found.ino()).ok()
 }
 
-/// The attribute's name.
+/// Returns the name of the attribute that records the confinement of `namespace`.
 fn kept(namespace: u64) -> Vec<u8> {
     format!("{KEPT}{namespace}").into_bytes()
 }
@@ -60,7 +63,8 @@ impl Job {
         Some(Self { first, own: numbers.map(|ino| ino.map(Ino)).collect::<Option<_>>()? })
     }
 
-    /// Its first process is still there; the numbers may be another one's by now.
+    /// Whether the job's first process still runs in `namespace`. Both are checked, because PIDs and
+    /// namespace IDs are reused.
     fn lives(&self, namespace: u64) -> bool {
         self::namespace(self.first) == Some(namespace)
     }
@@ -76,7 +80,7 @@ impl Confined {
         *self.jobs.write().unwrap_or_else(PoisonError::into_inner) = jobs;
     }
 
-    /// What a process may change, if not everything.
+    /// Returns the files and directories that a process may change, or `None` if it is not confined.
     fn own(&self, pid: u32) -> Option<Vec<Ino>> {
         if !self.any.load(Ordering::SeqCst) {
             return None;
@@ -86,8 +90,11 @@ impl Confined {
         job.lives(namespace).then_some(job.own)
     }
 
-    /// Confine the namespace of process `pid` of user `uid` to these regions; `keeps` says that the mount has a next process,
-    /// which is to know. Another machine has namespaces of the same numbers.
+    /// Confines the mount namespace of process `pid` to the inodes listed in `regions`, on behalf of user
+    /// `uid`.
+    ///
+    /// If `keeps` is set, the confinement is stored in the metadata for the mount's next process. Client
+    /// mounts must not store it, because namespace IDs are not unique across machines.
     pub(crate) fn add<F: Fabric>(
         &self,
         fabric: &F,
@@ -111,7 +118,7 @@ impl Confined {
         let mut jobs = self.jobs();
         for (ended, _) in jobs.extract_if(|&namespace, job| !job.lives(namespace)) {
             let name = kept(ended);
-            // What stays is of no job that lives, and goes when the next process looks at it.
+            // A failed removal is harmless: the job has ended, and the next recovery deletes its record.
             if keeps {
                 drop(fabric.propose(Op::RemoveXattr { ino: JOBS, name }));
             }
@@ -146,12 +153,12 @@ impl Confined {
         Ok(())
     }
 
-    /// Each job in words, for [`Self::inherit`].
+    /// Serializes each job as a line of text for [`Self::inherit`].
     pub(crate) fn in_words(&self) -> Vec<String> {
         self.jobs().iter().map(|(namespace, job)| format!("{namespace} {}", job.to_text())).collect()
     }
 
-    /// Take over a job of the process before.
+    /// Restores a job that the previous process serialized. Returns `None` if the text is malformed.
     pub(crate) fn inherit(&self, words: &str) -> Option<()> {
         let (namespace, job) = words.split_once(' ')?;
         let mut jobs = self.jobs();
@@ -160,10 +167,10 @@ impl Confined {
         Some(())
     }
 
-    /// Whether process `pid` may change attributes of an inode.
+    /// Checks that process `pid` may change an inode's attributes.
     ///
     /// # Errors
-    /// `NotPermitted`.
+    /// `NotPermitted` if the process is confined and the inode is outside its writable set.
     pub(crate) fn check<F: Fabric>(&self, fabric: &F, ino: Ino, pid: u32) -> Result<()> {
         let Some(own) = self.own(pid) else { return Ok(()) };
         if control::owns(ino) {
@@ -180,7 +187,7 @@ impl Confined {
             }
             at = above;
         }
-        // What has no name can only have been opened before it lost that.
+        // Allow unlinked files: they have no ancestors to check, and the job must have opened them earlier.
         if at == ino && fabric.attr(ino)?.nlink == 0 {
             return Ok(());
         }

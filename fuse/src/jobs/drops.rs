@@ -1,4 +1,5 @@
-//! Files that are being dropped into the jobs' tree: who made each name, who still writes it, and the last verdict.
+//! Tracks job files while they are being written in `jobs/`: their submitter, their open writers and their
+//! latest validation result.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,66 +10,70 @@ use kos_types::{Error, Ino, JobId, Kind, Result, Submitter, lock};
 use super::left::Left;
 use crate::file::RELEASE_MAX;
 
-/// Files being dropped at once.
+/// Maximum number of submissions in progress.
 const DROPS_MAX: usize = 4096;
 
-/// Files of other mounts that are remembered from their lookup until their open.
+/// Maximum number of job files created by other mounts that are remembered between their lookup and their
+/// open.
 const STRANGERS_MAX: usize = 64;
 
-/// What was last said of a file's contents.
+/// The result of the latest validation of a job file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// Nothing was written yet.
     None,
     /// Accepted as this job.
     Good(JobId),
-    /// Refused. Each close says so: a forked child's, which nobody hears, may be the first one.
+    /// The file was rejected. Every close returns the error, because the first close may come from a forked
+    /// child that ignores it.
     Bad(Error),
 }
 
-/// One file being dropped.
+/// A job file whose submission is in progress.
 #[derive(Debug)]
 pub(crate) struct Dropped {
     pub(crate) name: Vec<u8>,
     pub(crate) submitter: Submitter,
     /// Handles open for writing.
     pub(crate) writers: HashSet<u64>,
-    /// Written since the last verdict.
+    /// Whether the file was written since its last validation.
     pub(crate) written: bool,
     pub(crate) verdict: Verdict,
 }
 
-/// An entry of the table, which needs no lock of the file.
+/// A table entry, with the fields that can be read without locking the submission.
 struct Entry {
     name: Vec<u8>,
-    /// It was accepted at a close, which may have been the last one.
+    /// Whether the file was validated at a close(2), so that a RELEASE may be about to complete the
+    /// submission.
     leaving: bool,
     dropped: Arc<Mutex<Dropped>>,
 }
 
-/// All of them.
+/// The job submissions in progress on one mount.
 #[derive(Default)]
 pub(crate) struct Drops {
     all: Mutex<HashMap<Ino, Entry>>,
     /// Notified when a file leaves the table.
     taken: Condvar,
-    /// Their number, so that writes to other files take no lock.
+    /// The number of submissions, so that writes can skip the lock while there are none.
     count: AtomicUsize,
-    /// Files looked up lately that this mount did not create.
+    /// Recently looked-up job files that this mount did not create.
     strangers: Mutex<VecDeque<(Ino, Vec<u8>, Submitter)>>,
-    /// Their number, so that opens take no lock while there are none.
+    /// The length of `strangers`, so that opens can skip the lock while it is empty.
     stranger_count: AtomicUsize,
     pub(crate) left: Left,
 }
 
 impl Drops {
-    /// Whether any is open for writing.
+    /// Whether any job file is open for writing.
     pub(crate) fn are_written(&self) -> bool {
         let all: Vec<_> = lock(&self.all).values().map(|entry| Arc::clone(&entry.dropped)).collect();
         all.iter().any(|dropped| !lock(dropped).writers.is_empty())
     }
 
-    /// Whether one more may begin. Files that another mount has finished are removed first, as `is_gone` says.
+    /// Fails with `Busy` if the table is full, after evicting idle entries for which `is_gone` is true
+    /// because another mount completed them.
     pub(crate) fn check_room(&self, is_gone: impl Fn(Ino) -> bool) -> Result<()> {
         if self.count.load(Ordering::Relaxed) >= DROPS_MAX {
             let idle = |(&ino, entry): (&Ino, &Entry)| lock(&entry.dropped).writers.is_empty().then_some(ino);
@@ -93,7 +98,8 @@ impl Drops {
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A file was looked up that may have been made by another mount, or by one that was killed.
+    /// Remembers a looked-up job file that another mount, or a killed one, may have created, in case it is
+    /// then opened for writing.
     pub(crate) fn meet(&self, ino: Ino, name: &[u8], owner: Submitter) {
         if self.find(ino).is_some() {
             return;
@@ -121,16 +127,16 @@ impl Drops {
         Some(taken.dropped)
     }
 
-    /// A descriptor was closed, and what was written by then is a job.
+    /// Records that a job file was closed and validated, so that its RELEASE is expected shortly.
     pub(crate) fn leaves(&self, ino: Ino) {
         if let Some(entry) = lock(&self.all).get_mut(&ino) {
             entry.leaving = true;
         }
     }
 
-    /// Wait for the release of those accepted files that `wanted` selects. close(2) returns before it arrives, and a
-    /// program may rely on the name being free and the job begun. This times out where a duplicate of the descriptor is
-    /// still open.
+    /// Waits for the RELEASE of the closed job files that `wanted` selects. close(2) returns before the
+    /// RELEASE arrives, but a program may expect the name to be free and the job to be started. The wait
+    /// times out if a duplicate descriptor is still open.
     pub(crate) fn await_leaving(&self, wanted: impl Fn(Ino, &[u8]) -> bool) {
         if self.count.load(Ordering::Relaxed) == 0 {
             return;
@@ -152,7 +158,8 @@ impl Drops {
         met
     }
 
-    /// A handle that may write was opened. A file of another mount is being dropped by this one from then on.
+    /// Registers a writable handle. If another mount created the job file, this mount takes over its
+    /// submission.
     pub(crate) fn opened(&self, ino: Ino, handle: u64) {
         if let Some((_, name, owner)) = self.take_stranger(ino).filter(|_| self.find(ino).is_none()) {
             self.begin(ino, &name, owner);

@@ -1,17 +1,19 @@
-//! The files of a job's directory that are made from its record.
+//! Names and inode numbers of the virtual files in a job's directory, which are generated from the job's
+//! record.
 
 use kos_types::{Ino, JobId};
 
 use crate::control;
 
-/// The first inode of these files: above the control tree's entries, and above the inodes that version 0.1 used, which
-/// a kernel may still ask for.
+/// The first inode number of jobs' virtual files. It is above the control tree's entries, and above the
+/// numbers that release 0.1 used, which the kernel may still have cached after an upgrade.
 const BASE: u64 = control::BASE | 1 << 46;
 const FILE_BITS: u32 = 3;
-/// Their positions in listings: above `.` and `..`, below the fabric's entries.
+/// The first readdir cookie of a job's virtual files, which are listed after `..` and before the stored
+/// entries.
 pub(crate) const COOKIE_BASE: u64 = 3;
 
-/// A file of a job's directory that is made from its record.
+/// A virtual file in a job's directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum JobFile {
     Spec,
@@ -45,7 +47,7 @@ impl JobFile {
     }
 }
 
-/// The job's file with an inode number.
+/// Decodes an inode number into a job and one of its virtual files.
 pub(crate) fn file_of(ino: Ino) -> Option<(JobId, JobFile)> {
     let number = ino.0.checked_sub(BASE)?;
     let (file, ..) = JobFile::ALL[(number & ((1 << FILE_BITS) - 1)) as usize];

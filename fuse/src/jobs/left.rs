@@ -1,6 +1,8 @@
-//! Files that left `jobs/` a moment ago. Copiers set the times and the mode of a file by its name after they closed it, when
-//! it is a job already. The kernel knows the name a little longer, and where it does not any more, who sets attributes finds it:
-//! what is set then is taken, and changes nothing.
+//! Remembers job files that were just removed from `jobs/` by their submission.
+//!
+//! Copy tools set a file's times and mode by name after closing it, when the file is already gone. To keep
+//! them from failing, the name still resolves briefly for system calls that set attributes. Those calls
+//! succeed and have no effect.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,9 +12,9 @@ use std::{fs, thread};
 
 use kos_types::{Attr, Ino, SetAttr, lock};
 
-/// How long the kernel keeps the name of a new file in `jobs/`, and a file is remembered that left.
+/// How long a submitted file is remembered, and how long the kernel may cache the name of a new job file.
 pub(crate) const KEPT: Duration = Duration::from_secs(5);
-/// Files remembered at once.
+/// Maximum number of submitted files that are remembered.
 const FILES_MAX: usize = 4096;
 
 /// The system calls that set attributes by a name.
@@ -38,12 +40,13 @@ const SETTERS: &[libc::c_long] = &[
     452,
     463,
 ];
-/// How long a thread may take from its request to its sleep, on a busy machine.
+/// How long to wait for a thread to block after it has sent a request. /proc shows its system call only once
+/// it is blocked.
 const ASLEEP_MAX: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_micros(50);
 
-/// Whether a thread that waits for an answer is setting attributes. Its request to look the name up is the same for all calls.
-/// The kernel tells it to root, and to users unless ptrace(2) is narrowed.
+/// Whether `thread` is blocked in a system call that sets attributes. A LOOKUP request does not reveal the
+/// call, so it is read from /proc. That works for root, and for other users unless ptrace(2) is restricted.
 fn sets_attributes(thread: u32) -> bool {
     let start = Instant::now();
     loop {
@@ -55,14 +58,14 @@ fn sets_attributes(thread: u32) -> bool {
     }
 }
 
-/// `call` has the number of a system call and its arguments.
+/// Whether `call`, a line from /proc/PID/syscall, describes a system call that sets attributes.
 fn is_setter(call: &str) -> bool {
     let mut words = call.split_whitespace();
     let Some(number) = words.next().and_then(|number| number.parse().ok()) else { return false };
     if number != libc::SYS_openat {
         return SETTERS.contains(&number);
     }
-    // C libraries open a file so to set the mode of what is no link.
+    // C libraries open a file with O_PATH to change its mode without following a symbolic link.
     let flags = words.nth(2).and_then(|flags| i32::from_str_radix(flags.trim_start_matches("0x"), 16).ok());
     flags.is_some_and(|flags| flags & (libc::O_PATH | libc::O_DIRECTORY) == libc::O_PATH)
 }
@@ -71,7 +74,8 @@ fn is_setter(call: &str) -> bool {
 struct File {
     since: Instant,
     attr: Attr,
-    /// Its times were set, and its mode was not: extended attributes may come in between.
+    /// Whether a tool has started to set the file's attributes but has not set the mode yet. Extended
+    /// attributes may be set in between.
     is_being_set: bool,
 }
 
@@ -83,18 +87,18 @@ impl File {
 
 #[derive(Debug, Default)]
 struct Files {
-    /// With those that are kept no more, until there is no room for another one.
+    /// The remembered files. Expired entries stay until the map is full.
     all: HashMap<Ino, File>,
-    /// The newest of each name.
+    /// The most recently submitted file for each name.
     names: HashMap<Vec<u8>, Ino>,
     newest: Option<Instant>,
 }
 
-/// All of them.
+/// The job files that were submitted or rejected in the last few seconds.
 #[derive(Debug, Default)]
 pub(crate) struct Left {
     files: Mutex<Files>,
-    /// Whether there are any, so that requests for other files take no lock.
+    /// Whether any file is remembered, so that requests can usually skip the lock.
     any: AtomicBool,
 }
 
@@ -130,7 +134,8 @@ impl Left {
         self.files().is_some_and(|files| files.all.get(&ino).is_some_and(File::is_kept))
     }
 
-    /// What a thread finds that looks a name up to set attributes by it; others find nothing.
+    /// Returns the attributes of the file just submitted under `name`, but only if `thread` is looking it up
+    /// to set attributes.
     pub(crate) fn named(&self, name: &[u8], thread: u32) -> Option<Attr> {
         let ino = *self.files()?.names.get(name)?;
         if !sets_attributes(thread) {
@@ -142,7 +147,7 @@ impl Left {
         Some(file.attr.clone())
     }
 
-    /// As it was, for who has begun to set its attributes.
+    /// Returns a submitted file's former attributes, if a tool is in the middle of setting them.
     pub(crate) fn being_set(&self, ino: Ino) -> Option<Attr> {
         self.files()?
             .all
@@ -151,7 +156,8 @@ impl Left {
             .map(|file| file.attr.clone())
     }
 
-    /// Attributes are set. Answers them as they were, unless it is the size: that is of a file that is there.
+    /// Ignores a setattr on a submitted file, and returns its former attributes. Returns `None` for other
+    /// files, and for a truncation, which needs an existing file.
     pub(crate) fn set(&self, ino: Ino, set: &SetAttr) -> Option<Attr> {
         let mut files = self.files()?;
         let file = files.all.get_mut(&ino).filter(|file| file.is_kept() && set.size.is_none())?;

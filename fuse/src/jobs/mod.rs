@@ -1,5 +1,10 @@
-//! What the mount knows of jobs: what may be dropped into their tree, the files being dropped, the texts made from their
-//! records, and what a running job may change.
+//! The mount's state and rules for jobs. The file operations that use them are in the `fs` module.
+//!
+//! A user submits a job by writing a file into `jobs/`. `tree` defines which files are accepted: a job file
+//! must belong to its submitter and be writable by nobody else. `drops` tracks the file until its last close,
+//! and `left` for a few seconds afterwards. `files` and `status` generate the virtual files in a job's
+//! directory. For running jobs, `confined` restricts attribute changes, and `outputs` protects output files
+//! from truncation.
 
 mod confined;
 mod drops;

@@ -1,5 +1,6 @@
-//! What jobs print. Scripts open /dev/stdout and /dev/stderr anew, by `>` too: where that is a file, it would be emptied, and
-//! written from its start. Whoever has it as its output already appends to it instead.
+//! Protects the output files of jobs. Scripts reopen /dev/stdout and /dev/stderr, for example with `>`, which
+//! would truncate and overwrite a regular file. A process that reopens its own output therefore appends to it
+//! instead.
 
 use std::collections::HashSet;
 use std::fs;
@@ -15,11 +16,11 @@ pub(crate) fn is_output(ino: Ino, pid: u32) -> bool {
     [1, 2].into_iter().any(|fd| of(fd).lines().find_map(number) == Some(ino.0))
 }
 
-/// The handles that append though they were not opened so.
+/// Handles of reopened job output, which append although they were opened without `O_APPEND`.
 #[derive(Debug, Default)]
 pub(crate) struct Outputs {
     handles: Mutex<HashSet<u64>>,
-    /// Their number, so that writes by others take no lock.
+    /// The number of handles, so that writes can skip the lock while there are none.
     count: AtomicUsize,
 }
 

@@ -4,22 +4,24 @@ use std::fmt::Write as _;
 
 use kos_types::{Job, JobState, JobTask, Time, quoted, utc};
 
-/// A table may be no larger than what a mount on another machine gets in one answer.
+/// The size limit of a job table, which must fit in one response to a remote mount.
 const TABLE_BYTES_MAX: usize = 3 << 20;
 
-/// TOML: every key is always there, with an empty string for what is not known yet.
+/// Formats a job's `status` file as TOML. Every key is always present, with an empty string if its value is
+/// not known yet.
 pub(crate) fn text(job: &Job) -> String {
     table(&fields(job))
 }
 
-/// The values of `status` and why each job waits, as TOML with tabs between them: a line for each job below one with the keys,
-/// the last of them first, as many as fit.
+/// Formats jobs as a tab-separated table with a header line, in reverse order and up to the size limit. The
+/// columns are the TOML values of `status`, and the reason why the job is waiting.
 #[must_use]
 pub fn jobs_table(jobs: &[(Job, String)]) -> String {
     rows(jobs.iter().rev().map(|(job, why)| (job, [("why", quoted(why))])))
 }
 
-/// The same in their order, and with the word that `kind` has for each reason.
+/// Formats search results like `jobs_table`, but in the given order and with a `why_kind` column, which
+/// `kind` derives from the waiting reason.
 #[must_use]
 pub fn found_table(jobs: &[(Job, String)], kind: fn(&str) -> Option<&'static str>) -> String {
     let more = |why| [("why", quoted(why)), ("why_kind", quoted(kind(why).unwrap_or("")))];
@@ -77,20 +79,21 @@ fn table(fields: &[(&str, String)]) -> String {
     })
 }
 
-/// A line for each task that runs, is to be started again or failed; the others are done or have not begun.
+/// Formats a job's `tasks` file, with a line for each task that is running, awaiting a restart or failed.
+/// Completed and unstarted tasks are not listed.
 pub(crate) fn tasks(tasks: &[JobTask]) -> String {
     let mut out = "task\tstate\tattempt\texit\tnode\tstarted\treason\n".to_owned();
     for task in tasks {
         let exit = task.exit.map_or_else(|| "-".to_owned(), |exit| exit.to_string());
         let (index, state, attempt, started) = (task.index, task.state, task.attempt, rfc3339(task.started));
-        // A line is a line, whatever a reason holds.
+        // Replace control characters, so that a reason cannot break the table's lines or columns.
         let reason = task.reason.replace(char::is_control, " ");
         let _ = writeln!(out, "{index}\t{state}\t{attempt}\t{exit}\t{}\t{started}\t{reason}", task.node);
     }
     out
 }
 
-/// Where it runs, or ran last: a name a line.
+/// Formats a job's `nodes` file: the nodes on which it runs or last ran, one per line.
 pub(crate) fn nodes(job: &Job, tasks: &[JobTask]) -> String {
     let running = tasks.iter().filter(|task| task.state == JobState::Running).map(|task| &task.node);
     let mut names: Vec<_> = running.collect();
@@ -102,12 +105,12 @@ pub(crate) fn nodes(job: &Job, tasks: &[JobTask]) -> String {
     names.iter().map(|name| format!("{name}\n")).collect()
 }
 
-/// TOML, like `status`: seconds and bytes.
+/// Formats a job's `metrics` file as TOML, with values in seconds and bytes.
 pub(crate) fn metrics(job: &Job) -> String {
     let between = |from: Option<Time>, to: Option<Time>| {
         let (Some(from), Some(to)) = (from, to) else { return "\"\"".to_owned() };
         let nanos = |time: Time| i128::from(time.secs) * 1_000_000_000 + i128::from(time.nanos);
-        // A clock that went back made it no shorter than nothing.
+        // Clamp to zero in case the clock was set back.
         let millis = (nanos(to) - nanos(from)).max(0) / 1_000_000;
         format!("{}.{:03}", millis / 1000, millis % 1000)
     };
@@ -123,7 +126,7 @@ pub(crate) fn metrics(job: &Job) -> String {
     ])
 }
 
-/// In UTC, to the millisecond.
+/// Formats a time in UTC with millisecond precision.
 fn rfc3339(time: Time) -> String {
     format!("{}.{:03}Z", utc(time.secs), time.nanos / 1_000_000)
 }

@@ -1,4 +1,4 @@
-//! What the jobs' tree takes: directories that all users share, and the names and files that may be dropped there.
+//! Rules for the shared directories under `jobs/`: which names and files may be submitted there.
 
 use std::time::Duration;
 
@@ -7,33 +7,34 @@ use kos_types::{
     limits,
 };
 
-/// Longest name of a dropped file: `rejected/NAME.error` must be a name.
+/// Maximum length of a job file's name, so that `rejected/NAME.error` is still a valid name.
 const NAME_BYTES_MAX: usize = limits::NAME_BYTES_MAX - ".error".len();
 const SUID_SGID: u32 = 0o6000;
-/// Anybody who may write a job's file decides what its owner runs.
+/// The group and other write bits. Job files must not have them, or other users could choose what the owner
+/// runs.
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 
-/// How long the kernel may cache names of a directory: not at all where the fabric changes them itself.
+/// Returns the TTL for names in `dir`: zero in the shared job directories, which the node changes itself, and
+/// otherwise `ttl`.
 pub(crate) fn names_ttl(dir: Ino, ttl: Duration) -> Duration {
     if is_ours(dir) { Duration::ZERO } else { ttl }
 }
 
-/// Whether a directory is one of the jobs' tree that all users share.
+/// Whether `dir` is `jobs/` or one of its subdirectories that all users share.
 pub(crate) fn is_ours(dir: Ino) -> bool {
     matches!(dir, JOBS | JOBS_BY_NAME | JOBS_REJECTED) || JOBS_VIEWS.iter().any(|&(_, view)| view == dir)
 }
 
-/// Names that editors and copiers use before the real one.
+/// Whether `name` looks like the temporary file of an editor or copy tool, which is not submitted.
 pub(crate) fn is_ignored(name: &[u8]) -> bool {
     name.starts_with(b".") || [&b"~"[..], b".tmp", b".part"].iter().any(|end| name.ends_with(end))
 }
 
-/// The error of what the jobs' tree refuses.
 pub(crate) fn not_permitted(why: &str) -> Error {
     Error::new(Kind::NotPermitted, why)
 }
 
-/// Whether such an inode may be made in a directory, and the mode bits it may have.
+/// Checks that an inode of this kind and mode may be created in `dir`, and returns the permitted mode bits.
 pub(crate) fn check_place(dir: Ino, kind: FileKind, mode: u32) -> Result<u32> {
     if !is_ours(dir) {
         return Ok(mode);
@@ -44,7 +45,7 @@ pub(crate) fn check_place(dir: Ino, kind: FileKind, mode: u32) -> Result<u32> {
     Ok(mode & !WRITABLE_BY_OTHERS)
 }
 
-/// Whether a file may be dropped under a name.
+/// Checks that `name` is valid for a job file.
 pub(crate) fn check_name(name: &[u8]) -> Result<()> {
     if name.len() > NAME_BYTES_MAX {
         return Err(Error::new(Kind::NameTooLong, "jobs: the name is too long"));
@@ -58,7 +59,7 @@ pub(crate) fn check_name(name: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// Whether a file may run as `submitter`: it is his, and nobody else can have written it.
+/// Checks that a file may run as `submitter`, who must own it and be its only possible writer.
 pub(crate) fn check_file(attr: &Attr, submitter: &Submitter) -> Result<()> {
     if attr.uid != submitter.uid {
         return Err(not_permitted("the file belongs to another user: copy it instead"));
@@ -66,7 +67,8 @@ pub(crate) fn check_file(attr: &Attr, submitter: &Submitter) -> Result<()> {
     if attr.kind != FileKind::File || attr.mode & SUID_SGID != 0 {
         return Err(not_permitted("a job file must be a regular file without the setuid and setgid bits"));
     }
-    // A group with its user's own number is his alone, as distributions make one for each user.
+    // A group with the same ID as the user is taken to be that user's private group, which distributions
+    // create by default.
     let by_others = if attr.gid == attr.uid { 0o002 } else { WRITABLE_BY_OTHERS };
     if attr.mode & by_others != 0 {
         return Err(not_permitted("other users can write to the job file: run chmod go-w on it"));

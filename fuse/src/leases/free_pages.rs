@@ -1,5 +1,7 @@
-//! Dropping all pages where nobody knows whether the session lives. Those that requests have are left out: the kernel would wait
-//! for them, as they may for the leader, and nobody can read a page before it is filled.
+//! Invalidates cached pages when the session may have expired.
+//!
+//! Pages that pending requests have locked are skipped, because the invalidation would block while those
+//! requests wait for the leader. Skipping them is safe, because a page cannot be read before it is filled.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,17 +12,19 @@ use kos_types::lease::Span;
 use super::pages::STUCK;
 use crate::side_by_side::side_by_side;
 
-/// Requests have whole pages, and may ask for less.
+/// The page size. A request locks whole pages even if it covers only part of one.
 const PAGE: u64 = 4096;
-/// So often pages are looked at again whose requests ran meanwhile. One that takes longer waits for the leader.
+/// Maximum passes over pages that were locked. A request that outlasts all passes is assumed to be waiting
+/// for the leader.
 const LOOKS: usize = 10;
-/// Before anybody else is given a lease.
+/// The time limit for the invalidation, which must finish before the leader grants the leases to another
+/// mount.
 const LIMIT: Duration = Duration::from_millis(300);
 
-/// Bytes of a file.
+/// A byte range of a file.
 type Piece = (Ino, Span);
 
-/// What requests have of these pieces, and the rest.
+/// Splits ranges into the pages that requests have locked, and the unlocked remainder.
 fn divide(pieces: &[Piece], held: impl Fn(Ino) -> Vec<Span>) -> (Vec<Piece>, Vec<Piece>) {
     let (mut all_held, mut all_free) = (Vec::new(), Vec::new());
     for &(ino, span) in pieces {
@@ -38,7 +42,7 @@ fn divide(pieces: &[Piece], held: impl Fn(Ino) -> Vec<Span>) -> (Vec<Piece>, Vec
     (all_held, all_free)
 }
 
-/// Drop all pages of these files but those that requests have, as `held` says.
+/// Calls `drop` on all ranges of `files`, except the pages that `held` reports as locked by requests.
 pub(crate) fn drop_free(
     files: &[Ino],
     held: impl Fn(Ino) -> Vec<Span>,
@@ -48,7 +52,8 @@ pub(crate) fn drop_free(
     let mut pieces: Vec<Piece> = files.iter().map(|&ino| (ino, Span::ALL)).collect();
     for _ in 0..LOOKS {
         let (mut left, free) = divide(&pieces, &held);
-        // A request may have got hold of a page just then: what is behind it goes the next time.
+        // An invalidation blocks if a request has just locked one of its pages. The next pass covers the rest
+        // of that range.
         left.extend(side_by_side(free, until, drop.clone()));
         if left.is_empty() {
             return;
@@ -74,7 +79,7 @@ mod tests {
         let (looks, dropped) = (AtomicUsize::new(0), Arc::new(Mutex::new(Vec::new())));
         let held = |ino| {
             let looks = looks.fetch_add(1, Ordering::SeqCst);
-            // One reads two pages and waits; one writes some bytes and ends soon.
+            // A read keeps two pages locked throughout, and a short write unlocks its pages soon.
             let short = (looks < 3).then_some(Span { start: 5 * PAGE + 7, end: 6 * PAGE + 9 });
             if ino == Ino(7) { [pages(2, 4)].into_iter().chain(short).collect() } else { Vec::new() }
         };
@@ -93,7 +98,8 @@ mod tests {
         assert_eq!(dropped, expected);
     }
 
-    /// The kernel waits for that page, and is not told of those behind it.
+    /// An invalidation that blocks on a newly locked page never reaches the later pages, so another pass must
+    /// cover them.
     #[test]
     fn a_page_that_a_request_gets_just_then_keeps_no_other() {
         let (goes_on, dropped) = (Arc::new(Mutex::new(())), Arc::new(Mutex::new(Vec::new())));

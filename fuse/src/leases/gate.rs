@@ -1,4 +1,5 @@
-//! Counts requests that run without leases, while there is one mount. Another one that joins waits for them.
+//! Counts the requests that run without leases while there is only one mount, so that a joining mount can
+//! wait for them.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use kos_types::{Error, Kind, Result};
 
-/// Threads count in slots of their own, so that they share no cache line.
+/// Number of counters. Threads use different counters to avoid contending for a cache line.
 const SLOTS: usize = 16;
-/// Between looks whether they have ended.
+/// The polling interval while waiting for requests to finish.
 const PAUSE: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Default)]
@@ -46,12 +47,13 @@ fn slot() -> usize {
 }
 
 impl Gate {
-    /// Begin a request, unless it needs leases.
+    /// Starts a request without leases, or returns `None` if `shared` reports that other mounts exist.
     pub(crate) fn enter(&self, shared: impl FnOnce() -> bool) -> Option<Alone<'_>> {
         let slot = &self.slots[slot()];
         slot.0.fetch_add(1, Ordering::SeqCst);
         let alone = Alone(slot);
-        // Checked after counting: a mount that joins sets the flag first and reads the counts then.
+        // Check after incrementing. A joining mount sets the flag before it reads the counters, so one side
+        // always sees the other.
         (!shared()).then_some(alone)
     }
 

@@ -1,24 +1,26 @@
-//! Files that a thread has made and is about to open. The kernel asks for their attributes once more before open(2) returns, to
-//! check rights. Those that the file was made with are as true for that call, and need neither a lease nor the leader.
+//! Remembers the attributes of newly created files. Before open(2) returns, the kernel requests them again
+//! for a permission check. The attributes from the creation are valid for that request, which saves a lease
+//! and a call to the leader.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
 
 use kos_types::{Attr, Ino, lock};
 
-/// Each with its thread; no more than are open.
+/// The creating thread and initial attributes of each new file. Entries last only while the file is open.
 #[derive(Default)]
 pub(crate) struct JustMade(Mutex<HashMap<Ino, (u32, Attr)>>);
 
 impl JustMade {
     pub(crate) fn add(&self, thread: u32, attr: &Attr) {
-        // Threads that the mount's process cannot see have no number.
+        // Thread ID 0 stands for any thread outside the mount's PID namespace.
         if thread != 0 {
             lock(&self.0).insert(attr.ino, (thread, attr.clone()));
         }
     }
 
-    /// The answer, if this is that question. Who asks first may change the file, so there is none after him.
+    /// Returns the initial attributes if `thread` created the file. The entry is removed in any case, because
+    /// the first requester may then modify the file.
     pub(crate) fn take(&self, ino: Ino, thread: u32) -> Option<Attr> {
         lock(&self.0).remove(&ino).filter(|(maker, _)| *maker == thread).map(|(_, attr)| attr)
     }

@@ -1,4 +1,13 @@
-//! What a mount knows of its leases, and what it keeps under them: names, and what the kernel answers by itself.
+//! Tracks what a mount and its kernel have cached under leases, so that it can be invalidated when a lease is
+//! recalled.
+//!
+//! `name_cache` holds directory entries in this process. `times` records which names and attributes the
+//! kernel may cache, and `sweeps` invalidates them. `pages` and `free_pages` invalidate the page cache
+//! without deadlocking against requests that have locked pages. `gate` counts the requests that run without
+//! leases while there is only one mount.
+//!
+//! No program may see a cached item that became stale after its lease was returned. The lease protocol itself
+//! is in the kos-lease crate, and the design is in docs/design/leases.md.
 
 mod free_pages;
 mod gate;
@@ -26,34 +35,35 @@ pub(crate) use self::pages::{Pages, Range, Tell, bytes, range};
 pub(crate) use self::sweeps::{SWEEPER, Sweeps};
 pub(crate) use self::times::{Loose, TIME, Times};
 
-/// How often an inode is open for writing.
+/// Counts the writable descriptors of an inode.
 #[derive(Default)]
 struct Writable {
     opens: u32,
-    /// Of these, those by which a mapping may write: for reading too.
+    /// Number of `O_RDWR` descriptors, which allow writable memory mappings.
     mappable: u32,
 }
 
-/// What a mount knows of its leases.
+/// A mount's lease client, and the caches that its leases protect.
 #[derive(Default)]
 pub(crate) struct LeaseState {
-    /// The client has the mount, to give leases back, so this must not keep it.
+    /// The lease client. The reference is weak because the client holds the mount in order to handle recalls.
     pub(crate) client: OnceLock<Weak<dyn Leases>>,
     pub(crate) gate: Gate,
     pub(crate) pages: Arc<Pages>,
     pub(crate) names: NameCache,
     pub(crate) just_made: JustMade,
     pub(crate) sweeps: Arc<Sweeps>,
-    /// Inodes that are open for writing. A mapping changes pages without a request, and a write holds them
-    /// while it waits for its lease. So pages of these inodes are filled only under an exclusive lease.
+    /// Inodes that are open for writing. Their pages are filled only under an exclusive lease, because a
+    /// mapping modifies pages without a request, and a write keeps pages locked while it waits for its lease.
     writable: Mutex<HashMap<Ino, Writable>>,
     /// Leases that the background pass over suspended files is waiting for.
     pub(crate) resolving: AtomicUsize,
-    /// Written while it is found out what an earlier process has left: the session is renewed meanwhile, and recalls wait.
+    /// Write-locked while the previous process's state is recovered. Recalls wait meanwhile, but the session
+    /// is still renewed.
     pub(crate) recovery: RwLock<()>,
 }
 
-/// Whether pages of a file can be changed through a descriptor opened so.
+/// Whether the open(2) `flags` allow writing.
 pub(crate) const fn may_change(flags: i32) -> bool {
     flags & libc::O_ACCMODE != libc::O_RDONLY
 }
@@ -62,21 +72,21 @@ fn is_mappable(flags: i32) -> bool {
     flags & libc::O_ACCMODE == libc::O_RDWR
 }
 
-/// What a request reads or writes of a file.
+/// The part of a file that a request accesses.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Touched {
     pub(crate) range: Range,
-    /// The kernel holds the pages of the range until it has its answer.
+    /// Whether the kernel keeps the range's pages locked until the reply.
     pub(crate) pages: bool,
 }
 
-/// All of a file: its bytes, size and times.
+/// Returns a lease request for a whole file: its data, size and timestamps.
 pub(crate) const fn whole(ino: Ino, mode: Mode) -> Want {
     Want { ino, lane: Lane::Data, span: Span::ALL, mode }
 }
 
 impl LeaseState {
-    /// From now on requests can have leases.
+    /// Installs the lease client, after which requests can acquire leases.
     pub(crate) fn begin(&self, leases: &Arc<dyn Leases>) {
         // Set once, when the mount begins.
         drop(self.client.set(Arc::downgrade(leases)));
@@ -91,7 +101,7 @@ impl LeaseState {
         }
     }
 
-    /// Run something once the kernel was notified of a file.
+    /// Queues a notification about `ino` for the kernel, and calls `then` once it has been sent.
     pub(crate) fn after(&self, ino: Ino, tell: Tell, then: Then) {
         self.pages.tell_then(ino, tell, then);
     }
@@ -114,7 +124,8 @@ impl LeaseState {
         lock(&self.writable).contains_key(&ino)
     }
 
-    /// Whether the kernel may have pages that a mapping changed, and there is a thread to have it write them back.
+    /// Whether a mapping may have dirtied pages of the file, and the thread that triggers their write-back
+    /// exists.
     pub(crate) fn may_have_stores(&self, ino: Ino) -> bool {
         self.client.get().is_some() && lock(&self.writable).get(&ino).is_some_and(|of| of.mappable > 0)
     }
@@ -124,7 +135,7 @@ impl LeaseState {
         lock(&self.writable).iter().filter(|(_, of)| of.mappable > 0).map(|(&ino, _)| ino).collect()
     }
 
-    /// The lease under which a page may be filled now.
+    /// Returns the lease mode that is needed to read the file's data into the page cache.
     pub(crate) fn to_fill(&self, ino: Ino) -> Mode {
         if self.is_writable(ino) { Mode::Exclusive } else { Mode::Shared }
     }

@@ -1,4 +1,5 @@
-//! Names of directories, cached while their leases are held; and directories whose leases are not worth asking for.
+//! Caches directory entries while the directory's lease is held. Caching is paused for a directory whose
+//! lease *bounces*: it is repeatedly recalled before it has saved enough requests.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
@@ -7,28 +8,32 @@ use std::time::{Duration, Instant};
 use kos_types::limits::NAME_BYTES_MAX;
 use kos_types::{Attr, Dirent, FileKind, Ino, Time, lock};
 
-/// Names and directories that are cached: some megabytes. Beyond it all are forgotten.
+/// Limit on cached names and directories, which amounts to a few megabytes. The cache is cleared when the
+/// limit is reached.
 const NAMES_MAX: usize = 65_536;
-/// So many missing names have a directory listed: who makes files there, or looks for modules, asks for more of them.
+/// Number of lookups of missing names after which the whole directory is fetched. Programs that create files
+/// or search for modules tend to look up many more.
 const MISSES: u32 = 4;
-/// A lease that saved so many questions was worth its recall.
+/// Number of cache hits that make a lease worth the cost of its recall.
 const WORTH: u32 = 16;
-/// One that was not, twice within this time, bounces.
+/// Caching of a directory is paused if its lease is recalled twice within this time, each time with too few
+/// hits.
 const BOUNCE: Duration = Duration::from_secs(1);
-/// Then none is asked for so long, and twice as long each next time.
+/// Length of the first pause in caching a directory. Each further pause doubles, up to `PAUSE_MAX`.
 const PAUSE_FIRST: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// A pause ends when the directory stayed the same during so many questions, which a lease would have saved.
+/// A pause in caching ends early if the directory stays unchanged for this many lookups.
 const QUIET: u32 = 256;
-/// Directories of which that is remembered.
+/// Maximum number of directories whose recent recalls are tracked.
 const BOUNCES_MAX: usize = 4096;
 
 /// A name in a directory.
 pub(crate) type OwnedName = (Ino, Vec<u8>);
-/// What a name stands for, if there is one.
+/// The inode and file type that a name refers to, or `None` if the name does not exist.
 pub(crate) type Target = Option<(Ino, FileKind)>;
 
-/// A directory as it was before the leader was asked: the answer is cached only if it is still so.
+/// The version of a directory's cache before a query to the leader. The response is cached only if the
+/// version is unchanged.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Version(Ino, u64);
 
@@ -37,20 +42,22 @@ pub(crate) struct Version(Ino, u64);
 struct Dir {
     version: u64,
     attr: Option<Attr>,
-    /// Nothing is known of those without a target.
+    /// The cached entries. `Some(None)` is a name known to be missing, and `None` a name whose state is
+    /// unknown.
     names: HashMap<Vec<u8>, Option<Target>>,
-    /// No other name is there.
+    /// Whether `names` is a complete listing, so that any other name is known to be missing.
     is_whole: bool,
     misses: u32,
     hits: u32,
 }
 
-/// A directory whose lease was recalled before it was of use.
+/// The backoff state of a directory whose lease was recalled after too few cache hits.
 struct Bounce {
-    /// The end of its pause, or that recall.
+    /// When the pause in caching ends. After the first recall there is no pause, and this is the time of the
+    /// recall.
     until: Instant,
     pause: Duration,
-    /// Since the last look at its time of change.
+    /// Uncached lookups since the directory's ctime was last checked.
     questions: u32,
     ctime: Option<Time>,
 }
@@ -74,7 +81,7 @@ impl State {
         self.dirs.remove(&dir).inspect(|gone| self.names -= gone.names.len())
     }
 
-    /// Change a directory that is as it was.
+    /// Updates a cached directory, unless its version has changed.
     fn change<R>(&mut self, Version(dir, version): Version, how: impl FnOnce(&mut Dir) -> R) -> Option<R> {
         let dir = self.dirs.get_mut(&dir).filter(|dir| dir.version == version)?;
         let before = dir.names.len();
@@ -89,7 +96,8 @@ impl NameCache {
         lock(&self.state)
     }
 
-    /// Begin to cache a directory, or go on. Its lease is held.
+    /// Starts or continues caching a directory, and returns its version. The caller must hold the directory's
+    /// lease.
     pub(crate) fn begin(&self, dir: Ino) -> Version {
         let state = &mut *self.state();
         if state.names + state.dirs.len() >= NAMES_MAX {
@@ -100,7 +108,7 @@ impl NameCache {
         Version(dir, state.dirs.entry(dir).or_insert_with(new).version)
     }
 
-    /// What a cached name stands for; nothing where it is cached that there is none.
+    /// Looks up a name. Returns `None` on a cache miss, and `Some(None)` if the name is known not to exist.
     pub(crate) fn target(&self, dir: Ino, name: &[u8]) -> Option<Target> {
         let mut state = self.state();
         let dir = state.dirs.get_mut(&dir)?;
@@ -120,7 +128,7 @@ impl NameCache {
         self.state().dirs.contains_key(&dir)
     }
 
-    /// Cache a name. Answers whether the directory is to be listed now.
+    /// Caches the result of a lookup. Returns true if the caller should now fetch the whole directory.
     pub(crate) fn keep_name(&self, dir: Version, name: &[u8], target: Target) -> bool {
         let keep = |dir: &mut Dir| {
             dir.names.insert(name.to_vec(), Some(target));
@@ -130,7 +138,7 @@ impl NameCache {
         self.state().change(dir, keep) == Some(true)
     }
 
-    /// These are all names of a directory.
+    /// Caches a directory's complete listing.
     pub(crate) fn keep_all(&self, dir: Version, entries: Vec<Dirent>) {
         let target = |entry: Dirent| (entry.name, Some(Some((entry.attr.ino, entry.attr.kind))));
         let names = entries.into_iter().map(target).collect();
@@ -141,7 +149,8 @@ impl NameCache {
         self.state().change(dir, |dir| dir.attr = Some(attr));
     }
 
-    /// This mount has changed a directory and that name in it, or may have. It has these attributes now, if they are known.
+    /// Invalidates a name that this mount may have changed. `attr` holds the directory's new attributes, if
+    /// known.
     pub(crate) fn changed(&self, (dir, name): (Ino, &[u8]), attr: Option<Attr>) {
         let state = &mut *self.state();
         let Some(version) = state.dirs.get(&dir).map(|dir| dir.version) else { return };
@@ -156,7 +165,7 @@ impl NameCache {
         });
     }
 
-    /// All of a directory may be different.
+    /// Removes a directory's entries and attributes from the cache.
     pub(crate) fn forget(&self, dir: Ino) {
         self.state().forget(dir);
     }
@@ -166,7 +175,8 @@ impl NameCache {
         (state.dirs, state.names) = (HashMap::new(), 0);
     }
 
-    /// A directory's shared lease goes back, as another mount changes it.
+    /// Handles the recall of a directory's shared lease: drops its entries, and pauses caching if recalls
+    /// come too often.
     pub(crate) fn recalled(&self, now: Instant, dir: Ino) {
         let state = &mut *self.state();
         let before = state.bounces.remove(&dir).filter(|before| now < before.until + BOUNCE);
@@ -180,7 +190,8 @@ impl NameCache {
         state.bounces.insert(dir, Bounce { until: now + pause, pause, questions: 0, ctime: None });
     }
 
-    /// A name was asked for without a lease. Answers whether it is time to see if its directory has changed.
+    /// Counts a lookup made while caching is paused. Returns true if the caller should check whether the
+    /// directory is still changing.
     pub(crate) fn asked(&self, dir: Ino) -> bool {
         self.state().bounces.get_mut(&dir).is_some_and(|bounce| {
             bounce.questions = (bounce.questions + 1) % QUIET;
@@ -188,7 +199,7 @@ impl NameCache {
         })
     }
 
-    /// End the pause of a directory that is as it was the last time.
+    /// Resumes caching of a directory if its ctime is the same as at the previous check.
     pub(crate) fn seen(&self, dir: &Attr) {
         let bounces = &mut self.state().bounces;
         if bounces.get_mut(&dir.ino).and_then(|bounce| bounce.ctime.replace(dir.ctime)) == Some(dir.ctime) {
@@ -196,7 +207,8 @@ impl NameCache {
         }
     }
 
-    /// Whether a directory is asked about without a lease for now, so that who changes it does not wait for this mount.
+    /// Whether caching of a directory is paused, so that other mounts can change it without waiting for a
+    /// recall.
     pub(crate) fn bounces(&self, now: Instant, dir: Ino) -> bool {
         self.state().bounces.get(&dir).is_some_and(|bounce| now < bounce.until)
     }

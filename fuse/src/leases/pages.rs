@@ -1,6 +1,8 @@
-//! Dropping cached pages while programs read them. The kernel waits for a page that is being read, and that read may be
-//! parked until the lease is back for which the page is dropped. To break the deadlock, parked requests are admitted
-//! when the kernel takes too long, and the pages that they filled are dropped in another round.
+//! Invalidates cached pages while programs are using them.
+//!
+//! An invalidation waits for pages that a read has locked, but that read may be parked until the recall
+//! finishes. To break the deadlock, the parked requests are *admitted* (run despite the recall) if an
+//! invalidation takes too long. Another round then invalidates the pages that they filled.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,32 +14,34 @@ use kos_types::{Ino, lock};
 
 use crate::kernel_cache::Caches;
 
-/// Dropping takes some microseconds a page, unless the kernel waits for a request.
+/// An invalidation that takes this long is assumed to be blocked by a request. It normally takes microseconds
+/// per page.
 pub(crate) const STUCK: Duration = Duration::from_millis(5);
-/// More ranges than this are the whole file: as many as requests can wait, so that each round is smaller than the one before.
+/// Maximum ranges tracked per file before the whole file is invalidated instead. It matches the number of
+/// requests that can be parked, so that each round of invalidation is smaller than the last.
 const RANGES_MAX: usize = 1024;
-/// Looks at nothing at all.
+/// The wake-up interval of idle threads.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// Bytes from an offset on; all from there for no bytes.
+/// An offset and a length. A length of 0 means to the end of the file.
 pub(crate) type Range = (u64, u64);
 const WHOLE: Range = (0, 0);
 
-/// Bytes dropped at once of what admitted requests filled. A program may read the first page again while the kernel
-/// writes the last one back, but not the last one: so each round has less to drop.
+/// The chunk size for invalidating pages that were refilled during a recall. While the kernel writes back a
+/// chunk's last page, a program can read the earlier pages again but not that one, so each round shrinks.
 const PIECE: u64 = 64 << 10;
 
-/// The bytes of a range.
+/// Converts an offset and length into a span.
 pub(crate) const fn bytes((off, len): Range) -> Span {
     Span { start: off, end: if len == 0 { u64::MAX } else { off.saturating_add(len) } }
 }
 
-/// The same the other way.
+/// Converts a span into an offset and length.
 pub(crate) const fn range(span: Span) -> Range {
     (span.start, if span.end == u64::MAX { 0 } else { span.end - span.start })
 }
 
-/// What of these ranges lies within `all`, in pieces, each byte once.
+/// Clips `ranges` to `all`, removes overlaps, and splits the result into chunks.
 fn pieces(mut ranges: Vec<Range>, all: Span) -> impl Iterator<Item = Span> {
     ranges.sort_unstable();
     let mut next = all.start;
@@ -45,7 +49,7 @@ fn pieces(mut ranges: Vec<Range>, all: Span) -> impl Iterator<Item = Span> {
         let span = bytes(touched).and(all);
         let start = span.start.max(next);
         next = next.max(span.end);
-        // A range without an end is dropped at once.
+        // An open-ended range is not split.
         let step = if span.end == u64::MAX { u64::MAX } else { PIECE };
         let mut left = Span { start, end: span.end };
         std::iter::from_fn(move || {
@@ -56,10 +60,10 @@ fn pieces(mut ranges: Vec<Range>, all: Span) -> impl Iterator<Item = Span> {
     })
 }
 
-/// Runs after the kernel was notified.
+/// A callback that runs after the kernel has been notified.
 pub(crate) type Then = Box<dyn FnOnce() + Send>;
 
-/// Too many ranges are the whole file.
+/// Adds a range to a list. A full list is first replaced by a range that covers the whole file.
 fn add(ranges: &mut Vec<Range>, range: Option<Range>) {
     if ranges.len() == RANGES_MAX {
         *ranges = vec![WHOLE];
@@ -73,43 +77,45 @@ fn wait_for<'a>(wake: &Condvar, state: MutexGuard<'a, State>, time: Duration) ->
 
 #[derive(Debug)]
 struct Round {
-    /// For which recall, if it is for one, and others that wait for the inode and have thrown out nothing yet.
+    /// The recall that this invalidation serves, if any, and the recalls that are queued behind it for the
+    /// same inode.
     recalls: Vec<GrantId>,
-    /// What the kernel is dropping, and since when.
+    /// The start time and range of the kernel call in progress.
     since: Option<(Instant, Span)>,
-    /// Requests are being admitted: their number is not known yet.
+    /// Whether parked requests are being started right now, so that `running` does not include them yet.
     admitting: bool,
-    /// Admitted requests that have not ended; below zero when they end before they are counted.
+    /// Number of requests that were started to unblock the invalidation and have not finished. Negative if
+    /// some finish before they are counted.
     running: i64,
-    /// The ranges that they touched.
+    /// The ranges that requests accessed during this round, which must be invalidated again.
     ranges: Vec<Range>,
 }
 
 /// A notification that the kernel gets before a request is answered.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Tell {
-    /// Drop all pages.
+    /// Write back and invalidate all pages of the file.
     Drop,
-    /// The file has at least so many bytes.
+    /// Raise the cached file size to at least this many bytes.
     Enlarge(u64),
 }
 
 #[derive(Default)]
 struct State {
     rounds: HashMap<Ino, Round>,
-    /// Ranges whose pages hold bytes of another offset.
+    /// Ranges to invalidate because the kernel cached an append at the wrong offset.
     wrong: HashMap<Ino, Vec<Range>>,
-    /// Notifications to send, and what runs after each: it answers a request.
+    /// Queued notifications, each with the callback that then replies to its request.
     waiting: Vec<(Ino, Tell, Then)>,
     stopping: bool,
 }
 
-/// The inodes whose pages are being dropped.
+/// Coordinates the page cache invalidations of a mount.
 #[derive(Default)]
 pub(crate) struct Pages {
     state: Mutex<State>,
     changed: Condvar,
-    /// Notified when the kernel begins to drop pages, and did not before.
+    /// Notified when an invalidation starts while no other is running.
     begun: Condvar,
 }
 
@@ -122,7 +128,7 @@ impl Pages {
         wait_for(&self.changed, state, time)
     }
 
-    /// Drop all pages of a range of a file, also those that are filled meanwhile.
+    /// Invalidates all pages in a range of a file, including those that are filled during the call.
     pub(crate) fn drop_all(
         &self,
         kernel: &dyn Caches,
@@ -136,7 +142,8 @@ impl Pages {
             kernel.drop_range(ino, off, len)
         };
         let mut result = throw_out(all);
-        // Pages outside of the range are there under leases that nobody waits for here.
+        // Repeat for pages that were filled meanwhile. Pages outside `all` are covered by other leases and
+        // can stay.
         loop {
             let touched = self.end(ino);
             if result.is_err() || touched.is_empty() {
@@ -149,7 +156,7 @@ impl Pages {
         result
     }
 
-    /// One at a time for each inode.
+    /// Registers an invalidation of `ino`, after waiting for any other one on the same inode.
     fn claim(&self, recall: Option<GrantId>, ino: Ino) {
         let mut state = self.state();
         while let Some(round) = state.rounds.get_mut(&ino) {
@@ -172,13 +179,14 @@ impl Pages {
         if let Some(round) = state.rounds.get_mut(&ino) {
             round.since = Some((Instant::now(), span));
         }
-        // Otherwise it looks at them anyway.
+        // If another invalidation is running, the watcher thread is already polling.
         if is_first {
             self.begun.notify_all();
         }
     }
 
-    /// Wait for admitted requests, and answer the ranges that they touched.
+    /// Waits for the requests that were started to unblock the invalidation, and returns the ranges that they
+    /// accessed.
     fn end(&self, ino: Ino) -> Vec<Range> {
         let mut state = self.state();
         loop {
@@ -187,12 +195,12 @@ impl Pages {
             if !round.admitting && round.running == 0 {
                 return std::mem::take(&mut round.ranges);
             }
-            // They wait for the fabric, and that has deadlines.
+            // This wait is bounded, because the requests wait only for calls to the node, which time out.
             state = self.wait(state, IDLE);
         }
     }
 
-    /// An admitted request was answered.
+    /// Records the completion of a request that was started to unblock an invalidation.
     pub(crate) fn ended(&self, ino: Ino, range: Option<Range>) {
         if let Some(round) = self.state().rounds.get_mut(&ino) {
             round.running -= 1;
@@ -201,19 +209,21 @@ impl Pages {
         self.changed.notify_all();
     }
 
-    /// Have the pages of a range dropped soon: the kernel cached an append at an outdated end of the file.
+    /// Queues the invalidation of a range in which the kernel cached an append at a stale end of the file.
     pub(crate) fn wrong(&self, ino: Ino, range: Range) {
         add(self.state().wrong.entry(ino).or_default(), Some(range));
         self.changed.notify_all();
     }
 
-    /// Notify the kernel of a file, in a thread that may wait for its pages, and then run something.
+    /// Queues a notification for the background thread, which may block on the file's pages, and which then
+    /// calls `then`.
     pub(crate) fn tell_then(&self, ino: Ino, tell: Tell, then: Then) {
         self.state().waiting.push((ino, tell, then));
         self.changed.notify_all();
     }
 
-    /// Send the notifications that others ask for, until [`Self::stop`]. `each` is called each second.
+    /// Sends queued notifications to the kernel until [`Self::stop`] is called. Also calls `each` once a
+    /// second.
     pub(crate) fn tell_for_others(&self, kernel: &dyn Caches, mut each: impl FnMut()) {
         let drop_ranges = |ino: Ino, ranges: &[Range]| {
             let dropped = ranges.iter().try_for_each(|&(off, len)| kernel.drop_range(ino, off, len));
@@ -256,13 +266,14 @@ impl Pages {
             }
             state = self.state();
         }
-        // They are answered all the same: the mount ends, and nobody reads old pages any more.
+        // Reply without notifying the kernel. The mount is stopping, so stale pages no longer matter.
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);
         waiting.into_iter().for_each(|(.., then)| then());
     }
 
-    /// Admit requests where the kernel waits for them, until [`Self::stop`]. `admit` answers how many.
+    /// Watches for blocked invalidations until [`Self::stop`] is called. `admit` starts the parked requests
+    /// that block one, and returns their number.
     pub(crate) fn watch(&self, admit: impl Fn(&[GrantId], Ino, Span) -> usize) {
         let mut state = self.state();
         while !state.stopping {
@@ -316,8 +327,8 @@ mod tests {
         assert_eq!(pieces(vec![WHOLE], SPAN).map(|piece| range(piece).1).sum::<u64>(), 24 * PAGE);
     }
 
-    /// A kernel that is slow to write pages back, and a program that wants the first of them again, but cannot have the last one,
-    /// which is being written.
+    /// A mock kernel with slow write-back, during which a program can reread every page of the range except
+    /// the last.
     struct Slow<'a> {
         pages: &'a Pages,
         rounds: AtomicU32,

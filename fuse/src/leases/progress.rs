@@ -1,28 +1,31 @@
-//! Whether a thread that was answered, and has asked nothing since, has run: the kernel counts a time from then.
+//! Uses /proc to detect whether a thread has run since its last reply, if it has sent no further request. The
+//! kernel starts a reply's TTL only when the thread runs.
 
 use std::collections::HashMap;
 use std::fs;
 
 use super::times::Unheard;
 
-/// Clock ticks on a processor, of which one is whole: far more than it takes to use an answer.
+/// The CPU time, in clock ticks, that proves that a thread has processed its reply. Two ticks include one
+/// full tick, which is far more than needed.
 const TICKS: u64 = 2;
 
-/// The ticks that threads had when they were first found waiting for a processor.
+/// The CPU time, in clock ticks, of each thread when it was first seen runnable after its reply.
 #[derive(Default)]
 pub(super) struct Progress(HashMap<Unheard, u64>);
 
-/// The ticks of a thread that runs or wants to. An answer wakes its thread, so one that sleeps again or has ended has used it.
+/// Returns a thread's CPU time in ticks if it is runnable. A reply wakes its thread, so a thread that is
+/// asleep or has exited has already processed the reply.
 fn runnable(thread: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
-    // Behind its name, which may have any letter.
+    // Parse from the end of the thread's name, which may contain any character.
     let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
     let (user, system) = (fields.get(11)?.parse::<u64>().ok()?, fields.get(12)?.parse::<u64>().ok()?);
     (fields[0] == "R").then_some(user + system)
 }
 
 impl Progress {
-    /// Those of them that have run. The others are looked at again with the next call.
+    /// Returns the threads that have run since their reply. The others are remembered for the next call.
     pub(super) fn have_run(&mut self, unheard: Vec<Unheard>) -> Vec<Unheard> {
         let before = std::mem::take(&mut self.0);
         let has_run = |one: &Unheard| {

@@ -1,6 +1,9 @@
-//! [`Times`] with a clock and the kernel. Taking attributes back waits for nothing, so it is done before a recall is answered.
-//! Taking a name back waits for its directory's lock, whose holder may wait for anything: so each directory is swept by a thread
-//! of its own, and only walks through it wait for that, or until the names have lapsed.
+//! Sends the kernel the invalidations that [`Times`] calls for.
+//!
+//! Invalidating attributes never blocks, so it happens before a recall is acknowledged. Invalidating names,
+//! called a *sweep*, needs the directory's lock, whose holder may be blocked indefinitely. Each directory is
+//! therefore swept by its own thread. Only path walks through that directory wait, until the sweep finishes
+//! or the names expire.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -14,16 +17,17 @@ use super::progress::Progress;
 use super::times::{Loose, TIME, Times};
 use crate::kernel_cache::Caches;
 
-/// What the threads are called that wait for a directory's lock.
+/// The name of the threads that invalidate directory entries. The watchdog recognizes them by it.
 pub(crate) const SWEEPER: &str = "sweep";
-/// Directories that are swept at once.
+/// Maximum number of directories whose entries are invalidated concurrently.
 const SWEEPS_MAX: usize = 64;
-/// A sweep costs about as much as so many walks through a gate that is shut.
+/// Invalidating a directory's entries costs about as much as this many path walks that each need a GETATTR.
 const WALKS_A_SWEEP: u32 = 16;
-/// Between looks whether names have lapsed that somebody waits for.
+/// How often to check whether the names that block a path walk have expired.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// A walk through a directory, and the names there that are wrong. The kernel has one for each thread at most.
+/// A path walk that waits for stale names in a directory to be invalidated. Each application thread has at
+/// most one.
 struct Walk {
     dir: Ino,
     thread: Option<u32>,
@@ -34,15 +38,15 @@ struct Walk {
 #[derive(Default)]
 struct State {
     times: Times,
-    /// There is one while times may be given.
+    /// The kernel's caches. `None` before startup and after shutdown, when no TTLs may be granted.
     kernel: Option<Arc<dyn Caches>>,
     walks: Vec<Walk>,
     swept: HashSet<Ino>,
-    /// Walks that found all loose names right, since one of them led to a sweep.
+    /// Counts path walks that found no stale name, modulo `WALKS_A_SWEEP`.
     compared: u32,
 }
 
-/// What a mount's kernel answers by itself beside other mounts.
+/// Tracks and invalidates the names and attributes that the kernel caches while other mounts exist.
 #[derive(Default)]
 pub(crate) struct Sweeps {
     state: Mutex<State>,
@@ -54,18 +58,19 @@ impl Sweeps {
         lock(&self.state)
     }
 
-    /// Times may be given from now on, or not any more: [`Self::run`] ends then.
+    /// Sets the target of invalidations. Passing `None` makes [`Self::run`] return.
     pub(crate) fn set_kernel(&self, kernel: Option<Arc<dyn Caches>>) {
         self.state().kernel = kernel;
         self.changed.notify_all();
     }
 
-    /// Look at the times, now.
+    /// Calls `act` with the locked TTL tracker and the current time.
     pub(crate) fn with<R>(&self, act: impl FnOnce(&mut Times, Instant) -> R) -> R {
         act(&mut self.state().times, Instant::now())
     }
 
-    /// The same for what takes attributes back. Whoever comes next may rely on it that the kernel was told.
+    /// Calls `act` on the TTL tracker, and invalidates the attributes of the inodes that it returns. Both
+    /// happen under one lock, so later callers can rely on the kernel having been notified.
     pub(crate) fn take_back<I: IntoIterator<Item = Ino>>(&self, act: impl FnOnce(&mut Times, Instant) -> I) {
         let state = &mut *self.state();
         for ino in act(&mut state.times, Instant::now()) {
@@ -79,17 +84,18 @@ impl Sweeps {
         }
     }
 
-    /// Answer a thread once the kernel answers none of these names any more.
+    /// Delays the reply `then` until the given stale names have been invalidated or have expired.
     pub(crate) fn without(&self, (dir, thread): (Ino, u32), wrong: Vec<Loose>, then: Then) {
         let mut state = self.state();
-        // Otherwise the mount ends, and nobody answers: EIO.
+        // If the mount is stopping, `then` is dropped, which replies with EIO.
         if state.kernel.is_some() {
             state.walks.push(Walk { dir, thread: Some(thread), wrong, then });
             self.changed.notify_all();
         }
     }
 
-    /// Sweep a directory that nobody walks through yet: the next one to ask may have its lock.
+    /// Schedules the invalidation of a directory's unleased names before a path walk needs it. The next walk
+    /// might hold the directory's lock, which would block the invalidation.
     pub(crate) fn soon(&self, dir: Ino) {
         let state = &mut *self.state();
         if state.times.has_loose(dir) && !state.swept.contains(&dir) {
@@ -102,7 +108,8 @@ impl Sweeps {
         }
     }
 
-    /// A walk has found the loose names of a directory right. Where many do, these are swept all the same: that opens its gate.
+    /// Records a path walk that found a directory's unleased names still valid. After many such walks the
+    /// names are invalidated anyway, so that the kernel may cache the directory's attributes again.
     pub(crate) fn were_right(&self, dir: Ino) {
         let mut state = self.state();
         state.compared = (state.compared + 1) % WALKS_A_SWEEP;
@@ -112,7 +119,8 @@ impl Sweeps {
         }
     }
 
-    /// Begin sweeps, and let walks go on.
+    /// Runs until shutdown, starting invalidation threads and resuming the path walks whose stale names are
+    /// gone.
     pub(crate) fn run(self: &Arc<Self>) {
         let (mut tidied, mut progress) = (Instant::now(), Progress::default());
         loop {
@@ -131,7 +139,8 @@ impl Sweeps {
                 walk.wrong.retain(|name| state.times.lasts(now, walk.dir, name));
                 if !walk.wrong.is_empty() && state.swept.len() < SWEEPS_MAX && state.swept.insert(walk.dir) {
                     let wanted: HashSet<&[u8]> = walk.wrong.iter().map(|loose| &loose.name[..]).collect();
-                    // As they are now: a sweep of what they were would never count.
+                    // Fetch the current records, because invalidating a name with an outdated serial number
+                    // would not clear its record.
                     let mut names = state.times.loose(now, walk.dir);
                     names.retain(|loose| wanted.contains(&loose.name[..]));
                     if !self.begin(Arc::clone(&kernel), walk.dir, names) {
@@ -150,11 +159,12 @@ impl Sweeps {
         }
     }
 
-    /// Find out which answers were used, and forget what is over.
+    /// Checks which replies the kernel has processed, and removes expired records.
     fn tidy(&self, progress: &mut Progress) {
         let unheard = {
             let state = self.state();
-            // These sleep because they have no answer yet.
+            // Skip threads with a delayed path walk: they are asleep because their reply has not been sent
+            // yet.
             let waiting: HashSet<u32> = state.walks.iter().filter_map(|walk| walk.thread).collect();
             let mut unheard = state.times.unheard(Instant::now());
             unheard.retain(|one| !waiting.contains(&one.thread));
@@ -167,7 +177,8 @@ impl Sweeps {
         });
     }
 
-    /// Answers whether there was a thread. Names that are not swept lapse.
+    /// Starts a thread that invalidates `names`. Returns false if that fails, in which case the names still
+    /// expire eventually.
     fn begin(self: &Arc<Self>, kernel: Arc<dyn Caches>, dir: Ino, names: Vec<Loose>) -> bool {
         let sweeps = Arc::clone(self);
         let sweep = move || {
@@ -203,7 +214,7 @@ mod tests {
         let (sweeps, dir, file) = (Sweeps::default(), Ino(50), Ino(51));
         let attr =
             Attr::new(file, FileKind::File, 0o644, Cred { uid: 0, gid: 0 }, Time { secs: 0, nanos: 0 });
-        // It does not lapse meanwhile.
+        // Use a future time, so that the name cannot expire during the test.
         let now = Instant::now() + Duration::from_secs(3600);
         sweeps.with(|times, _| {
             (0..3).for_each(|_| times.answers(now, 1, &attr, true));

@@ -1,8 +1,9 @@
-//! For how long the kernel may answer names and attributes by itself beside other mounts, and what it is told when a keep ends.
-//! It has no clock and tells nobody. The reasons are in docs/design/leases.md.
+//! Decides which replies get a cache timeout (TTL) while other mounts exist, and what to invalidate when a
+//! read lease ends. This module does no I/O and reads no clock. The design is in docs/design/leases.md, which
+//! calls a name that is cached without a read lease *loose*.
 //!
-//! The kernel uses an answer only when the thread that asked runs again, and counts its time from then. That it has is known
-//! when this thread asks something else, or by a look at the thread.
+//! The kernel processes a reply, and starts its TTL, only when the requesting thread runs again. The mount
+//! learns of that from the thread's next request, or by inspecting the thread in /proc.
 
 #[cfg(test)]
 mod tests;
@@ -16,30 +17,33 @@ use kos_types::{Attr, FileKind, Ino, Time};
 
 use super::OwnedName;
 
-/// The longest time that is given, as by a mount that is alone.
+/// The longest TTL that is granted. It equals the TTL used while there is only one mount.
 pub(crate) const TIME: Duration = Duration::from_secs(1);
-/// The kernel counts in ticks.
+/// A safety margin on TTL expiry, because the kernel measures time in clock ticks.
 const MARGIN: Duration = Duration::from_millis(100);
-/// A thread that asks nothing more is looked at after so long. Its answer has gone out by then: a mount that stands still for
-/// less loses its session.
+/// A thread that sends no further request for this long is inspected in /proc. Its reply has certainly been
+/// sent by then, because a mount that paused for this long would have lost its session.
 const UNHEARD: Duration = Duration::from_secs(5);
-/// Nothing in a directory gets a time for so long after this mount has changed it: who changes it has the lock that a sweep needs.
+/// How long a directory gets no TTLs after this mount has modified it. A modifying thread holds the
+/// directory's lock, which would block the invalidation of names.
 const QUIET: Duration = Duration::from_secs(5);
-/// Threads, inodes and names, each. Beyond it nothing more gets a time.
+/// Limit on the tracked threads, inodes and names, each counted separately. Untracked items get no TTL.
 const ENTRIES_MAX: usize = 65_536;
-/// Answers about one name that may not be used yet.
+/// Limit on the replies about one name that the kernel may not have processed yet.
 const UNUSED_MAX: usize = 256;
-/// Loose names that each walk through their directory compares. More are swept.
+/// Maximum number of unleased names that a path walk validates in one directory. If there are more, they are
+/// invalidated instead.
 const COMPARED_MAX: usize = 16;
 
-/// What tells one state of an inode from another. Access lists change the first.
+/// Identifies a version of an inode's attributes: ctime, mode, owner, group and size. An ACL change shows in
+/// the ctime.
 type Version = (Time, u32, u32, u32, u64);
 
 const fn version(attr: &Attr) -> Version {
     (attr.ctime, attr.mode, attr.uid, attr.gid, attr.size)
 }
 
-/// An answer, and by when the kernel had used it.
+/// When a reply was sent and, once known, a time by which the kernel had processed it.
 #[derive(Debug, Clone)]
 struct Answer {
     given: Instant,
@@ -52,44 +56,48 @@ impl Answer {
     }
 }
 
-/// A thread of which it is not known whether it has used its last answer.
+/// A thread that may not have processed its last reply yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Unheard {
     pub(super) thread: u32,
-    /// Of that answer.
+    /// The sequence number of the reply.
     pub(super) count: u64,
 }
 
-/// An inode as it was last told.
+/// The version of an inode's attributes that was last sent to the kernel.
 #[derive(Debug)]
 struct Inode {
     version: Version,
-    /// The first answer that had it.
+    /// The sequence number of the first reply that carried this version.
     since: u64,
-    /// One to a question that was asked after that. The kernel ignores answers to questions from before a notification, and then
-    /// checks rights by what it had: so nothing gets a time, and no notification is due, until it has used this one.
+    /// A reply to a request that started after this version was first sent.
+    ///
+    /// The kernel ignores replies to requests that predate an invalidation, and keeps checking permissions
+    /// against its old attributes. Until it has processed this reply, the inode therefore gets no TTL, so
+    /// that no further invalidation is needed.
     proof: Option<Answer>,
     has_time: bool,
 }
 
 impl Inode {
-    /// Whether the kernel surely has this version.
+    /// Whether the kernel is known to have accepted this version.
     fn is_proved(&self) -> bool {
         self.proof.as_ref().is_some_and(|proof| proof.used_by().is_some())
     }
 }
 
-/// A name that the kernel may answer.
+/// A directory entry that the kernel may have cached.
 #[derive(Debug, Clone)]
 struct Name {
     ino: Ino,
-    /// The count when this record was made, and at its last change: a sweep is of what was there before it.
+    /// The sequence number at which this record was created. `serial` is that of its last change, which shows
+    /// whether an invalidation covered the current state.
     made: u64,
     serial: u64,
-    /// By when all other answers were used.
+    /// A time by which the kernel had processed all replies except those in `unused`.
     used: Instant,
     unused: Vec<Answer>,
-    /// The kernel may have another inode by this name.
+    /// Whether, after a rename, the kernel may map this name to an inode other than `ino`.
     is_mixed: bool,
 }
 
@@ -99,7 +107,7 @@ impl Name {
         is_over(self.used) && self.unused.iter().all(|answer| answer.used_by().is_some_and(is_over))
     }
 
-    /// Whether an answer about it may still be on its way.
+    /// Whether the kernel may still have to process a reply about this name.
     fn is_under_way(&mut self) -> bool {
         let used = self.unused.extract_if(.., |answer| answer.used_by().is_some());
         self.used = used.filter_map(|answer| answer.used_by()).fold(self.used, Instant::max);
@@ -107,71 +115,75 @@ impl Name {
     }
 }
 
-/// A name without a keep, which the kernel may still answer.
+/// A name that the kernel may still have cached although no read lease covers it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Loose {
     pub(crate) name: Vec<u8>,
-    /// What it may stand for and be right; nothing where it has to go in any case.
+    /// The cached inode, for checking whether the name is still valid. `None` if the name must be invalidated
+    /// regardless.
     pub(crate) ino: Option<Ino>,
-    /// An answer on its way would give it a new time: to end the present one is not enough.
+    /// Whether a reply in flight could renew the TTL, so that merely expiring the name is not enough.
     pub(crate) is_under_way: bool,
     made: u64,
     serial: u64,
 }
 
-/// All that a mount's kernel was given a time for. Inodes in answers are those whose attributes the kernel is to forget, before
-/// anything else happens here.
+/// Tracks the names and attributes for which the kernel was given a TTL. If a `#[must_use]` method returns
+/// inodes, the caller must invalidate their attributes before it calls any other method.
 #[derive(Debug, Default)]
 pub(crate) struct Times {
-    /// Counts answers and changes.
+    /// The latest sequence number, which each reply and each change to a name increments.
     count: u64,
-    /// The last answer to each, and its count.
+    /// The last reply to each thread, and its sequence number.
     threads: HashMap<u32, (Answer, u64)>,
     inodes: HashMap<Ino, Inode>,
     names: HashMap<OwnedName, Name>,
-    /// The same by what they stand for.
+    /// The keys of `names`, indexed by the inode that they refer to.
     names_of: HashMap<Ino, Vec<OwnedName>>,
-    /// Those of them without a keep, by directory.
+    /// The cached names that no read lease covers, by directory.
     loose: HashMap<Ino, HashSet<Vec<u8>>>,
-    /// When this mount changed directories.
+    /// When this mount last modified each directory.
     changed: HashMap<Ino, Instant>,
-    /// Nothing gets a time: another process is to go on, which will know of none.
+    /// Disables TTLs before a handover, because the next process would not know what to invalidate.
     pub(crate) is_ending: bool,
 }
 
 impl Times {
-    /// A thread asks something, so it has used what it was answered. Answers the count of that.
+    /// Records a request from `thread`, which proves that it has processed its previous reply. Returns that
+    /// reply's sequence number.
     pub(crate) fn heard(&mut self, now: Instant, thread: u32) -> Option<u64> {
         let (answer, count) = self.threads.get(&thread)?;
         answer.used.get_or_init(|| now);
         Some(*count)
     }
 
-    /// Those that are to be looked at.
+    /// Returns the threads whose last reply has been unconfirmed for so long that they should be inspected in
+    /// /proc.
     pub(super) fn unheard(&self, now: Instant) -> Vec<Unheard> {
         let is_due = |answer: &Answer| answer.used_by().is_none() && answer.given + UNHEARD <= now;
         let due = self.threads.iter().filter(|(_, (answer, _))| is_due(answer));
         due.map(|(&thread, &(_, count))| Unheard { thread, count }).collect()
     }
 
-    /// One of those has used that answer.
+    /// Records that a thread has processed the given reply, unless it has received a newer one since.
     pub(super) fn has_run(&mut self, now: Instant, Unheard { thread, count }: Unheard) {
         if self.threads.get(&thread).is_some_and(|&(_, last)| last == count) {
             self.heard(now, thread);
         }
     }
 
-    /// A thread is answered with attributes. `counts`: the kernel is told nothing of the inode before that.
+    /// Records a reply that sends `attr` to `thread`. `counts` says that no notification about the inode
+    /// precedes the reply, so that it can confirm the kernel's version.
     pub(crate) fn answers(&mut self, now: Instant, thread: u32, attr: &Attr, counts: bool) {
         let before = self.heard(now, thread);
         self.count += 1;
         let answer = Answer { given: now, used: Arc::default() };
-        // Threads that the mount's process cannot see have no number.
+        // Thread ID 0 stands for any thread outside the mount's PID namespace.
         if thread != 0 && (before.is_some() || self.threads.len() < ENTRIES_MAX) {
             self.threads.insert(thread, (answer.clone(), self.count));
         }
         if self.inodes.len() == ENTRIES_MAX && !self.inodes.contains_key(&attr.ino) {
-            // Fewer than these have a keep.
+            // This always frees entries, because a mount holds fewer read leases than `ENTRIES_MAX`.
             self.inodes.retain(|_, inode| inode.has_time);
         }
         let new = Inode { version: version(attr), since: self.count, proof: None, has_time: false };
@@ -184,19 +196,20 @@ impl Times {
         }
     }
 
-    /// A thread of this mount changes a directory.
+    /// Records that this mount is modifying a directory.
     pub(crate) fn changes(&mut self, now: Instant, dir: Ino) {
         if self.changed.len() < ENTRIES_MAX {
             self.changed.insert(dir, now);
         }
     }
 
-    /// Whether that was lately.
+    /// Whether this mount modified `dir` too recently to grant TTLs in it.
     pub(crate) fn is_busy(&self, now: Instant, dir: Ino) -> bool {
         self.changed.get(&dir).is_some_and(|&at| now < at + QUIET)
     }
 
-    /// Whether the attributes that were just [answered](Self::answers) get a time. Their keep is held.
+    /// Tries to grant a TTL for the attributes just recorded with `answers`. The caller must hold the inode's
+    /// read lease.
     pub(crate) fn time_attr(&mut self, attr: &Attr) -> bool {
         let is_open = !self.has_loose(attr.ino) && !self.is_ending;
         let Some(inode) = self.inodes.get_mut(&attr.ino).filter(|_| is_open) else { return false };
@@ -205,11 +218,13 @@ impl Times {
         gets
     }
 
-    /// Whether the name that a thread was just [answered](Self::answers) gets a time. It stands for an inode whose keep is held.
+    /// Tries to grant a TTL for the name in the reply just recorded for `thread`. The caller must hold the
+    /// read lease of `ino`.
     pub(crate) fn time_name(&mut self, now: Instant, thread: u32, key: OwnedName, ino: Ino) -> bool {
         let Some((answer, _)) = self.threads.get(&thread).cloned() else { return false };
         let is_loose = self.is_loose(&key);
-        // With another size than it has the kernel waits for pages before it uses the answer.
+        // Require confirmed attributes. If the size differed from its cached one, the kernel would wait for
+        // pages before it processed the reply.
         let is_proved = self.inodes.get(&ino).is_some_and(Inode::is_proved);
         let is_full = self.names.len() >= ENTRIES_MAX || self.is_ending;
         if is_loose || !is_proved || self.is_busy(now, key.0) || is_full {
@@ -231,7 +246,8 @@ impl Times {
         name
     }
 
-    /// An inode's keep ends; all for [`TREE`].
+    /// Handles the end of an inode's read lease, or of all read leases for [`TREE`]. Returns the inodes whose
+    /// attributes must be invalidated.
     #[must_use]
     pub(crate) fn unkept(&mut self, now: Instant, ino: Ino) -> Vec<Ino> {
         if ino == TREE {
@@ -249,14 +265,15 @@ impl Times {
         std::mem::take(&mut self.inodes.get_mut(&ino)?.has_time).then_some(ino)
     }
 
-    /// Shut the gate of a name: each walk through its directory asks for that one's attributes.
+    /// Marks a name as unleased, so that every path walk through its directory must send GETATTR. Returns the
+    /// directory if its attributes have to be invalidated for that.
     fn loosen(&mut self, now: Instant, (dir, name): OwnedName) -> Option<Ino> {
         self.names.get(&(dir, name.clone())).filter(|known| !known.has_lapsed(now))?;
         self.loose.entry(dir).or_default().insert(name);
         self.take_time(dir)
     }
 
-    /// What the kernel may answer for a name that has no keep.
+    /// Returns the inode that the kernel may still have cached for an unleased name.
     pub(crate) fn loose_target(&self, now: Instant, key: &OwnedName) -> Option<Ino> {
         let name = self.names.get(key).filter(|name| self.is_loose(key) && !name.has_lapsed(now))?;
         Some(name.ino)
@@ -266,7 +283,8 @@ impl Times {
         self.loose.get(dir).is_some_and(|loose| loose.contains(name))
     }
 
-    /// The kernel is about to rename: what it has of one name, with its time, is of the other then.
+    /// Records a rename, in which the kernel moves the cached entry `from` and its TTL to `to`. Returns the
+    /// target directory if its attributes must be invalidated.
     #[must_use]
     pub(crate) fn moves(&mut self, now: Instant, from: &OwnedName, to: OwnedName) -> Option<Ino> {
         let old = self.names.get(from).filter(|old| !old.has_lapsed(now))?.clone();
@@ -281,7 +299,8 @@ impl Times {
         self.loosen(now, to)
     }
 
-    /// The kernel is told a name. It does the same with a directory that it has by another.
+    /// Records a reply that returns a name. If the kernel has the same directory cached under another name,
+    /// it moves that entry as in a rename. Returns the inodes whose attributes must be invalidated.
     #[must_use]
     pub(crate) fn tells(&mut self, now: Instant, (dir, name): (Ino, &[u8]), attr: &Attr) -> Vec<Ino> {
         let known = self.names_of.get(&attr.ino).filter(|_| attr.kind == FileKind::Dir);
@@ -290,12 +309,13 @@ impl Times {
         others.iter().filter_map(|other| self.moves(now, other, (dir, name.to_vec()))).collect()
     }
 
-    /// Whether a directory has names without a keep.
+    /// Whether the kernel may have cached names in `dir` that no read lease covers.
     pub(crate) fn has_loose(&self, dir: Ino) -> bool {
         self.loose.contains_key(&dir)
     }
 
-    /// What a walk through a directory must not find unless it is right.
+    /// Returns the unleased names in `dir`, which must be validated or invalidated before a path walk may
+    /// continue.
     pub(crate) fn loose(&mut self, now: Instant, dir: Ino) -> Vec<Loose> {
         let all = self.loose.get(&dir).cloned().unwrap_or_default();
         let are_many = all.len() > COMPARED_MAX;
@@ -313,13 +333,14 @@ impl Times {
         loose
     }
 
-    /// Whether the kernel may still answer it.
+    /// Whether the kernel may still have this name cached.
     pub(crate) fn lasts(&self, now: Instant, dir: Ino, loose: &Loose) -> bool {
         let known = self.names.get(&(dir, loose.name.clone()));
         known.is_some_and(|known| known.made == loose.made && !known.has_lapsed(now))
     }
 
-    /// The kernel was told to end a name's time, or to drop one that was under way.
+    /// Removes the record of a name that was invalidated, unless the record has changed since the
+    /// invalidation began.
     pub(crate) fn swept(&mut self, dir: Ino, loose: Loose) {
         let key = (dir, loose.name);
         if self.names.get(&key).is_some_and(|known| known.serial == loose.serial) {
@@ -340,12 +361,12 @@ impl Times {
         }
     }
 
-    /// Whether the kernel answers no name any more.
+    /// Whether the TTLs of all names have expired.
     pub(crate) fn have_lapsed(&self, now: Instant) -> bool {
         self.names.values().all(|name| name.has_lapsed(now))
     }
 
-    /// Forget what is over.
+    /// Removes expired records.
     pub(crate) fn tidy(&mut self, now: Instant) {
         self.threads.retain(|_, (answer, _)| answer.used_by().is_none() || now < answer.given + UNHEARD);
         self.changed.retain(|_, at| now < *at + QUIET);

@@ -1,7 +1,8 @@
-//! How a mount gets into the tree and out of it: by mount(2) and umount(2), and for users who may not call these by
-//! fusermount3. It knows neither the kernel's requests nor what is mounted.
+//! Attaches a FUSE connection to a mount point and detaches it. This module knows nothing about FUSE requests
+//! or the filesystem.
 //!
-//! One rule: the system call first; when it may not be called, by a user other than root, fusermount3.
+//! mount(2) and umount(2) are tried first. If they deny permission to a user other than root, the setuid
+//! helper fusermount3 is used.
 
 use std::env;
 use std::ffi::{CString, OsStr, OsString};
@@ -33,26 +34,26 @@ use super::options::{MountOptions, SessionKind};
 
 const DEVICE: &str = "/dev/fuse";
 const PROGRAM: &str = "fusermount3";
-/// Where it is, whatever PATH says.
+/// Directories that are searched for fusermount3 in addition to PATH.
 const DIRS: [&str; 2] = ["/bin", "/usr/bin"];
-/// What it is told the number of its socket by.
+/// The environment variable that tells fusermount3 which descriptor is its socket.
 const COMM: &str = "_FUSE_COMMFD";
-/// Its settings: what the administrator lets users do.
+/// The configuration file in which the administrator sets what fusermount3 allows.
 const SETTINGS: &str = "/etc/fuse.conf";
-/// It passes over longer lines.
+/// fusermount3 ignores configuration lines of this length or longer.
 const SETTING_BYTES_MAX: usize = 256;
-/// It only asks the kernel.
+/// The timeout for fusermount3, which only has to make a few system calls.
 const LIMIT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(2);
-/// Of what it says.
+/// Maximum number of bytes read from fusermount3's error output.
 const WORDS_MAX: u64 = 1000;
-/// Where most machines mount the kernel's list of connections, in which users may end their own.
+/// The usual mount point of fusectl, through which users can abort their own connections.
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 
-/// Attach a new connection to the directory, as type `fuse.kosfs` or `fuseblk.kosfs`.
+/// Mounts a new FUSE connection as type `fuse.kosfs` or `fuseblk.kosfs`, and returns its descriptor.
 ///
 /// # Errors
-/// `Io` when the kernel refuses, or fusermount3 does, with its words.
+/// `Io` if the kernel or fusermount3 refuses. The error includes fusermount3's message.
 pub(crate) fn attach(options: &MountOptions, read_bytes_max: u32) -> Result<OwnedFd> {
     attach_ourselves(options, read_bytes_max).or_else(|(step, e)| {
         if !is_denied(&e) {
@@ -68,7 +69,7 @@ fn attach_ourselves(
     options: &MountOptions,
     read_bytes_max: u32,
 ) -> std::result::Result<OwnedFd, (String, io::Error)> {
-    // fuser does not know what it would be sent.
+    // The fuser backend cannot handle the SYNCFS requests that a `fuseblk` mount receives.
     if geteuid().is_root() && options.session != SessionKind::Fuser && loop_device::is_of_use() {
         match attach_as(options, read_bytes_max, loop_device::mount) {
             Err((step, e)) => {
@@ -105,12 +106,13 @@ fn attach_as(
     Ok(device.into())
 }
 
-/// Whether it is for want of rights that fusermount3 has. Root has none to gain by it.
+/// Whether `e` is a permission error that fusermount3 could overcome. The helper gives root no extra
+/// privileges.
 fn is_denied(e: &io::Error) -> bool {
     e.kind() == io::ErrorKind::PermissionDenied && !geteuid().is_root()
 }
 
-/// fusermount3 mounts, and sends the connection by a socket that it inherits.
+/// Mounts through fusermount3, which returns the FUSE descriptor over an inherited socket.
 fn attach_by(program: &Path, options: &MountOptions, read_bytes_max: u32) -> io::Result<OwnedFd> {
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)
         .map_err(io::Error::from)?;
@@ -118,17 +120,17 @@ fn attach_by(program: &Path, options: &MountOptions, read_bytes_max: u32) -> io:
     let words = words(options, read_bytes_max, others_allowed(&settings));
     let mut command = Command::new(program);
     command.arg("-o").arg(words).arg("--").arg(&options.dir);
-    // As its standard input no other program can inherit the socket meanwhile.
+    // Pass the socket as standard input, so that no other child process can inherit it.
     command.env(COMM, "0").stdin(Stdio::from(theirs));
     run(&mut command, LIMIT)?;
     drop(command);
     receive(&ours).inspect_err(|_| {
-        // Nothing serves it.
+        // Remove the mount, which cannot be served without its descriptor.
         let _ = detach_by(program, &options.dir, true);
     })
 }
 
-/// What fusermount3 is asked for. It adds `nosuid` and `nodev` by itself.
+/// Builds the option string for fusermount3, which adds `nosuid` and `nodev` itself.
 fn words(options: &MountOptions, read_bytes_max: u32, others: bool) -> OsString {
     let mut words = OsString::from("fsname=");
     for &byte in options.source.as_bytes() {
@@ -154,8 +156,8 @@ fn words(options: &MountOptions, read_bytes_max: u32, others: bool) -> OsString 
     words
 }
 
-/// Whether users may let others into their mounts, as fusermount3 reads it: what follows a `#` is a comment, and lines that are
-/// too long or do not end are nothing. It refuses to mount where it is asked and does not allow it.
+/// Whether fuse.conf contains `user_allow_other`, without which fusermount3 refuses the option `allow_other`.
+/// The parsing matches fusermount3: `#` starts a comment, and overlong or unterminated lines are ignored.
 fn others_allowed(settings: &[u8]) -> bool {
     let says = |line: &[u8]| {
         let said = line.split(|&byte| byte == b'#').next().unwrap_or_default();
@@ -165,7 +167,7 @@ fn others_allowed(settings: &[u8]) -> bool {
     lines.filter(|line| line.ends_with(b"\n") && line.len() < SETTING_BYTES_MAX).any(says)
 }
 
-/// The descriptor that came with a byte.
+/// Receives the FUSE descriptor that fusermount3 attaches to a one-byte message.
 fn receive(socket: &OwnedFd) -> io::Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -181,21 +183,21 @@ fn receive(socket: &OwnedFd) -> io::Result<OwnedFd> {
     })
 }
 
-/// How a mount goes.
+/// How to unmount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Detach {
-    /// Nobody may use it.
+    /// Unmount only if the mount is not in use.
     Unused,
-    /// Those who use it lose it.
+    /// Unmount even if programs are using the mount.
     Forced,
-    /// Lazily, and never what a symbolic link leads to.
+    /// Lazily detach a mount whose process has exited, without following a symbolic link.
     Dead,
 }
 
-/// Take a mount out of the tree.
+/// Unmounts `dir`.
 ///
 /// # Errors
-/// `EBUSY` when it is in use, from umount(2) and fusermount3 alike; what else they say.
+/// The error of umount(2) or fusermount3. In both cases it is `EBUSY` if the mount is in use.
 pub(crate) fn detach(dir: &Path, how: Detach) -> io::Result<()> {
     let flags = match how {
         Detach::Unused => UnmountFlags::empty(),
@@ -210,10 +212,10 @@ pub(crate) fn detach(dir: &Path, how: Detach) -> io::Result<()> {
     detach_by(&program, dir, how != Detach::Unused)
 }
 
-/// Take a mount that nobody serves any more out of the tree; what programs still have open of it stays dead.
+/// Detaches a mount that no process serves any more. Files that are still open on it remain unusable.
 ///
 /// # Errors
-/// When the kernel or fusermount3 refuses.
+/// Fails if the kernel or fusermount3 refuses.
 pub fn detach_dead(dir: &Path) -> io::Result<()> {
     detach(dir, Detach::Dead)
 }
@@ -222,23 +224,23 @@ fn detach_by(program: &Path, dir: &Path, lazy: bool) -> io::Result<()> {
     let mut command = Command::new(program);
     command.arg("-u").args(lazy.then_some("-z")).arg("--").arg(dir).stdin(Stdio::null());
     run(&mut command, LIMIT).map_err(|e| {
-        // Its words are those of strerror(3), in no language but this: it never sets one.
+        // fusermount3 prints strerror(3) messages and never sets a locale, so the text is always English.
         let busy = e.to_string().contains("Device or resource busy");
         if busy { Errno::BUSY.into() } else { e }
     })
 }
 
-/// End a connection, whoever has its mount. The kernel lists its connections in a filesystem that need not be mounted
-/// anywhere: root's is in no namespace at all. Users need one that is mounted.
+/// Aborts a FUSE connection through fusectl, wherever it is mounted. Root uses a private, detached fusectl
+/// mount. Other users need fusectl to be mounted already.
 ///
 /// # Errors
-/// `ENOENT` when it has ended.
+/// `ENOENT` if the connection has already ended.
 pub(crate) fn abort(connection: u32) -> io::Result<()> {
     Abort::open(connection)?.now()
 }
 
-/// Aborts one particular connection. The kernel gives the number of a connection that has ended to the next mount, so a number
-/// may name another mount's connection by the time it is used.
+/// An open `abort` file of a FUSE connection. Unlike a connection number, which the kernel reuses, it can
+/// never refer to another mount.
 #[derive(Debug)]
 pub(super) struct Abort(OwnedFd);
 
@@ -249,7 +251,7 @@ impl Abort {
         Ok(Self(rustix::fs::openat(&list, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?))
     }
 
-    /// Does nothing if the connection has ended.
+    /// Aborts the connection, unless it has already ended.
     pub(super) fn now(&self) -> io::Result<()> {
         Ok(rustix::io::write(&self.0, b"1").map(drop)?)
     }
@@ -272,10 +274,10 @@ fn list() -> io::Result<OwnedFd> {
     Ok(fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)
 }
 
-/// Where fusermount3 is.
+/// Returns the path of fusermount3.
 ///
 /// # Errors
-/// `NotFound`, with the line to type.
+/// `NotFound`, with a message that says how to install it.
 pub fn program() -> io::Result<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let dirs = env::split_paths(&path).filter(|dir| dir.is_absolute()).chain(DIRS.map(PathBuf::from));
@@ -287,7 +289,7 @@ pub fn program() -> io::Result<PathBuf> {
     })
 }
 
-/// Run it to its end; what it says is the error.
+/// Runs `command` for at most `limit`. If it fails, its error output becomes the error message.
 fn run(command: &mut Command, limit: Duration) -> io::Result<()> {
     let shown = PathBuf::from(command.get_program());
     let failed = |why: String| io::Error::other(format!("{}: {why}", shown.display()));
@@ -299,7 +301,7 @@ fn run(command: &mut Command, limit: Duration) -> io::Result<()> {
             break status;
         }
         if start.elapsed() > limit {
-            // It is root's by now, and ours to kill all the same: its real user is ours.
+            // The helper is setuid root, but can be killed because its real user ID is still this process's.
             let killed = child.kill().map_or_else(
                 |e| format!("cannot kill the process: {e}"),
                 |()| "the process was killed".to_owned(),

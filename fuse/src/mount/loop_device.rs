@@ -1,5 +1,5 @@
-//! A mount with a block device under it, because Linux passes sync(2) and syncfs(2) on to no other. The device is a loop over
-//! a page of memory that nobody reads or writes; it goes with the mount.
+//! Mounts as type `fuseblk`, the only FUSE type to which Linux forwards sync(2) and syncfs(2). The required
+//! block device is a loop device over one unused page of memory, and is released at unmount.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,10 +18,10 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use super::options::MountOptions;
 
-/// The first version of Linux that passes them on, to type `fuseblk` (fs/fuse/inode.c).
+/// The first Linux version that forwards sync(2) and syncfs(2) to `fuseblk` mounts (fs/fuse/inode.c).
 pub(crate) const SINCE: (u32, u32) = (6, 18);
 const BLOCK_BYTES: u64 = 4096;
-/// Others may take the loop that is free before it is ours.
+/// Attempts to claim a free loop device, because another process may claim it first.
 const TRIES: usize = 64;
 
 /// `LOOP_CTL_GET_FREE`, `LOOP_CONFIGURE` and `LO_FLAGS_AUTOCLEAR` of linux/loop.h.
@@ -29,7 +29,7 @@ const GET_FREE: libc::Ioctl = 0x4C82;
 const CONFIGURE: libc::Ioctl = 0x4C0A;
 const AUTOCLEAR: u32 = 4;
 
-/// `struct loop_config`, with what stands in the middle of its `struct loop_info64`.
+/// `struct loop_config` of linux/loop.h, with its nested `struct loop_info64` flattened.
 #[repr(C)]
 struct LoopConfig {
     fd: u32,
@@ -53,12 +53,14 @@ const ATTRIBUTES: [(MountFlags, MountAttrFlags); 7] = [
     (MountFlags::STRICTATIME, MountAttrFlags::MOUNT_ATTR_STRICTATIME),
 ];
 
-/// Whether this kernel makes use of the device. To others it would be a burden only: they wait for an answer at the unmount.
+/// Whether this kernel forwards sync(2) to `fuseblk` mounts. On older kernels the type has only a drawback:
+/// unmounting waits for a reply.
 pub(crate) fn is_of_use() -> bool {
     kos_types::linux_since(SINCE)
 }
 
-/// What mount(2) does for type `fuse.kosfs` with this `data`. The mount shows its source, and not the device.
+/// Mounts as `fuseblk.kosfs` with the mount(2) options in `data`. The mount table shows `options.source`
+/// instead of the loop device.
 pub(crate) fn mount(options: &MountOptions, data: &str) -> io::Result<()> {
     let device = device()?;
     let context = fsopen("fuseblk", FsOpenFlags::FSOPEN_CLOEXEC)?;
@@ -86,7 +88,7 @@ pub(crate) fn mount(options: &MountOptions, data: &str) -> io::Result<()> {
     Ok(move_mount(&mount, "", CWD, &options.dir, flags)?)
 }
 
-/// A loop that is free again as soon as nobody has it open or mounted.
+/// Sets up a loop device that is released automatically once it is neither open nor mounted.
 fn device() -> io::Result<File> {
     let open = |path: &str| File::options().read(true).write(true).open(path);
     let control = open("/dev/loop-control")?;
@@ -103,14 +105,14 @@ fn device() -> io::Result<File> {
     };
     for _ in 0..TRIES {
         #[expect(unsafe_code, reason = "an ioctl")]
-        // SAFETY: it takes no argument, and answers a number.
+        // SAFETY: This ioctl takes no argument and only returns a device number.
         let number = unsafe { libc::ioctl(control.as_raw_fd(), GET_FREE) };
         if number < 0 {
             return Err(io::Error::last_os_error());
         }
         let device = open(&format!("/dev/loop{number}"))?;
         #[expect(unsafe_code, reason = "an ioctl")]
-        // SAFETY: the kernel reads the structure, whose descriptor is open.
+        // SAFETY: The kernel only reads `config`, and the descriptor in it is open.
         let failed = unsafe { libc::ioctl(device.as_raw_fd(), CONFIGURE, &raw const config) } != 0;
         let error = io::Error::last_os_error();
         if !failed {
@@ -123,14 +125,16 @@ fn device() -> io::Result<File> {
     Err(Errno::BUSY.into())
 }
 
-/// The kernel takes the source for the path of the device. So the calling thread gets a root directory in which that is so, and
-/// must end then.
+/// Creates the superblock. The kernel treats `source` as the path of the block device, so this moves the
+/// calling thread into a private root directory with the device at that path. The thread must exit
+/// afterwards.
 fn create(context: &OwnedFd, source: &Path, device: u64) -> io::Result<()> {
     let memory = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&memory)?;
     let root = fsmount(&memory, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
     #[expect(unsafe_code, reason = "this thread alone has another root directory")]
-    // SAFETY: descriptors stay shared.
+    // SAFETY: Only the filesystem context is unshared. The descriptor table stays shared with the other
+    // threads.
     unsafe { unshare_unsafe(UnshareFlags::FS) }?;
     rustix::process::fchdir(&root)?;
     rustix::process::chroot(".")?;

@@ -1,5 +1,6 @@
-//! One directory in a simulated kernel, from a seed: threads that stand still between an answer and its use, the directory's
-//! lock, and changes here and elsewhere. Nobody sees what was over before he began, and everybody ends.
+//! A seeded simulation of the kernel's cache for one directory. It models threads that stall before they
+//! process a reply, the directory's lock, and changes by this and other mounts. No call may see state that
+//! was replaced before the call began, and every call must finish.
 
 use kos_types::Cred;
 
@@ -11,7 +12,8 @@ const NAMES: usize = 2;
 const THREADS: usize = 4;
 const STEP: Duration = Duration::from_millis(10);
 const STEPS: u32 = 6000;
-/// Of one call: all threads before it may have stood still, and waited for a lapse.
+/// The time limit for one simulated call. It allows for every thread ahead of the call to stall and to wait
+/// for a TTL to expire.
 const DEADLINE: Duration = Duration::from_secs(40);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +29,7 @@ enum Bug {
     NeverLapses,
 }
 
-/// What the leader has.
+/// The directory's authoritative state on the leader.
 #[derive(Clone, Copy)]
 struct Truth {
     mode: u32,
@@ -47,11 +49,12 @@ enum Next {
     #[default]
     Begin,
     Gate,
-    /// With the step at which it asked.
+    /// A pending GETATTR, with the step at which it was sent.
     Getattr(u32),
     Attr(u32, u32, bool, Vec<Loose>),
     Name,
-    /// With the entry that it looks at again; without one it has the lock, shared.
+    /// A pending LOOKUP, with the ID of the dentry that it revalidates. Without a dentry, the thread holds
+    /// the directory's lock in shared mode.
     Lookup(Option<u32>),
     Entry(Option<u32>, Ino, bool),
     Lock,
@@ -64,7 +67,7 @@ struct Thread {
     next: Next,
     name: usize,
     renames: bool,
-    /// The truth and the step when its call began.
+    /// The index into `truths`, and the step, at which the thread's current call began.
     began: (usize, u32),
     stands_until: u32,
 }
@@ -79,15 +82,15 @@ struct World {
     times: Times,
     sweep: Option<Loose>,
     threads: [Thread; THREADS],
-    // The kernel's.
+    // The state of the simulated kernel.
     dentries: [Option<Dentry>; NAMES],
     mode: u32,
     mode_until: Option<Instant>,
-    /// Answers to questions from before this step are ignored.
+    /// The step of the last invalidation. The kernel ignores replies to requests sent up to this step.
     ignores: u32,
     locker: Option<usize>,
     sharers: usize,
-    /// Names that the kernel answered by itself.
+    /// Number of lookups that the kernel served from its cache.
     hits: u32,
 }
 
@@ -159,7 +162,8 @@ impl World {
         }
     }
 
-    /// Another mount changes the mode, replaces a name, or only writes. It cannot while this one has the names' lease.
+    /// Simulates another mount that changes the mode, replaces a name or writes a file. It cannot act while
+    /// this mount holds the directory's lease for a rename.
     fn elsewhere(&mut self) {
         if self.threads.iter().any(|thread| matches!(thread.next, Next::Renamed)) {
             return;
@@ -193,7 +197,8 @@ impl World {
         self.times.tidy(self.now());
     }
 
-    /// A thread is answered, and may not run for up to three seconds; seldom for fifteen, which no call has to answer for.
+    /// Replies to a thread, which may then stall for up to 3 s. Rarely it stalls for up to 15 s, which does
+    /// not count against any call's deadline.
     fn answer(&mut self, nth: usize, attr: &Attr) {
         self.times.answers(self.now(), nth as u32 + 1, attr, true);
         if self.bug == Some(Bug::CountedFromTheAnswer) {
@@ -225,7 +230,7 @@ impl World {
         Next::Attr(asked, truth.mode, has_time, wrong)
     }
 
-    /// Whether a walk has to wait on.
+    /// Whether a path walk must keep waiting for stale names. Starts their invalidation if necessary.
     fn waits(&mut self, wrong: &[Loose]) -> bool {
         let now = if self.bug == Some(Bug::NeverLapses) { self.start } else { self.now() };
         let Some(first) = wrong.iter().find(|loose| self.times.lasts(now, DIR, loose)) else { return false };
@@ -240,7 +245,7 @@ impl World {
         if was { Ok(()) } else { Err(format!("an old {what} at step {}", self.step)) }
     }
 
-    /// The kernel has checked the directory's mode.
+    /// Verifies that the kernel's permission check used a current mode, and returns the thread's next step.
     fn passed(&self, nth: usize) -> Result<Next, String> {
         self.was_true(nth, "mode", |truth| truth.mode == self.mode)?;
         Ok(match (self.threads[nth].renames, self.locker == Some(nth)) {
@@ -250,7 +255,7 @@ impl World {
         })
     }
 
-    /// Both names are exchanged, unless the kernel has to try again.
+    /// Exchanges the two names, or makes the kernel retry if it has a stale one cached.
     fn rename(&mut self, nth: usize) -> Next {
         let (now, mut truth) = (self.now(), self.truth());
         self.times.heard(now, nth as u32 + 1);
@@ -344,7 +349,7 @@ impl World {
     }
 }
 
-/// Of `make test`; KOS_SEEDS asks for more.
+/// Returns the number of seeds to simulate, which `KOS_SEEDS` overrides.
 fn seeds() -> u64 {
     std::env::var("KOS_SEEDS").map_or(1000, |seeds| seeds.parse().expect("a number"))
 }
