@@ -336,12 +336,12 @@ mod tests {
         assert!(
             tree.lookup(TOP, b"none").is_err() && tree.read(sys).is_err() && tree.list(metrics, 0).is_err()
         );
-        assert_eq!(tree.list(sys, 16).expect("lists").count(), 1, "behind the first");
+        assert_eq!(tree.list(sys, 16).expect("lists").count(), 1, "after the first");
         assert_eq!(tree.lookup(TOP, b"snap").ok(), Some(SNAP));
         // A node joins the cluster after the mount has started.
         tree.add(vec![file("nodes/b/status"), file("sys/metrics")]);
         assert_eq!(names(tree.lookup(TOP, b"nodes").expect("nodes")), ["a", "b"]);
-        assert_eq!(tree.lookup(sys, b"metrics").ok(), Some(metrics), "what is there stays");
+        assert_eq!(tree.lookup(sys, b"metrics").ok(), Some(metrics), "existing paths stay");
         assert!(owns(sys) && owns(TOP) && !owns(ROOT));
     }
 }

@@ -1,4 +1,5 @@
-//! A pause in what changes something: the next process is asked again for whatever has no answer, and must find none half done.
+//! Pauses modifying requests for a handover. The next process replays all unanswered requests, so none may be
+//! partly executed.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
@@ -11,14 +12,14 @@ struct State {
     under_way: usize,
 }
 
-/// Of one mount.
+/// Counts a mount's modifying requests in progress, and can hold back new ones.
 #[derive(Debug, Default)]
 pub(crate) struct Pause {
     state: Mutex<State>,
     changed: Condvar,
 }
 
-/// A request until its answer.
+/// Counts a request as in progress until this guard is dropped after the reply.
 #[derive(Debug)]
 pub(crate) struct UnderWay(Arc<Pause>);
 
@@ -33,14 +34,15 @@ impl Drop for UnderWay {
 }
 
 impl Pause {
-    /// Begin a request, once there is no pause.
+    /// Registers a request, after waiting for any pause to end.
     pub(crate) fn begin(self: &Arc<Self>) -> UnderWay {
         let waited = self.changed.wait_while(lock(&self.state), |state| state.is_on);
         waited.unwrap_or_else(PoisonError::into_inner).under_way += 1;
         UnderWay(Arc::clone(self))
     }
 
-    /// Do something while none is under way, if those that are end within `limit`: they may wait for one that is held up here.
+    /// Holds back new requests, waits for the running ones, and calls `act`. Returns `None` if they do not
+    /// finish within `limit`, which is needed because they may depend on a request that is held back.
     pub(crate) fn during<R>(&self, limit: Duration, act: impl FnOnce() -> R) -> Option<R> {
         let mut state = lock(&self.state);
         state.is_on = true;

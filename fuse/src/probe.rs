@@ -1,5 +1,6 @@
-//! Asking a mount something that may hang: done by a child process, which is left behind when it does. A thread
-//! would not do: the kernel cannot end one that waits for a FUSE answer, and so this program could not exit.
+//! Probes a mount that may hang. The probe runs in a child process, which is abandoned on timeout. A thread
+//! would not work: it cannot be killed while it waits for a FUSE reply, and would keep this process from
+//! exiting.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -9,26 +10,27 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 
-/// The first argument of the child: a program that asks must [`answer`] when it is started with it.
+/// The first argument of the probe child. A program that uses probes must call [`answer`] when it is started
+/// with this argument.
 pub const MODE: &str = "probe";
 const FUSE_SUPER_MAGIC: u64 = 0x6573_5546;
 const POLL: Duration = Duration::from_millis(5);
 
-/// What became of a question.
+/// The outcome of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    /// The call came back well, from a FUSE filesystem.
+    /// The call succeeded on a FUSE filesystem.
     Fuse,
-    /// The call came back well, from another one.
+    /// The call succeeded on a filesystem other than FUSE.
     Other,
-    /// The call came back with an error.
+    /// The call failed.
     Error(Errno),
-    /// Nothing came back in time.
+    /// The probe gave no result in time.
     Silence,
 }
 
 impl Answer {
-    /// "Transport endpoint is not connected": no daemon holds the other end any more.
+    /// Whether the mount's process is gone ("Transport endpoint is not connected").
     #[must_use]
     pub const fn is_dead(self) -> bool {
         matches!(self, Self::Error(Errno::NOTCONN | Errno::CONNABORTED))
@@ -45,7 +47,7 @@ impl Answer {
     }
 }
 
-/// As the child says it.
+/// The format in which the child reports its result.
 impl fmt::Display for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -57,15 +59,15 @@ impl fmt::Display for Answer {
     }
 }
 
-/// A child that asks.
+/// A running probe child.
 #[derive(Debug)]
 pub struct Question(Child);
 
 impl Question {
-    /// Ask whether the filesystem at `dir` is there.
+    /// Starts a child that calls statfs(2) on `dir`.
     ///
     /// # Errors
-    /// When no process can be started.
+    /// Fails if the process cannot be started.
     pub fn ask(dir: &Path) -> io::Result<Self> {
         Self::begin(dir, false)
     }
@@ -77,10 +79,10 @@ impl Question {
         command.spawn().map(Self)
     }
 
-    /// What came back, once something has.
+    /// Returns the result, or `None` while the child is still running.
     ///
     /// # Errors
-    /// Of the pipe from the child.
+    /// Fails if the child's status or output cannot be read.
     pub fn answer(&mut self) -> io::Result<Option<Answer>> {
         if self.0.try_wait()?.is_none() {
             return Ok(None);
@@ -93,18 +95,19 @@ impl Question {
     }
 }
 
-/// Whether the filesystem at `dir` answers within `limit`.
+/// Checks whether the filesystem at `dir` responds within `limit`.
 ///
 /// # Errors
-/// As those of [`Question`].
+/// Fails if the child cannot be started, read or killed.
 pub fn statfs(dir: &Path, limit: Duration) -> io::Result<Answer> {
     wait(Question::ask(dir)?, limit, |_waited| ())
 }
 
-/// Flushes everything behind the mount at `dir`; `tick` hears about the wait.
+/// Flushes the filesystem mounted at `dir`, waiting up to `limit`. `tick` is called periodically with the
+/// elapsed time.
 ///
 /// # Errors
-/// As those of [`Question`].
+/// Fails if the child cannot be started, read or killed.
 pub fn fsync(dir: &Path, limit: Duration, tick: impl FnMut(Duration)) -> io::Result<Answer> {
     wait(Question::begin(dir, true)?, limit, tick)
 }
@@ -116,7 +119,7 @@ fn wait(mut question: Question, limit: Duration, mut tick: impl FnMut(Duration))
             return Ok(answer);
         }
         if start.elapsed() >= limit {
-            // It ends when the mount lets go of it; waiting for that is just what must not happen here.
+            // Do not wait for the killed child, which cannot exit while the mount hangs.
             question.0.kill()?;
             return Ok(Answer::Silence);
         }
@@ -125,7 +128,7 @@ fn wait(mut question: Question, limit: Duration, mut tick: impl FnMut(Duration))
     }
 }
 
-/// The child's side: it is to say this on its standard output.
+/// Performs the probe in the child, which must print the result to standard output.
 #[must_use]
 pub fn answer(dir: &Path, fsync: bool) -> Answer {
     let asked = if fsync { fsync_dir(dir) } else { Ok(()) };

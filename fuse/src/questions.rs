@@ -1,4 +1,5 @@
-//! Files of the control tree whose names are questions: each that is looked up is there.
+//! Assigns inode numbers to query files: control files whose name is a query, and which exist as soon as they
+//! are looked up.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -6,24 +7,26 @@ use std::sync::{Arc, Mutex};
 
 use kos_types::lock;
 
-/// Their numbers have this bit and those below: above the tree's entries, below the files of jobs.
+/// The highest bit of a query file's number, which places it above the control tree's entries and below the
+/// jobs' virtual files.
 const MARK: u64 = 1 << 45;
-/// Names that are remembered. The kernel looks an older one up again.
+/// Number of queries that are remembered. An evicted inode becomes stale, so the kernel looks its name up
+/// again.
 const KEPT_MAX: usize = 4096;
 
 /// The directory that a name was looked up in, and the name.
 type Question = (usize, Arc<str>);
 
-/// Those that were asked last.
+/// The most recent queries, by number.
 #[derive(Default)]
 pub(crate) struct Questions {
-    /// Another process gives other numbers, so that what the kernel has of an earlier one means nothing.
+    /// Seeded per process, so that numbers that the kernel cached from a previous process match no query.
     hasher: RandomState,
     kept: Mutex<(HashMap<u64, Question>, VecDeque<u64>)>,
 }
 
 impl Questions {
-    /// The number of a question, the same each time.
+    /// Remembers a query and returns its number, which is stable within this process.
     pub(crate) fn number(&self, dir: usize, name: &str) -> u64 {
         let number = MARK | self.hasher.hash_one((dir, name)) & (MARK - 1);
         let (all, order) = &mut *lock(&self.kept);

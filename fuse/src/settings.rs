@@ -32,7 +32,7 @@ impl Entry {
 
 struct Draft {
     file: Arc<ControlFile>,
-    /// The whole text, or with `appends` only the part to add to the text in force.
+    /// The whole text or, if `appends` is set, only the part to append to the current settings.
     bytes: Vec<u8>,
     appends: bool,
     is_changed: bool,
@@ -70,7 +70,8 @@ impl Draft {
         self.bytes.resize(len.max(end), 0);
         self.bytes[start..end].copy_from_slice(data);
         self.is_changed = true;
-        // The writer may still fill a hole, and replace or truncate the bytes after this write.
+        // Validate only up to the end of this write, and not at all after a hole. The writer may still fill
+        // the hole, or replace the later bytes.
         if start > len { Ok(()) } else { self.send(true, &self.bytes[..end]) }
     }
 
@@ -108,7 +109,7 @@ impl Drafts {
         lock(&self.0).get(&handle).cloned()
     }
 
-    /// The newest first.
+    /// Returns the drafts of a file, newest first.
     fn of_file(&self, ino: Ino) -> Vec<Entry> {
         lock(&self.0).values().rev().filter(|entry| entry.ino == ino).cloned().collect()
     }
@@ -143,8 +144,9 @@ impl Drafts {
         draft.truncate(size).and_then(|()| draft.apply())
     }
 
-    /// close(2) by `thread`, or fsync(2) without one. An empty draft waits for the release, because a shell closes a duplicate of
-    /// the descriptor before it writes; so does a draft that a child process closes.
+    /// Applies a draft at close(2) by `thread`, or at fsync(2) if `thread` is `None`. A close does not apply
+    /// an empty draft, because a shell closes a duplicate descriptor before it writes. Nor does a close by a
+    /// child process. Such drafts are applied at the release.
     pub(crate) fn flush(&self, handle: u64, thread: Option<u32>) -> Result<()> {
         let Some(entry) = self.entry(handle) else { return Ok(()) };
         let mut draft = lock(&entry.draft);
@@ -152,7 +154,7 @@ impl Drafts {
         if waits { Ok(()) } else { draft.apply() }
     }
 
-    /// The last descriptor was closed.
+    /// Applies and removes a draft when its last descriptor is closed.
     pub(crate) fn release(&self, handle: u64) {
         let Some(entry) = self.entry(handle) else { return };
         let applied = lock(&entry.draft).apply();

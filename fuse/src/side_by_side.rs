@@ -1,5 +1,5 @@
-//! Things done side by side: the kernel may hold some of them up for as long as a request waits, and the others do not wait for
-//! that.
+//! Runs cache invalidations in parallel. The kernel may block some of them for as long as a request waits,
+//! and those must not delay the others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 
 const THREADS_MAX: usize = 64;
 const THREADS_AT_ONCE: usize = 8;
-/// When nothing ends for so long, what is begun is held up.
+/// If no item finishes for this long, the running items are assumed to be blocked.
 const STALL: Duration = Duration::from_millis(10);
-/// They do next to nothing.
+/// A small stack suffices, because the threads do little more than one system call per item.
 const STACK_BYTES: usize = 128 << 10;
 
-/// Do `act` with each of them, until all that is left is held up or it is late. Answers what is left: its threads go on.
+/// Calls `act` on all items in parallel, until only blocked items remain or `until` has passed. Returns the
+/// unfinished items, whose threads keep running.
 pub(crate) fn side_by_side<T: Copy + Send + Sync + 'static>(
     things: Vec<T>,
     until: Instant,
@@ -38,7 +39,7 @@ pub(crate) fn side_by_side<T: Copy + Send + Sync + 'static>(
                     let nth = next.fetch_add(1, Ordering::Relaxed);
                     let Some(&thing) = things.get(nth) else { return };
                     act(thing);
-                    // Nobody may wait for it any more.
+                    // The send fails if the caller has stopped waiting.
                     _ = tell.send(nth);
                 }
             };
@@ -47,7 +48,7 @@ pub(crate) fn side_by_side<T: Copy + Send + Sync + 'static>(
             }
         }
         threads += more;
-        // While some end, no more threads are needed.
+        // No more threads are needed as long as items keep finishing.
         while !left.is_empty()
             && let Ok(done) = told.recv_timeout(STALL)
         {

@@ -65,7 +65,7 @@ pub(super) const fn headers(after: Table) -> [Table; CLASSES] {
 
 /// Returns the smallest size class that can hold `bytes`.
 fn class_of(bytes: usize) -> usize {
-    assert!(bytes <= STRIPE_BYTES_MAX, "a buffer of {bytes} bytes");
+    assert!(bytes <= STRIPE_BYTES_MAX, "a buffer of {bytes} bytes exceeds one stripe");
     (0..CLASSES).find(|&class| size_of(class) >= bytes).unwrap_or(CLASSES - 1)
 }
 
@@ -272,7 +272,7 @@ impl Buffers {
     /// Returns a pointer to a buffer's memory.
     fn bytes(&self, class: usize, slot: Slot) -> *mut [u8] {
         let end = begin(class, slot) + size_of(class);
-        assert!(end <= BUFFERS + (class + 1) * REGION_BYTES, "a buffer behind its region's end");
+        assert!(end <= BUFFERS + (class + 1) * REGION_BYTES, "buffer exceeds its region");
         let first = self.arena.map.as_mut_ptr().wrapping_add(begin(class, slot));
         std::ptr::slice_from_raw_parts_mut(first, size_of(class))
     }
@@ -324,7 +324,7 @@ impl Buf {
     }
 
     fn room(&mut self) -> &mut [u8] {
-        #[expect(unsafe_code, reason = "the bytes are shared with the process before and the one after")]
+        #[expect(unsafe_code, reason = "the buffer is in shared memory")]
         // SAFETY: The slice is inside the mapping, which `self.buffers` keeps alive. Only this `Buf` owns the
         // slot, it cannot be cloned, and it stays mutably borrowed while the slice lives. The previous
         // process has exited.
@@ -378,7 +378,7 @@ impl Buf {
 
     /// Keep only the first `len` bytes.
     pub(crate) fn truncate(&mut self, len: usize) {
-        assert!(len <= self.len, "a buffer that is cut grows");
+        assert!(len <= self.len, "truncate cannot grow a buffer");
         self.set_len(len);
         // Move to a smaller size class. Otherwise each fragment of a split range would keep the capacity of
         // the whole range.
@@ -413,7 +413,7 @@ impl Deref for Buf {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        #[expect(unsafe_code, reason = "the bytes are shared with the process before and the one after")]
+        #[expect(unsafe_code, reason = "the buffer is in shared memory")]
         // SAFETY: As in `room`. The shared borrow of `self` prevents mutable access while the slice lives.
         let all = unsafe { &*self.buffers.bytes(self.class, self.slot) };
         &all[..self.len]

@@ -243,10 +243,10 @@ mod tests {
         assert_eq!(all, [FILE, Ino(78)]);
         assert!(!next.unnamed(FILE), "the kernel knows it");
         next.looked_up(FILE);
-        assert!(!next.forgot(FILE, 1), "an answer that it could not use");
+        assert!(!next.forgot(FILE, 1), "forgets only one unused reply");
         next.looked_up(FILE);
-        assert!(next.forgot(FILE, 3), "all of them");
-        assert!(!next.sized(Ino(78), 5), "it may have heard of another size");
+        assert!(next.forgot(FILE, 3), "all lookups are forgotten");
+        assert!(!next.sized(Ino(78), 5), "the kernel may have cached another size");
     }
 
     #[test]
@@ -269,7 +269,7 @@ mod tests {
         drop(first);
         let next = KernelInodes::new(&arena);
         next.looked_up(FILE);
-        assert!(!next.forgot(FILE, 3), "all of before, and it was told of it anew");
+        assert!(!next.forgot(FILE, 3), "forgets the old lookups after a new one");
         next.used(FILE);
         assert!(!next.unnamed(FILE));
         assert!(next.forgot(FILE, 1));
@@ -287,7 +287,7 @@ mod tests {
         inodes.enlarged(FILE, 9);
         inodes.invalidated(FILE);
         assert!(inodes.sized(FILE, 9) && !inodes.sized(FILE, 10));
-        assert!(inodes.sized(FILE, 4), "it was cut");
+        assert!(inodes.sized(FILE, 4), "the file was truncated");
         assert!(!inodes.sized(FILE, 5), "and longer again");
         inodes.enlarged(FILE, 5);
         assert!(inodes.sized(FILE, 5));
@@ -305,7 +305,7 @@ mod tests {
         assert!(!inodes.has_old_pages(FILE, first));
         assert!(
             inodes.has_old_pages(FILE, second) && inodes.has_old_pages(FILE, second),
-            "until they are out"
+            "until invalidated"
         );
         inodes.has_pages_of(FILE, second);
         assert!(!inodes.has_old_pages(FILE, second));
@@ -314,7 +314,7 @@ mod tests {
         assert!(!inodes.has_old_pages(FILE, None) && inodes.has_old_pages(FILE, second));
         inodes.forgot(FILE, 1);
         inodes.used(FILE);
-        assert!(inodes.has_old_pages(FILE, second), "it has it all the same");
+        assert!(inodes.has_old_pages(FILE, second), "the kernel still has the inode");
     }
 
     #[test]
@@ -328,7 +328,7 @@ mod tests {
         assert!(!inodes.forgot(FILE, 1), "an old forget that came late");
         assert!(inodes.forgot(FILE, 1));
         assert!(!inodes.forgot(FILE, 1), "once");
-        assert!(inodes.unnamed(FILE), "nobody knows it");
+        assert!(inodes.unnamed(FILE), "the kernel has evicted the inode");
     }
 
     #[test]
@@ -339,7 +339,7 @@ mod tests {
         inodes.named(FILE);
         assert!(!inodes.forgot(FILE, 1));
         inodes.named(FILE);
-        assert!(inodes.unnamed(FILE), "what the kernel does not know is not kept");
+        assert!(inodes.unnamed(FILE), "uncached inodes are not tracked");
     }
 
     #[test]

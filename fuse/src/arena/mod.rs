@@ -203,9 +203,9 @@ impl Arena {
 
     /// Returns the 64-bit word at index `at`.
     fn word(&self, at: usize) -> &AtomicU64 {
-        assert!((at + 1) * WORD_BYTES <= BUFFERS, "a word behind the tables' end");
+        assert!((at + 1) * WORD_BYTES <= BUFFERS, "word index is beyond the tables");
         let word = self.map.as_mut_ptr().wrapping_add(at * WORD_BYTES).cast::<u64>();
-        #[expect(unsafe_code, reason = "the memory is shared with the process before and the one after")]
+        #[expect(unsafe_code, reason = "the word is in shared memory")]
         // SAFETY: The assertion keeps the word inside the mapping, which is page-aligned and lives as long as
         // `self`. Memory before `BUFFERS` is accessed only as atomic words.
         unsafe {

@@ -43,7 +43,7 @@ struct Free {
 
 impl<const N: usize> Slots<N> {
     pub(super) fn new(arena: Arc<Arena>, table: Table) -> Self {
-        assert_eq!(table.words, N, "the table's own size of a slot");
+        assert_eq!(table.words, N, "slot size does not match the table");
         // Restore the previous process's high-water mark, clamped to the table size.
         let used = arena.word(USED_AT + table.number).load(Ordering::Acquire).min(table.slots as u64) as u32;
         let slots = Self { arena, table, free: Mutex::new(Free { list: Vec::new(), used }) };
@@ -80,7 +80,7 @@ impl<const N: usize> Slots<N> {
 
     /// Fills a reserved slot. The first word, which marks the slot as occupied, is written last.
     pub(super) fn fill(&self, slot: Slot, words: [u64; N]) {
-        assert_ne!(words[0], 0, "a slot that would be taken for a free one");
+        assert_ne!(words[0], 0, "a zero first word would mark the slot as free");
         for (at, word) in words.into_iter().enumerate().rev() {
             self.set(slot, at, word);
         }
@@ -97,7 +97,7 @@ impl<const N: usize> Slots<N> {
 
     fn at(&self, slot: Slot, at: usize) -> usize {
         let place = slot.number() as usize;
-        assert!(at < N && place < self.table.slots, "a word of the slot");
+        assert!(at < N && place < self.table.slots, "slot or word index out of range");
         self.table.begin / WORD_BYTES + place * N + at
     }
 

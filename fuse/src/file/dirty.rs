@@ -113,7 +113,7 @@ impl Dirty {
     fn clear(&mut self, off: u64, end: u64) {
         while let Some((&start, _)) = self.ranges.range(off..end).next() {
             let Some(range) = self.ranges.remove(&start) else { break };
-            assert!(start + range.len() as u64 <= end, "a range that is to be cut first");
+            assert!(start + range.len() as u64 <= end, "the range must be split first");
             self.bytes -= range.len();
         }
     }
@@ -289,7 +289,7 @@ pub(super) mod tests {
         assert!(room(&dirty) <= 2 * dirty.bytes(), "{} for {}", room(&dirty), dirty.bytes());
         let ranges = dirty.ranges.len();
         dirty.insert(&owner, STRIPE_BYTES_MAX as u64 - 5, &[3; 10]).expect("room");
-        assert_eq!(dirty.ranges.len(), ranges, "on behind the last one");
+        assert_eq!(dirty.ranges.len(), ranges, "the last range was extended");
     }
 
     #[test]

@@ -343,7 +343,7 @@ impl OpenFile {
                 // Put the data back for a later flush. Writes made since this flush began take precedence.
                 let both = bytes + state.dirty.bytes();
                 let Some(mut kept) = Arc::into_inner(taken.dirty) else {
-                    unreachable!("only the flush that ends, and the state, had the ranges")
+                    unreachable!("only this flush and the file state referenced the ranges")
                 };
                 kept.merge(std::mem::take(&mut state.dirty));
                 state.dirty = kept;

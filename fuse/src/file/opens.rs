@@ -104,9 +104,9 @@ mod tests {
         assert_eq!(opens.open(Read, true), ReadPast);
         assert_eq!(opens.open(Stream, true), WritePast);
         opens.close(WritePast);
-        assert_eq!(opens.open(Read, true), ReadPast, "one writes still");
+        assert_eq!(opens.open(Read, true), ReadPast, "a direct writer remains");
         opens.close(WritePast);
-        assert_eq!(opens.open(Read, true), Cached, "who reads past it holds no page");
+        assert_eq!(opens.open(Read, true), Cached, "only direct readers remain");
         assert_eq!(opens.open(Stream, true), Cached, "somebody may hold pages");
         assert_eq!(opens.open(Read, false), ReadPast);
     }

@@ -171,7 +171,7 @@ mod tests {
         for _ in 0..3 {
             assert!((10..30).all(|stripe| !is_hit(&cache, stripe, 0, 1000)), "more than the budget");
         }
-        assert!(is_hit(&cache, 1, 0, 2000), "a long read has pushed it out");
+        assert!(is_hit(&cache, 1, 0, 2000), "a scan evicted the cached range");
     }
 
     #[test]

@@ -185,7 +185,7 @@ mod tests {
         let found = next.file(kept).expect("the file");
         assert_eq!((found.ino, found.way, found.writes), (Ino(7), Way::InPlace, true));
         assert_eq!((found.flags, found.copy), (opened.flags, 9));
-        assert!(next.add(Handle::Control(None)) > 1 << PROCESS_BITS, "none is used again");
+        assert!(next.add(Handle::Control(None)) > 1 << PROCESS_BITS, "handles are not reused");
         assert!(next.any_of(Ino(7)) && !next.any_of(Ino(8)));
     }
 }

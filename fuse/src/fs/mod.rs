@@ -246,7 +246,7 @@ impl<F: Fabric> Fs<F> {
         self.files.reap();
     }
 
-    /// Returns the space figures for statfs(2): those of the pool, limited by any quota that applies to `at`.
+    /// Returns the space usage for statfs(2): those of the pool, limited by any quota that applies to `at`.
     pub(crate) fn usage(&self, at: Ino) -> Result<SpaceUsage> {
         self.files.reap();
         let pool = self.fabric.usage()?;

@@ -37,7 +37,7 @@ pub(crate) type Target = Option<(Ino, FileKind)>;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Version(Ino, u64);
 
-/// What is cached of a directory.
+/// The cached entries and attributes of one directory.
 #[derive(Default)]
 struct Dir {
     version: u64,

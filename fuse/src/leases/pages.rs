@@ -342,15 +342,15 @@ mod tests {
         }
 
         fn drop_attributes(&self, _file: Ino) -> io::Result<()> {
-            unreachable!("nobody asks for it")
+            unreachable!("not called in this test")
         }
 
         fn drop_name(&self, _name: (Ino, &[u8]), _stays: bool) -> io::Result<()> {
-            unreachable!("nobody asks for it")
+            unreachable!("not called in this test")
         }
 
         fn enlarge(&self, _file: Ino, _size: u64) -> io::Result<()> {
-            unreachable!("nobody asks for it")
+            unreachable!("not called in this test")
         }
     }
 
@@ -372,6 +372,6 @@ mod tests {
             pages.drop_all(&kernel, Some(RECALL), (Ino(7), bytes((0, 8 * PAGE)))).expect("no error");
             pages.stop();
         });
-        assert!((2..=8).contains(&kernel.rounds.into_inner()), "each is about less");
+        assert!((2..=8).contains(&kernel.rounds.into_inner()), "each round must shrink");
     }
 }

@@ -132,7 +132,7 @@ fn create(context: &OwnedFd, source: &Path, device: u64) -> io::Result<()> {
     let memory = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&memory)?;
     let root = fsmount(&memory, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-    #[expect(unsafe_code, reason = "this thread alone has another root directory")]
+    #[expect(unsafe_code, reason = "unshares the root directory of this thread")]
     // SAFETY: Only the filesystem context is unshared. The descriptor table stays shared with the other
     // threads.
     unsafe { unshare_unsafe(UnshareFlags::FS) }?;

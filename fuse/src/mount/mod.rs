@@ -1,4 +1,9 @@
-//! Mounting a fabric: attach the mount or go on with an earlier process's, then start what serves it.
+//! Starts and stops a mount.
+//!
+//! `mount` either attaches a new FUSE connection (`attach`, `loop_device`) or takes over that of a previous
+//! process. It then starts the lease client, the FUSE backend and the background threads. In a takeover, all
+//! inherited state is restored before any request is served. The returned `Mounted` flushes, hands over and
+//! unmounts.
 
 mod attach;
 mod loop_device;
@@ -37,16 +42,20 @@ use self::mounted::HandOver;
 pub use self::mounted::{AddControl, Mounted, Recall};
 pub use self::options::{MountFlags, MountOptions, SessionKind};
 
-/// The kernel offers 128 KiB; sequential readers gain up to here.
+/// The readahead size. The kernel's default is 128 KiB, but sequential reads get faster up to this value.
 const READAHEAD_KIB: u32 = 4096;
 
-/// Mount `fabric`, with `control` beside the regions' tree. The mount answers when this returns. `ended` is called when it is
-/// gone, whoever unmounted it. `lease` is given what the mount keeps in memory, and gives its leases; a fabric that is never
-/// [`Fabric::shared`] needs none. With a supervisor, the next process goes on with the mount if this one is killed, as this
-/// one does with what it `Kept`.
+/// Mounts `fabric` together with the virtual files in `control`. The mount is serving requests when this
+/// returns.
+///
+/// - `supervised` holds the link to the supervisor or watchdog, and the state inherited from a previous
+///   process. If that state includes a FUSE connection, this process takes it over.
+/// - `lease` creates the lease client for the mount's caches. It may return `None` if the fabric is never
+///   [`Fabric::shared`].
+/// - `ended` is called when the mount is gone, no matter who unmounted it.
 ///
 /// # Errors
-/// `Io` when the kernel refuses: no /dev/fuse, no privilege, no directory.
+/// `Io` if the kernel refuses, for example because /dev/fuse, the mount point or a privilege is missing.
 pub fn mount<F: Fabric + 'static>(
     fabric: Arc<F>,
     options: &MountOptions,
@@ -62,7 +71,7 @@ pub fn mount<F: Fabric + 'static>(
     }
 }
 
-/// Attach a new mount and agree with the kernel on its terms.
+/// Attaches a new mount and performs the FUSE INIT handshake.
 fn begin<F: Fabric + 'static, S: Session<F>>(fs: &Arc<Fs<F>>, options: &MountOptions) -> Result<S> {
     if let Err(e) = raise_pages(WRITE_BYTES_MAX) {
         kos_types::log!("kos-fuse: {e}; write-only files will use the page cache");
@@ -70,19 +79,21 @@ fn begin<F: Fabric + 'static, S: Session<F>>(fs: &Arc<Fs<F>>, options: &MountOpt
     S::before_mount();
     let device = attach(options, READ_BYTES_MAX)?;
     S::begin(Arc::clone(fs), device, options.threads).map_err(|e| {
-        // Nothing serves it: a mount left behind would only answer "not connected".
+        // Remove the mount, because without a server every access would fail with ENOTCONN.
         let _ = detach(&options.dir, Detach::Forced);
         Error::io("mount: handshake with the kernel", &e)
     })
 }
 
-/// This process's mount namespace, for whoever holds a connection to have open beside it. A killed process leaves its namespace
-/// before its descriptors are closed: the last one there would take the mount down and wait for its own answer.
+/// Opens this process's mount namespace. Every process that holds a FUSE connection must keep this file open.
+///
+/// A killed process leaves its namespace before its descriptors are closed. If that dropped the last
+/// reference, the process would unmount the filesystem and wait forever for its own reply.
 pub(crate) fn namespace() -> Result<File> {
     File::open("/proc/self/ns/mnt").map_err(|e| Error::io("cannot open the mount namespace", &e))
 }
 
-/// Leave the mount to the next process, where one could go on with it.
+/// Sends the arena and the FUSE descriptors to the supervisor or watchdog.
 fn keep<F: Fabric, S: Session<F>>(link: &Link, arena: &Arena, session: &S) -> io::Result<()> {
     let devices = if link.watches() { session.notifier().into_iter().collect() } else { session.devices() };
     if devices.is_empty() {
@@ -91,7 +102,7 @@ fn keep<F: Fabric, S: Session<F>>(link: &Link, arena: &Arena, session: &S) -> io
             "this FUSE backend cannot be handed over to another process",
         ));
     }
-    // First what the connections are of no use without.
+    // Send the arena first, because the descriptors are useless without it.
     link.keep_memory(arena.memory())?;
     devices.iter().try_for_each(|device| link.keep_device(device.as_fd()))
 }
@@ -141,7 +152,7 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
     let leases = if resumes {
         recover(&fs, &session, &kept.note, lease)?
     } else {
-        // One that has been there is still there for the next process.
+        // Only a new mount is removed on failure. An inherited mount stays for the next process.
         lease().inspect_err(|_| drop(detach(&options.dir, Detach::Forced)))?
     };
     if options.first {
@@ -159,7 +170,8 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
     let hand_over = hand_over(&fs, &session);
     let session_ended = serve(session, ended)?;
     let connection = match fs.arena.server() {
-        // It has served as another program, and the mount may have been moved or covered since.
+        // This process served the mount before an exec. Reuse the number, because the mount may have been
+        // moved or covered since.
         Some((process, connection)) if process == std::process::id() && options.remote => connection,
         _ => find_connection(&options.dir, was_gone)?,
     };
@@ -213,17 +225,18 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
     })
 }
 
-/// The kernel's number of the connection of a mount that answers.
+/// Returns the FUSE connection number of the mount at `dir`, and raises its readahead. The mount must be
+/// serving requests.
 fn find_connection(dir: &Path, was_gone: bool) -> Result<u32> {
     let dev = fs::metadata(dir).map_err(|e| Error::io("mount: stat", &e))?.dev();
     if !was_gone && let Err(e) = raise_readahead(dev) {
         kos_types::log!("kos-fuse: readahead stays at the kernel's default: {e}");
     }
-    // As the kernel numbers devices.
+    // The connection number is the device number in the kernel's internal encoding.
     Ok(major(dev) << 20 | minor(dev))
 }
 
-/// Go on with the connection of an earlier process.
+/// Takes over the FUSE connection of a previous process.
 fn resume<F: Fabric + 'static, S: Session<F>>(
     fs: &Arc<Fs<F>>,
     devices: Vec<OwnedFd>,
@@ -232,7 +245,8 @@ fn resume<F: Fabric + 'static, S: Session<F>>(
     S::resume(Arc::clone(fs), devices, threads).map_err(|e| Error::io("cannot resume the mount", &e))
 }
 
-/// Take over what that had. The leases begin first: with many open files it takes longer than a session lasts.
+/// Restores the previous process's state. The lease client starts first to renew the session, which could
+/// otherwise expire while many open files are restored.
 fn recover<F: Fabric, S: Session<F>, L>(
     fs: &Fs<F>,
     session: &S,
@@ -242,13 +256,13 @@ fn recover<F: Fabric, S: Session<F>, L>(
     let recovery = fs.leases.recovery.write().unwrap_or_else(PoisonError::into_inner);
     let leases = lease()?;
     let recovered = fs.recover(session.copies()).and_then(|()| fs.inherit(note));
-    // Before the leases, whose threads may wait for it.
+    // Unlock before an error drops the lease client, whose threads may be waiting for this lock.
     drop(recovery);
     recovered.map(|()| leases)
 }
 
 fn hand_over<F: Fabric + 'static, S: Session<F>>(fs: &Arc<Fs<F>>, session: &S) -> Box<HandOver> {
-    // The connection ends with the session's own descriptors.
+    // Use weak references, so that the connection still closes when the backend drops its descriptors.
     let devices: Vec<_> = session.devices().iter().map(Arc::downgrade).collect();
     let fs = Arc::clone(fs);
     Box::new(move |patience, go| {
@@ -266,7 +280,8 @@ fn hand_over<F: Fabric + 'static, S: Session<F>>(fs: &Arc<Fs<F>>, session: &S) -
     })
 }
 
-/// Serve requests in a thread. The answer is disconnected when the session has ended and holds the fabric no more.
+/// Serves requests on a new thread. The returned channel disconnects once the backend has stopped and
+/// released the fabric.
 fn serve<F: Fabric, S: Session<F>>(
     session: S,
     ended: impl FnOnce() + Send + 'static,
@@ -286,8 +301,8 @@ fn serve<F: Fabric, S: Session<F>>(
     Ok(session_ended)
 }
 
-/// Have the kernel hand over the dirty pages of mappings. syncfs(2) does not wait for those of a
-/// FUSE filesystem; throwing a file's pages out does. Never from a thread that serves requests.
+/// Makes the kernel write back dirty mapped pages by invalidating the files, because syncfs(2) does not wait
+/// for them on FUSE. Must not be called on a thread that serves requests.
 fn write_back(caches: &dyn Caches, files: &[Ino]) -> Result<()> {
     let mut files = files.iter();
     files
@@ -296,7 +311,7 @@ fn write_back(caches: &dyn Caches, files: &[Ino]) -> Result<()> {
 }
 
 fn raise_readahead(dev: u64) -> io::Result<()> {
-    // One on a block device says so.
+    // The sysfs name of a `fuseblk` mount has a suffix.
     let kind = if major(dev) == 0 { "" } else { "-fuseblk" };
     let path = format!("/sys/class/bdi/{}:{}{kind}/read_ahead_kb", major(dev), minor(dev));
     fs::write(path, READAHEAD_KIB.to_string())

@@ -1,4 +1,4 @@
-//! A mount that stands: how it is flushed, shared and unmounted.
+//! The handle of a running mount, for flushing it, preparing it for other mounts, and unmounting it.
 
 use std::fmt;
 use std::fs::File;
@@ -19,41 +19,41 @@ use crate::fs::{CacheThreads, TTL};
 use crate::supervisor::Kept;
 use crate::waiting::{Answerer, JobEnds, Locks};
 
-/// Write everything out; answers what concerns a user's files, or everybody's.
+/// Flushes all files. If a user ID is given, only errors of that user's files are returned.
 pub(super) type Flush = dyn Fn(Option<u32>) -> Result<()> + Send + Sync;
-/// As [`Mounted::hand_over`].
+/// The implementation of [`Mounted::hand_over`].
 pub(super) type HandOver = dyn Fn(Duration, &dyn Fn(Kept) -> Error) -> Error + Send + Sync;
-/// Shows more files in the control tree; those that are there stay.
+/// Adds files to the control tree. Existing paths are left unchanged.
 pub type AddControl = dyn Fn(Vec<ControlFile>) + Send + Sync;
 
-/// An answer under way when sharing began may reach the kernel a little later.
+/// Extra wait for cache expiry when a second mount joins, because a reply with a TTL may still be in flight.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
-/// Far more than requests in flight take.
+/// How long to wait for the backend to stop after an unmount. Requests in flight need far less.
 const END_DEADLINE: Duration = Duration::from_secs(30);
-/// After so long somebody else must have the mount, too.
+/// If the connection is still alive this long after the unmount, the mount must still be in use elsewhere.
 const ALONE: Duration = Duration::from_secs(2);
 
 /// A mount in this process.
 pub struct Mounted {
     pub(super) dir: PathBuf,
-    /// The connection's number.
+    /// The FUSE connection number, as listed in fusectl.
     pub(super) connection: u32,
     /// `None` if fusectl was not available at the start.
     pub(super) abort: Option<Abort>,
     pub(super) flush: Arc<Flush>,
-    /// Throw all pages out, once nothing runs that began without a lease.
+    /// Waits for the requests that started without leases, and then invalidates all cached pages.
     pub(super) drop_pages: Arc<dyn Fn() -> Result<()> + Send + Sync>,
-    /// Fetch what mappings hold of open files.
+    /// Makes the kernel write back the dirty pages of memory mappings.
     pub(super) write_back: Arc<dyn Fn() -> Result<()> + Send + Sync>,
-    /// Drop what only the mount's users held.
+    /// Frees the unlinked files that were kept only because they were in use on this mount.
     pub(super) end: Box<dyn Fn() + Send + Sync>,
     pub(super) forget_leases_before: Box<dyn Fn() + Send + Sync>,
     pub(super) hand_over: Box<HandOver>,
     pub(super) add_control: Arc<AddControl>,
-    /// The mount had gone when this process took it over.
+    /// Whether the filesystem was already unmounted when this process took over.
     pub(super) was_gone: bool,
     pub(super) _namespace: File,
-    /// Disconnected when the session has ended and holds the fabric no more.
+    /// Disconnects once the FUSE backend has stopped and released the fabric.
     pub(super) ended: Receiver<()>,
     pub(super) _flusher: Flusher,
     pub(super) _answerers: (Answerer<JobEnds>, Answerer<Locks>),
@@ -67,7 +67,7 @@ impl fmt::Debug for Mounted {
     }
 }
 
-/// Takes back what a mount holds in memory without leases.
+/// A handle for flushing and invalidating what a mount has buffered and cached without leases.
 pub struct Recall {
     write_back: Arc<dyn Fn() -> Result<()> + Send + Sync>,
     drop_pages: Arc<dyn Fn() -> Result<()> + Send + Sync>,
@@ -81,8 +81,8 @@ impl fmt::Debug for Recall {
 }
 
 impl Recall {
-    /// Write out what is buffered, and wait until the names and attributes in the kernel's caches have expired. Called when
-    /// [`Fabric::shared`](kos_types::Fabric::shared) is in force already.
+    /// Flushes all buffers, invalidates cached pages, and waits for the kernel's cached names and attributes
+    /// to expire. [`Fabric::shared`](kos_types::Fabric::shared) must already return true.
     ///
     /// # Errors
     /// As [`Mounted::flush_all`].
@@ -104,7 +104,7 @@ impl Recall {
 }
 
 impl Mounted {
-    /// What others need to share the fabric with this mount.
+    /// Returns a handle with which the daemon empties this mount's caches when another mount joins.
     #[must_use]
     pub fn recall(&self) -> Recall {
         Recall {
@@ -114,52 +114,53 @@ impl Mounted {
         }
     }
 
-    /// Whether there was nothing to go on with: an earlier process was killed when its mount had gone, or while it went.
-    /// What that one had buffered is flushed at the end.
+    /// Whether the inherited connection was already closed, because the previous process was killed during or
+    /// after an unmount. That process's buffered writes are still flushed at shutdown.
     #[must_use]
     pub const fn was_gone(&self) -> bool {
         self.was_gone
     }
 
-    /// Where this process goes on with the mount of another one, have the kernel forget what that had read, and commit what it had
-    /// buffered. Others may get leases of it only then; it waits for those that they have.
+    /// After a takeover, invalidates the pages that the previous process had cached and commits its buffered
+    /// writes. Other mounts must not be granted new leases until this returns. The call may wait for leases
+    /// that they already hold.
     pub fn forget_leases_before(&self) {
         (self.forget_leases_before)();
     }
 
-    /// Have `go` replace this process, whose fabric is another one, at a moment when no request is half done. It is tried again
-    /// for `patience` while that answers `Busy`. Answers why this process still serves.
+    /// Calls `go` to replace this client mount's process at a moment when no modifying request is in
+    /// progress. Retries on `Busy` for up to `patience`. Returns only on failure, with the reason.
     pub fn hand_over(&self, patience: Duration, go: &dyn Fn(Kept) -> Error) -> Error {
         (self.hand_over)(patience, go)
     }
 
-    /// For who hears of more control files later.
+    /// Returns a function that adds control files to the running mount.
     #[must_use]
     pub fn add_control(&self) -> Arc<AddControl> {
         Arc::clone(&self.add_control)
     }
 
-    /// Everything written so far is committed and on stable storage.
+    /// Commits all writes so far and makes them durable.
     ///
     /// # Errors
-    /// The first file's error; its bytes stay in memory.
+    /// The first flush error. The affected data stays buffered.
     pub fn flush_all(&self) -> Result<()> {
         (self.flush)(None)
     }
 
-    /// [`Self::flush_all`], for others to call: each time for a user, who hears nothing of what failed of others' files.
+    /// Returns a function that runs [`Self::flush_all`] on behalf of a user ID, and reports only the errors
+    /// of that user's files.
     #[must_use]
     pub fn flusher(&self) -> Box<dyn Fn(u32) -> Result<()> + Send> {
         let flush = Arc::clone(&self.flush);
         Box::new(move |uid| flush(Some(uid)))
     }
 
-    /// Flush, take the mount out of the tree and end the session. Programs that still have files
-    /// open on it lose them.
+    /// Flushes, unmounts and stops the FUSE backend. Files that programs still have open become unusable.
     ///
     /// # Errors
-    /// As [`Self::flush_all`], after unmounting all the same: what does not fit now is lost then.
-    /// `Io` when the kernel refuses to unmount or the session does not end.
+    /// As [`Self::flush_all`], in which case the unmount still happens and the unflushed data is lost. Also
+    /// fails if the kernel refuses to unmount or the backend does not stop.
     pub fn unmount(self) -> Result<()> {
         if let Err(e) = self.flush_all() {
             kos_types::log!(
@@ -169,7 +170,7 @@ impl Mounted {
         }
         let gone = match detach(&self.dir, Detach::Unused) {
             Err(e) if e.kind() == io::ErrorKind::ResourceBusy => self.cut_off(),
-            // `umount -l` has taken it out of the tree, and programs use it still.
+            // `umount -l` has already detached the mount, but programs are still using it.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => Ok(()),
             other => other.map_err(|e| Error::io("unmount", &e)),
         };
@@ -177,10 +178,10 @@ impl Mounted {
         self.finish()
     }
 
-    /// After an unmount by somebody else: wait for the session's end, and flush.
+    /// Completes an unmount, including an external one: waits for the FUSE backend to stop, and flushes.
     ///
     /// # Errors
-    /// As [`Self::flush_all`], and `TimedOut` when the session does not end.
+    /// As [`Self::flush_all`], and `TimedOut` if the backend does not stop.
     pub fn finish(self) -> Result<()> {
         if self.ended.recv_timeout(ALONE) == Err(RecvTimeoutError::Timeout) {
             self.cut_off_elsewhere()?;
@@ -192,8 +193,8 @@ impl Mounted {
         self.flush_all()
     }
 
-    /// End the connection of a mount that is gone here and lives on in another mount namespace: a
-    /// container's, which copied all mounts when it was made.
+    /// Aborts the connection of a mount that was unmounted here but persists in another mount namespace, such
+    /// as a container's copy of the mount table.
     fn cut_off_elsewhere(&self) -> Result<()> {
         kos_types::log!(
             "kos-fuse: {} is in use elsewhere, in another mount namespace; disconnecting it",
@@ -205,13 +206,13 @@ impl Mounted {
 
     fn end_connection(&self) -> Result<()> {
         match self.abort.as_ref().map_or_else(|| abort(self.connection), Abort::now) {
-            // It ended by itself.
+            // The connection has already ended.
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other.map_err(|e| Error::io("unmount: abort", &e)),
         }
     }
 
-    /// What programs have written and still map, as far as it can be had.
+    /// Writes back mapped pages and flushes all buffers. Failures are only logged.
     fn fetch_all(&self) {
         if let Err(e) = (self.write_back)() {
             kos_types::log!(
@@ -227,12 +228,12 @@ impl Mounted {
         }
     }
 
-    /// Unmount although programs use it.
+    /// Forcibly unmounts a mount that is still in use.
     fn cut_off(&self) -> Result<()> {
         kos_types::log!("kos-fuse: {} is in use; disconnecting its open files", self.dir.display());
         self.fetch_all();
         detach(&self.dir, Detach::Forced).map_err(|e| Error::io("unmount", &e))?;
-        // fusermount3 takes it out of the tree, and forces nothing.
+        // fusermount3 can only detach lazily, so an unprivileged mount must also abort its connection.
         if rustix::process::geteuid().is_root() { Ok(()) } else { self.end_connection() }
     }
 }

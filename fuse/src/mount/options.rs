@@ -16,48 +16,51 @@ pub struct MountOptions {
     pub dir: PathBuf,
     /// What mount(8) shows as the source.
     pub source: String,
-    /// Requests served at once.
+    /// Number of threads that serve requests.
     pub threads: usize,
-    /// No other mount of the fabric can have files that are just being dropped into the jobs' tree.
+    /// Whether to recover unfinished job files in `jobs/` at startup. Set this only if no other mount can be
+    /// submitting jobs.
     pub first: bool,
-    /// What mount(2) is told: read-only, no devices and the like.
+    /// The flags for mount(2), such as read-only or nodev.
     pub flags: MountFlags,
-    /// The fabric is another process: what it says of directories is kept while others do not change them, and what it is asked
-    /// takes longer.
+    /// Whether this is a client mount, which runs in a different process from the leader. Its calls are
+    /// slower, so it caches directories under leases.
     pub remote: bool,
     /// How long the fabric's calls may wait for an unreachable leader. The mount's own time limits are longer by this much.
     pub leader_wait: Duration,
-    /// POSIX locks are the fabric's, for all mounts, and not the kernel's, for this one.
+    /// Whether the leader manages file locks across all mounts. Otherwise the kernel manages them for this
+    /// mount only.
     pub share_locks: bool,
-    /// Who speaks with the kernel.
+    /// The FUSE backend to use.
     pub session: SessionKind,
-    /// Parts of it may be mounted with shifted users, as volumes of containers are. The kernel then no longer says who asks, but
-    /// for whom something is made.
+    /// Whether to allow ID-mapped mounts, as used for container volumes. Requests then no longer identify the
+    /// caller, only the owner of newly created files.
     pub shifts_users: bool,
-    /// Told which files were sealed here that are to lie in GPU memory. Nobody waits where it is full.
+    /// A queue for files that were sealed on this mount and should be loaded into GPU memory. Files are
+    /// skipped if the queue is full.
     pub wanted_on_gpus: Option<SyncSender<Ino>>,
 }
 
-/// Who speaks with the kernel, and how.
+/// The FUSE backend, which exchanges requests and replies with the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SessionKind {
-    /// The crate fuser, on /dev/fuse.
+    /// The `fuser` crate, over /dev/fuse.
     Fuser,
-    /// We, on /dev/fuse.
+    /// kosfs's own implementation, over /dev/fuse.
     #[default]
     Dev,
-    /// We, by io_uring.
+    /// kosfs's own implementation, over io_uring.
     Uring,
 }
 
 impl SessionKind {
-    /// The environment's word for it.
+    /// The environment variable that selects the backend.
     pub const VARIABLE: &str = "KOS_SESSION";
 
-    /// What the environment says; the default where it does not.
+    /// Returns the backend that the environment selects, or the default.
     ///
     /// # Errors
-    /// When it is no such word.
+    /// Fails if the variable names an unknown backend.
     pub fn of_environment() -> Result<Self, String> {
         std::env::var(Self::VARIABLE).map_or_else(|_| Ok(Self::default()), |word| word.parse())
     }

@@ -1,5 +1,8 @@
-//! The session by the crate fuser: its requests as calls of [`Fs`], and answers back. Nothing is
-//! decided here.
+//! The fallback FUSE backend, built on the `fuser` crate.
+//!
+//! It forwards fuser's callbacks to `Requests` and contains no filesystem logic. `convert` translates types
+//! and replies, `caches` sends invalidations, and `late` times out hung requests. This backend sees neither
+//! interrupts nor flock(2) locks, and its connection cannot be taken over by another process.
 
 mod caches;
 mod convert;
@@ -30,7 +33,7 @@ use super::{BACKGROUND_MAX, Session, WRITE_BYTES_MAX};
 use crate::fs::{Fs, is_privileged};
 use crate::kernel_cache::Caches;
 
-/// What the mount wants from the kernel; each is left out where the kernel lacks it.
+/// The FUSE features to request. The mount works without those that the kernel lacks.
 const WANTED: [InitFlags; 11] = [
     InitFlags::FUSE_EXPORT_SUPPORT,
     InitFlags::FUSE_PARALLEL_DIROPS,
@@ -45,10 +48,10 @@ const WANTED: [InitFlags; 11] = [
     InitFlags::FUSE_DONT_MASK,
 ];
 
-/// The connection.
+/// A FUSE connection served by the `fuser` crate.
 pub(crate) struct Fuser<F: Fabric + 'static> {
     session: fuser::Session<Kernel<F>>,
-    /// For what fuser cannot tell the kernel.
+    /// A duplicate of the FUSE descriptor, for notifications that fuser does not support.
     device: Arc<OwnedFd>,
 }
 
@@ -72,10 +75,10 @@ impl<F: Fabric> Session<F> for Fuser<F> {
     }
 }
 
-/// What the kernel asks.
+/// Implements fuser's request callbacks.
 struct Kernel<F>(Requests<F>);
 
-/// Listings with attributes.
+/// The flags that enable READDIRPLUS.
 const LISTS: InitFlags = InitFlags::FUSE_DO_READDIRPLUS.union(InitFlags::FUSE_READDIRPLUS_AUTO);
 
 fn from(request: &Request) -> From {
@@ -84,7 +87,8 @@ fn from(request: &Request) -> From {
 
 impl<F: Fabric + 'static> Filesystem for Kernel<F> {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Not flock's, which fuser does not tell apart: those stay the kernel's, and this mount's.
+        // Request only POSIX locks. fuser cannot distinguish flock(2) locks, so the kernel handles those
+        // locally.
         let locks = self.0.fs.share_locks.then_some(InitFlags::FUSE_POSIX_LOCKS);
         let is_wanted = |flag: &InitFlags| self.0.fs.lists_attributes() || !LISTS.contains(*flag);
         for flag in WANTED.into_iter().filter(is_wanted).chain(locks) {
@@ -98,7 +102,7 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
         }
         let expires = config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok();
         self.0.fs.expires_names.store(expires, Ordering::Relaxed);
-        // A copy lies on a filesystem that is on no other one.
+        // Backing files are on a filesystem that is not stacked, so a depth of 1 suffices.
         let in_place = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
             && config.set_max_stack_depth(1).is_ok();
         if !in_place {
@@ -107,7 +111,7 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
             );
         }
         self.0.fs.in_place.store(in_place, Ordering::Relaxed);
-        // Refused values leave the kernel's own: slower, not wrong.
+        // If the limits are rejected, the kernel's defaults apply, which only costs speed.
         if config.set_max_write(WRITE_BYTES_MAX).is_err()
             || config.set_max_background(BACKGROUND_MAX).is_err()
         {
@@ -243,7 +247,7 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
         lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        // The kernel names an owner where a program's read comes as it is.
+        // The kernel sends a lock owner for direct reads, but not for reads that fill the page cache.
         self.0.read((ino(node), fh.0), (offset, size), lock_owner.is_none(), from(req), reply);
     }
 
@@ -412,7 +416,7 @@ impl<F: Fabric + 'static> Filesystem for Kernel<F> {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        // The reply counts in 32 bits; whole blocks keep the next call aligned.
+        // The reply's byte count has 32 bits. A multiple of the block size keeps the next call aligned.
         let len = len.min(1 << 30);
         let (source, target) = ((ino(ino_in), offset_in), (ino(ino_out), offset_out));
         self.0.copy(source, target, len, from(req), written(reply));

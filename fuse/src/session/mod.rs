@@ -1,5 +1,9 @@
-//! Sessions: each speaks the kernel's protocol in its own way and calls [`Fs`]. Nothing else knows that protocol, and a session
-//! decides nothing.
+//! The FUSE backends, which exchange requests and replies with the kernel.
+//!
+//! Each backend implements `Session`. `own` is kosfs's implementation over /dev/fuse or io_uring, using the
+//! codec in `protocol`, and `fuser` is a fallback. Both pass decoded requests to `requests`, which acquires
+//! leases and calls [`Fs`]. Only this module knows the wire protocol, and the backends contain no filesystem
+//! logic.
 
 mod enlarge;
 mod fuser;
@@ -26,10 +30,10 @@ pub(crate) use self::protocol::notify::inval_inode;
 /// The kernel's limit of pages in a request, for all mounts of the machine.
 const PAGES_LIMIT: &str = "/proc/sys/fs/fuse/max_pages_limit";
 const PAGE_BYTES: u32 = 4096;
-/// Bytes of one write: 1 MiB, and one page more, which memory that does not begin with a page reaches into. Without it
-/// the kernel would cut each write of 1 MiB from such memory in two, in the middle of a block.
+/// The maximum write size: 1 MiB plus the extra page that an unaligned buffer spans. Without that page, the
+/// kernel would split a 1 MiB write from such a buffer in the middle of a block.
 pub(crate) const WRITE_BYTES_MAX: u32 = (1 << 20) + PAGE_BYTES;
-/// Bytes of one read: a whole part of a stripe, where the kernel reads ahead.
+/// The maximum read size. It divides the stripe size, so that readahead requests line up with stripes.
 pub(crate) const READ_BYTES_MAX: u32 = 1 << 20;
 /// Requests the kernel may have in flight in the background.
 const BACKGROUND_MAX: u16 = 64;
@@ -48,37 +52,39 @@ pub(crate) fn raise_pages(bytes: u32) -> io::Result<()> {
     })
 }
 
-/// Whether the limit allows requests of `bytes`.
+/// Whether the kernel's page limit allows requests of `bytes`.
 fn takes_pages(bytes: u32) -> bool {
     let limit = fs::read_to_string(PAGES_LIMIT).ok().and_then(|limit| limit.trim().parse::<u32>().ok());
     limit.is_some_and(|limit| limit >= bytes.div_ceil(PAGE_BYTES))
 }
 
-/// One mount's connection to the kernel, which is ready to be served.
+/// A FUSE backend, which serves one mount's connection to the kernel.
 pub(crate) trait Session<F: Fabric>: Sized + Send + 'static {
-    /// Prepare what the kernel reads when a mount is made.
+    /// Applies system settings that the kernel reads at mount time.
     fn before_mount() {}
 
-    /// Agree with the kernel on the terms. `device` is attached to a directory already, and
-    /// `threads` requests are to be served at once.
+    /// Performs the INIT handshake on `device`, which must already be mounted. `threads` is the number of
+    /// serving threads.
     ///
     /// # Errors
-    /// When the kernel speaks another protocol, or is gone.
+    /// Fails if the kernel's protocol version is unsupported or the connection has ended.
     fn begin(fs: Arc<Fs<F>>, device: OwnedFd, threads: usize) -> io::Result<Self>;
 
-    /// Take over the connection of an earlier process, with the terms that it agreed on. Nothing is served yet.
+    /// Takes over a previous process's connection with the parameters that it negotiated. No request is
+    /// served yet.
     ///
     /// # Errors
-    /// When the session cannot.
+    /// Fails if this backend does not support a takeover, or the inherited state is incompatible.
     fn resume(_fs: Arc<Fs<F>>, _devices: Vec<OwnedFd>, _threads: usize) -> io::Result<Self> {
         let what = "this FUSE backend cannot take over a running mount; stop the other process first";
         Err(io::Error::new(io::ErrorKind::Unsupported, what))
     }
 
-    /// Have the requests served that an earlier process left unanswered, before new ones.
+    /// Queues the requests that the previous process left unanswered, to be replayed before new ones.
     fn serve_unanswered(&self) {}
 
-    /// The descriptors by which another process could take the connection over; none where it could not.
+    /// Returns the descriptors that another process needs to take over the connection. Empty if a takeover is
+    /// not supported.
     fn devices(&self) -> Vec<Arc<OwnedFd>> {
         Vec::new()
     }
@@ -88,12 +94,12 @@ pub(crate) trait Session<F: Fabric>: Sized + Send + 'static {
         None
     }
 
-    /// The copies that an earlier process registered with the kernel, by the kernel's numbers.
+    /// Returns the passthrough backing files that the previous process registered, by backing ID.
     fn copies(&self) -> HashMap<u32, Backing> {
         HashMap::new()
     }
 
-    /// What the kernel caches of this mount.
+    /// Returns the interface for invalidating the kernel's caches of this mount.
     fn caches(&self) -> Box<dyn Caches>;
 
     /// Answer requests until the mount is gone.

@@ -1,7 +1,8 @@
-//! Each thread's buffer for the bytes of a read.
+//! A per-thread buffer for the data of read replies.
 //!
-//! It is used for every request, because fresh memory costs more than the copy into it. It is aligned to a page: from 16 bytes
-//! behind the start of one, where malloc puts large buffers, some processors copy at a quarter of their speed.
+//! The buffer is reused, because allocating fresh memory costs more than the copy into it. It is
+//! page-aligned, because some CPUs copy four times slower from 16 bytes past a page boundary, where malloc
+//! places large buffers.
 
 use std::cell::RefCell;
 
@@ -12,7 +13,7 @@ thread_local! {
     static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Run something with `len` bytes, whose contents are arbitrary.
+/// Calls `act` with a page-aligned buffer of `len` bytes, whose contents are arbitrary.
 pub(super) fn with<T>(len: usize, act: impl FnOnce(&mut [u8]) -> T) -> T {
     BUFFER.with_borrow_mut(|buffer| {
         if buffer.len() < len + PAGE_BYTES {

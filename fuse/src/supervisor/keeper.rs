@@ -1,4 +1,5 @@
-//! The supervisor's half: it starts daemons, holds what they leave, and does what the plan says.
+//! The supervisor's event loop. It starts daemons, holds their descriptors, and carries out the actions that
+//! `Plan` decides on.
 
 use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
@@ -28,12 +29,14 @@ use super::{DEVICES_MAX, Kept};
 use crate::arena::Arena;
 use crate::mount;
 
-/// By this name `kos` knows a daemon.
+/// The daemon's `argv[0]`, by which `kos` recognizes it.
 const NAME: &str = "fabricd";
 
-/// Start `program --supervised args…` as a daemon, and again when it crashes, until one ends well or nothing more can be
-/// done. SIGTERM ends the daemon first; SIGHUP replaces it, by the program whose path is in the file `upgrade`, if that is
-/// there.
+/// Runs `program --supervised args…` as the daemon and restarts it after crashes, until it exits cleanly or
+/// cannot be restarted.
+///
+/// SIGTERM stops the daemon and then the supervisor. SIGHUP replaces the daemon, using the binary whose path
+/// is in the file `upgrade` if that file exists.
 #[must_use]
 pub fn supervise(program: &Path, args: &[OsString], upgrade: &Path) -> ExitCode {
     let args = args.to_vec();
@@ -51,11 +54,12 @@ pub fn supervise(program: &Path, args: &[OsString], upgrade: &Path) -> ExitCode 
     )
 }
 
-/// How a daemon of a program is started.
+/// Builds the command that starts a daemon from the given binary.
 pub(super) type Start = Box<dyn Fn(&Path) -> Command>;
 
 pub(super) fn run(program: &Path, command: Start, upgrade: &Path) -> io::Result<u8> {
-    // What is on the way out to a swap file cannot wait for a disk that only its own daemon could read.
+    // Lock the supervisor into RAM, because swapping it back in might depend on the daemon that it has to
+    // restart.
     if let Err(e) = mlockall(MlockAllFlags::CURRENT) {
         kos_types::log!("fabricd: supervisor: cannot lock its memory, which may be swapped out: {e}");
     }
@@ -94,7 +98,7 @@ pub(super) fn run(program: &Path, command: Start, upgrade: &Path) -> io::Result<
     }
 }
 
-/// The signals of this process, as something to wait for.
+/// Delivers this process's signals through a pollable socket.
 struct Signals(SignalDelivery<UnixStream, SignalOnly>);
 
 impl Signals {
@@ -107,9 +111,9 @@ impl Signals {
 /// A daemon's process.
 struct Life {
     child: Child,
-    /// To wait for its end by.
+    /// A pidfd for signalling the daemon and waiting for its exit.
     handle: OwnedFd,
-    /// Absent when it has let go of its end.
+    /// The connection to the daemon, or `None` once the daemon has closed it.
     socket: Option<OwnedFd>,
 }
 
@@ -121,12 +125,12 @@ struct Keeper {
     kept: Kept,
     watchdog: Option<Watchdog>,
     life: Option<Life>,
-    /// Of the last daemon.
+    /// The PID of the most recently started daemon.
     pid: u32,
 }
 
 impl Keeper {
-    /// The event is that it could not be.
+    /// Starts a daemon. Returns an exit event if it could not be started.
     fn start(&mut self, program: Program) -> Option<Event> {
         match program {
             Program::Same => {}
@@ -149,7 +153,8 @@ impl Keeper {
         }
     }
 
-    /// The program that the upgrade names; it is named once.
+    /// Returns the binary named in the upgrade file, and deletes the file. Without the file, returns the
+    /// current binary.
     fn named(&self) -> PathBuf {
         let read = fs::read(&self.upgrade).and_then(|name| fs::remove_file(&self.upgrade).map(|()| name));
         match read {
@@ -170,7 +175,7 @@ impl Keeper {
         let mut child = (self.command)(&self.program).stdin(Stdio::from(theirs)).spawn()?;
         let handle = pidfd_open(Pid::from_child(&child), PidfdFlags::empty());
         let handle = handle.inspect_err(|_| {
-            // Whose end nobody would hear of.
+            // Kill the child, because its exit could not be detected without a pidfd.
             let _ = child.kill().and_then(|()| child.wait());
         });
         Ok(Life { child, handle: handle?, socket: Some(ours) })
@@ -183,11 +188,11 @@ impl Keeper {
             Tell::HandOver => Signal::HUP,
             Tell::Kill => Signal::KILL,
         };
-        // It may have ended: that is heard of soon.
+        // This fails if the daemon has exited, which the event loop will notice.
         let _ = pidfd_send_signal(&life.handle, signal);
     }
 
-    /// Until something happens.
+    /// Waits for a signal, a message, the daemon's exit, `deadline` or the watchdog's next check.
     fn wait(&self, signals: &Signals, deadline: Option<Instant>) -> io::Result<()> {
         let mut descriptors = vec![PollFd::new(signals.0.get_read(), PollFlags::IN)];
         if let Some(life) = &self.life {
@@ -202,7 +207,8 @@ impl Keeper {
     }
 
     fn events(&mut self, signals: &mut Signals) -> io::Result<Vec<Event>> {
-        // In this order: what a daemon said before its end comes before that.
+        // Check for the exit before reading messages, so that all messages sent before the exit are handled
+        // first.
         let ended = self.life.as_mut().map_or(Ok(None), |life| life.child.try_wait())?;
         let mut events = self.hear();
         events.extend(signals.0.pending().map(|signal| match signal {
@@ -216,7 +222,7 @@ impl Keeper {
         Ok(events)
     }
 
-    /// What the daemon says.
+    /// Receives all pending messages from the daemon.
     fn hear(&mut self) -> Vec<Event> {
         let mut events = Vec::new();
         while let Some(socket) = self.life.as_ref().and_then(|life| life.socket.as_ref()) {
@@ -229,7 +235,7 @@ impl Keeper {
         events
     }
 
-    /// A watchdog of the mount that is kept.
+    /// Creates a watchdog for the mount, if its arena and a FUSE descriptor have been received.
     fn watch(&self) -> Option<Watchdog> {
         let (memory, device) = (self.kept.memory.as_ref()?, self.kept.devices.first()?);
         let clones = memory.try_clone().and_then(|memory| Ok((Arena::adopt(memory)?, device.try_clone()?)));
@@ -252,7 +258,8 @@ impl Keeper {
                 }
             }
             (Some(Word::Serves), _) => return Some(Event::Serves),
-            // Of a later version, which goes without.
+            // A newer daemon may send messages that this supervisor does not know, and must work without
+            // them.
             _ => kos_types::log!(
                 "fabricd (pid {}) sent an unknown message to the supervisor, which ignores it",
                 self.pid

@@ -1,4 +1,4 @@
-//! The daemon's half.
+//! The daemon's side of the connection to its supervisor.
 
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
@@ -16,12 +16,12 @@ use rustix::stdio::{dup2_stdin, stdin};
 use super::wire::{self, Word};
 use super::{DEVICES_MAX, Kept};
 
-/// The supervisor has sent it before this process ran.
+/// How long to wait for the inherited descriptors. The supervisor sends them before it starts this process.
 const LIMIT: Duration = Duration::from_secs(10);
-/// Behind the three standard ones.
+/// The lowest descriptor number after standard input, output and error.
 const FIRST: i32 = 3;
 
-/// The connection that is this process's standard input, which is empty afterwards.
+/// Takes the supervisor's socket from standard input, which is then redirected to /dev/null.
 pub(super) fn standard_input() -> io::Result<OwnedFd> {
     let socket = fcntl_dupfd_cloexec(stdin(), FIRST)?;
     if socket_type(&socket).ok() != Some(SocketType::SEQPACKET) {
@@ -32,15 +32,15 @@ pub(super) fn standard_input() -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Whether the supervisor, the connection to which is this process's standard input, keeps a mount. [`Link::take`] has it all the
-/// same.
+/// Whether the supervisor on standard input holds a mount to take over. This only peeks, so [`Link::take`]
+/// still receives everything.
 #[must_use]
 pub fn keeps_mount() -> bool {
     wire::first(stdin()).is_some_and(|word| word != Word::All)
 }
 
 impl Kept {
-    /// Tell a process that is about to begin of memory and connections.
+    /// Sends the arena and the FUSE descriptors to a process that is about to start.
     pub(super) fn send(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
         self.memory.iter().try_for_each(|memory| wire::send(socket, Word::Memory, Some(memory.as_fd())))?;
         self.devices.iter().try_for_each(|device| wire::send(socket, Word::Device, Some(device.as_fd())))?;
@@ -58,22 +58,22 @@ pub struct Link {
 }
 
 impl Link {
-    /// Take the connection over that is this process's standard input, and what is kept. The standard input is empty
-    /// afterwards, so that no child inherits the connection.
+    /// Takes the supervisor's connection from standard input, and receives the inherited state. Standard
+    /// input is redirected to /dev/null, so that no child inherits the connection.
     ///
     /// # Errors
-    /// `InvalidInput` when the standard input is no such connection, `TimedOut` when nothing comes, and `UnexpectedEof`
-    /// when the supervisor is gone.
+    /// `InvalidInput` if standard input is not such a connection, `TimedOut` if nothing arrives, and
+    /// `UnexpectedEof` if the supervisor has exited.
     pub fn take() -> io::Result<(Self, Kept)> {
         Self::over(standard_input()?, LIMIT)
     }
 
-    /// To a watchdog, which keeps nothing.
+    /// Creates a link to a watchdog, which monitors the mount but cannot restart it.
     pub(super) const fn to_watchdog(socket: OwnedFd, watchdog: u32) -> Self {
         Self { socket, supervisor: watchdog, devices: AtomicUsize::new(0), watches: true }
     }
 
-    /// Whether it only watches this process.
+    /// Whether the peer is a watchdog rather than a supervisor.
     pub(crate) const fn watches(&self) -> bool {
         self.watches
     }
@@ -104,10 +104,11 @@ impl Link {
         Ok((Self { socket, supervisor, devices, watches }, kept))
     }
 
-    /// The standard input for the program that this process becomes, from which that [takes](Self::take) this link and `kept`.
+    /// Returns a socket to use as standard input across an exec. The new binary receives this link and `kept`
+    /// from it with [`Self::take`].
     ///
     /// # Errors
-    /// When there are no descriptors.
+    /// Fails if the descriptors cannot be created or sent.
     pub fn pass_on(&self, kept: &Kept) -> io::Result<OwnedFd> {
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
@@ -120,24 +121,25 @@ impl Link {
         Ok(theirs)
     }
 
-    /// The supervisor's process.
+    /// Returns the supervisor's PID.
     #[must_use]
     pub fn supervisor(&self) -> u32 {
         self.supervisor
     }
 
-    /// Leave memory to the next daemon, in place of any that was left before.
+    /// Gives the supervisor the arena to hold for the next daemon, replacing any earlier one.
     ///
     /// # Errors
-    /// `BrokenPipe` when the supervisor is gone.
+    /// `BrokenPipe` if the supervisor has exited.
     pub fn keep_memory(&self, memory: BorrowedFd<'_>) -> io::Result<()> {
         self.say(Word::Memory, Some(memory))
     }
 
-    /// Leave a connection of the mount to the next daemon. What [`Link::take`] gave stays kept.
+    /// Gives the supervisor a FUSE descriptor to hold for the next daemon. Descriptors from [`Link::take`]
+    /// need not be sent again.
     ///
     /// # Errors
-    /// `BrokenPipe` when the supervisor is gone, `QuotaExceeded` when it has as many as it takes.
+    /// `BrokenPipe` if the supervisor has exited, and `QuotaExceeded` if it already holds the maximum number.
     pub fn keep_device(&self, device: BorrowedFd<'_>) -> io::Result<()> {
         if self.devices.fetch_add(1, Ordering::SeqCst) >= DEVICES_MAX {
             self.devices.fetch_sub(1, Ordering::SeqCst);
@@ -146,21 +148,21 @@ impl Link {
         self.say(Word::Device, Some(device))
     }
 
-    /// It serves: from here on its crash is answered by a restart.
+    /// Reports that the daemon has finished starting. From now on a crash leads to an immediate restart.
     ///
     /// # Errors
-    /// `BrokenPipe` when the supervisor is gone.
+    /// `BrokenPipe` if the supervisor has exited.
     pub fn serving(&self) -> io::Result<()> {
         self.say(Word::Serves, None)
     }
 
-    /// Whether the next daemon would find the mount's connections.
+    /// Whether the supervisor is alive and holds FUSE descriptors for the next daemon.
     #[must_use]
     pub fn keeps_devices(&self) -> bool {
         self.devices.load(Ordering::SeqCst) > 0 && !self.is_lost()
     }
 
-    /// Whether the supervisor is gone, and all that it kept.
+    /// Whether the supervisor has exited, which also closes the descriptors that it held.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         let mut socket = [PollFd::new(&self.socket, PollFlags::empty())];
@@ -170,7 +172,7 @@ impl Link {
 
     fn say(&self, word: Word, descriptor: Option<BorrowedFd<'_>>) -> io::Result<()> {
         wire::send(self.socket.as_fd(), word, descriptor).map_err(|e| match e.kind() {
-            // Gone all the same, before it read the last of what was said.
+            // A reset also means that the supervisor has exited, with messages still unread.
             io::ErrorKind::ConnectionReset => io::ErrorKind::BrokenPipe.into(),
             _ => e,
         })

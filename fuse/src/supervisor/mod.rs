@@ -1,8 +1,11 @@
-//! A small process that outlives the daemon: it holds the open connections of the daemon's mount, so that after a crash or
-//! an upgrade the next daemon serves the same mount, and programs see a delay. It knows neither what is mounted nor what
-//! the kernel says: it never reads from what it holds.
+//! The supervisor: a small process that keeps a mount alive while its daemon restarts.
 //!
-//! The daemon is its child and speaks with it by a socket that is the daemon's standard input.
+//! It holds the mount's FUSE descriptors and arena, and passes them to the next daemon after a crash or an
+//! upgrade, so that programs see only a delay. It never reads FUSE requests. The daemon is its child, and
+//! talks to it over a socket on standard input (`link`, `wire`).
+//!
+//! `plan` decides when to restart, roll back or give up, and `keeper` carries out those decisions. `watchdog`
+//! invalidates the kernel's caches if the mount's process hangs.
 
 mod keeper;
 mod link;
@@ -19,23 +22,23 @@ pub use link::{Link, keeps_mount};
 pub use plan::HANDED_OVER;
 pub use watchdog::{watch, watched};
 
-/// The first word of a program of another mount that goes on with what a supervisor keeps.
+/// The first argument that tells `mount.kosfs` to take over the mount that a supervisor holds.
 pub const TAKE_OVER: &str = "--take-over";
 
-/// In a state directory: the path of the program that its mounts become at SIGUSR1. Each answers in a file of this name with its
-/// pid behind a dot: why it has not, or nothing.
+/// The file in the data directory that names the binary to which mounts upgrade on SIGUSR1. Each mount
+/// reports in `next-mount.PID`, which is empty on success and otherwise holds the error.
 pub const NEXT_MOUNT: &str = "next-mount";
 
-/// Connections of one mount: one for each of its threads, and room.
+/// Maximum number of FUSE descriptors that the supervisor holds. A mount has one per serving thread.
 const DEVICES_MAX: usize = 64;
 
-/// What an earlier process left with the supervisor.
+/// The state that a process inherits from the mount's previous process.
 #[derive(Debug, Default)]
 pub struct Kept {
-    /// What it held in memory.
+    /// The memfd of the arena.
     pub memory: Option<OwnedFd>,
-    /// The connections of its mount.
+    /// The /dev/fuse descriptors of the mount's connection.
     pub devices: Vec<OwnedFd>,
-    /// What else there is to know, where it has handed the mount over.
+    /// Additional state in text form. Empty unless the previous process handed the mount over in an upgrade.
     pub note: String,
 }

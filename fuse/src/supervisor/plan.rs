@@ -1,20 +1,21 @@
-//! What the supervisor does when a daemon ended or a signal came. It decides, and does nothing: time and events are passed in.
+//! The supervisor's restart policy, as a state machine without I/O. It receives events and the current time,
+//! and returns actions.
 
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// A daemon's exit code: it left everything to the next one.
+/// The exit code of a daemon that has left its mount for a successor to take over.
 pub const HANDED_OVER: u8 = 75;
 
-/// Starts in a row that came to nothing.
+/// Number of consecutive failed starts after which the supervisor gives up.
 const FAILED_MAX: u32 = 5;
-/// The wait behind the first of them; it doubles.
+/// The delay after the first failed start. It doubles with each further failure.
 const PAUSE: Duration = Duration::from_millis(100);
-/// No daemon serves, and programs wait.
+/// How long programs may be blocked without a serving daemon before the supervisor gives up.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
-/// A new program may take so long to serve, and the previous one has time left.
+/// How long an upgraded binary may take to start before the supervisor rolls back.
 const TRIAL_MAX: Duration = Duration::from_secs(40);
-/// A daemon flushes before it hands over.
+/// How long a daemon may take to flush and exit for an upgrade before it is killed.
 const HAND_OVER_MAX: Duration = Duration::from_secs(30);
 
 /// How a daemon ended.
@@ -22,12 +23,12 @@ const HAND_OVER_MAX: Duration = Duration::from_secs(30);
 pub(super) enum How {
     Code(u8),
     Signal(u8),
-    /// Its program could not be executed.
+    /// The binary could not be executed.
     Unstarted,
 }
 
 impl How {
-    /// The exit code of whoever ends with it, as a shell has it.
+    /// Returns the corresponding exit code. As in a shell, a signal maps to 128 plus its number.
     fn code(self) -> u8 {
         match self {
             Self::Code(code) => code,
@@ -49,24 +50,24 @@ impl fmt::Display for How {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Event {
-    /// The daemon says so.
+    /// The daemon reported that it has finished starting.
     Serves,
     Ended(How),
     /// SIGTERM or SIGINT.
     Stop,
     /// SIGHUP.
     Upgrade,
-    /// What [`Plan::deadline`] said.
+    /// A timer tick. It has an effect only once [`Plan::deadline`] has passed.
     Time,
 }
 
-/// Which program a daemon is of.
+/// Which binary to start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Program {
     Same,
-    /// The one that the upgrade names.
+    /// The binary that the upgrade file names.
     New,
-    /// The one before that.
+    /// The binary that ran before the upgrade.
     Previous,
 }
 
@@ -79,11 +80,11 @@ pub(super) enum Tell {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Act {
-    /// A line of the log, about the daemon.
+    /// Log a message about the daemon.
     Say(String),
     Start(Program),
     Tell(Tell),
-    /// Let everything go, and end with this code.
+    /// Release the mount and exit with this code.
     Exit(u8),
 }
 
@@ -93,18 +94,18 @@ fn say(line: impl Into<String>) -> Act {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// A daemon starts, and is ended when it does not serve by then.
+    /// The daemon is starting, and is killed if it is not ready by `until`.
     Starting {
         until: Option<Instant>,
     },
-    /// It was ended.
+    /// The daemon was killed for starting too slowly, and has not exited yet.
     Killed,
     Serving,
-    /// It was asked to, and is ended when it has not by then.
+    /// The daemon was asked to hand over, and is killed if it has not exited by `until`.
     HandingOver {
         until: Option<Instant>,
     },
-    /// After a start that came to nothing.
+    /// The supervisor is waiting before it retries a failed start.
     Pausing {
         until: Instant,
     },
@@ -113,20 +114,21 @@ enum Phase {
 #[derive(Debug)]
 pub(super) struct Plan {
     phase: Phase,
-    /// Since when programs wait for a daemon that serves.
+    /// When the current period without a serving daemon began.
     silent_since: Instant,
     failed: u32,
-    /// The program is new, and has not served yet.
+    /// Whether an upgraded binary is starting for the first time, so that a failure causes a rollback.
     on_trial: bool,
-    /// The end was asked for. Nothing is lost by it: where a mount is kept, a daemon comes to serve first, and ends it.
-    /// The limits of starts hold for that too.
+    /// Whether a shutdown was requested. If the supervisor holds a mount, a daemon must first start and
+    /// unmount it, so that no buffered write is lost. The usual limits on starts apply.
     stop: bool,
     /// An upgrade was asked for while no daemon could hand over.
     upgrade: bool,
 }
 
 impl Plan {
-    /// As the first daemon is started. It may take as long as it likes: nothing waits for it but whoever started it.
+    /// Returns the state for the first start, which has no time limit because no program is blocked on the
+    /// mount yet.
     pub(super) fn new(now: Instant) -> Self {
         Self {
             phase: Phase::Starting { until: None },
@@ -138,7 +140,7 @@ impl Plan {
         }
     }
 
-    /// When to come back with [`Event::Time`].
+    /// Returns when the caller must next deliver [`Event::Time`].
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self.phase {
             Phase::Starting { until } | Phase::HandingOver { until } => until,
@@ -147,7 +149,8 @@ impl Plan {
         }
     }
 
-    /// What to do, in this order. `keeps`: connections of a mount are kept.
+    /// Handles an event, and returns the actions to perform in order. `keeps` says whether the supervisor
+    /// holds a mount's descriptors.
     pub(super) fn decide(&mut self, now: Instant, keeps: bool, event: Event) -> Vec<Act> {
         match event {
             Event::Serves => self.serves(now, keeps),
@@ -185,7 +188,7 @@ impl Plan {
         }
         match (self.phase, how) {
             (Phase::HandingOver { .. }, _) if keeps => {
-                // Whoever wants the end is served best by what has served.
+                // If a shutdown is pending, skip the upgrade and use the binary that is known to work.
                 self.on_trial = !self.stop;
                 let program = if self.on_trial { Program::New } else { Program::Same };
                 self.start(now, true, program, format!("{how}; starting its successor"))
@@ -196,7 +199,7 @@ impl Plan {
             _ if !keeps => {
                 vec![say(format!("{how}; there is no mount to keep alive")), Act::Exit(how.code())]
             }
-            // It was on its way out, and went all the way.
+            // The daemon completed the requested shutdown, although with an error.
             (Phase::Serving, How::Code(code)) if self.stop => vec![Act::Exit(code)],
             _ if served => self.start(now, true, Program::Same, format!("{how}; restarting it")),
             _ => self.failed_start(now, how),
@@ -205,7 +208,7 @@ impl Plan {
 
     fn failed_start(&mut self, now: Instant, how: How) -> Vec<Act> {
         if std::mem::take(&mut self.on_trial) {
-            // It has its whole time, whatever the new one took.
+            // Give the previous binary the full time limit, however long the new one took.
             (self.silent_since, self.failed) = (now, 0);
             let line = format!("{how} during startup; rolling back to the previous version");
             return self.start(now, true, Program::Previous, line);
@@ -239,12 +242,13 @@ impl Plan {
     fn stop(&mut self, keeps: bool) -> Vec<Act> {
         self.stop = true;
         if let Phase::HandingOver { until } = &mut self.phase {
-            // It may have heard this first, and then takes the time that an end takes.
+            // Cancel the handover timeout. The daemon may see the stop signal first, and a shutdown can take
+            // longer.
             *until = None;
         }
         match self.phase {
             Phase::Serving | Phase::HandingOver { .. } => vec![Act::Tell(Tell::Stop)],
-            // As if there were no supervisor.
+            // There is no mount to preserve, so just forward the signal.
             Phase::Starting { .. } if !keeps => vec![Act::Tell(Tell::Stop)],
             Phase::Starting { .. } | Phase::Pausing { .. } | Phase::Killed => {
                 vec![say("will be stopped as soon as it has started")]
@@ -296,7 +300,7 @@ mod tests {
 
     const CRASH: Event = Event::Ended(How::Signal(9));
 
-    /// A plan, its time, and whether a mount is kept.
+    /// The policy under test, a simulated clock, and whether the supervisor holds a mount.
     struct Run {
         plan: Plan,
         now: Instant,
@@ -316,13 +320,13 @@ mod tests {
             run
         }
 
-        /// What is done, without what is said.
+        /// Delivers an event, and returns the resulting actions except log messages.
         fn on(&mut self, event: Event) -> Vec<Act> {
             let acts = self.plan.decide(self.now, self.keeps, event);
             acts.into_iter().filter(|act| !matches!(act, Act::Say(_))).collect()
         }
 
-        /// When the next deadline comes.
+        /// Advances the clock to the next deadline. Returns the elapsed time and the resulting actions.
         fn later(&mut self) -> (Duration, Vec<Act>) {
             let until = self.plan.deadline().expect("a deadline");
             let waited = until - self.now;
@@ -418,7 +422,7 @@ mod tests {
         run.on(CRASH);
         assert_eq!(run.on(Event::Stop), []);
         assert_eq!(run.on(Event::Serves), [Act::Tell(Tell::Stop)]);
-        assert_eq!(run.on(CRASH), [Act::Start(Program::Same)], "what it had not flushed is kept");
+        assert_eq!(run.on(CRASH), [Act::Start(Program::Same)], "buffered writes must survive");
         assert_eq!(run.later(), (SILENCE_MAX, vec![Act::Tell(Tell::Kill)]));
         assert_eq!(run.on(CRASH), [Act::Exit(1)]);
     }

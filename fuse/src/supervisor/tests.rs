@@ -1,4 +1,5 @@
-//! The supervisor as a process of its own with daemons below it, all of this test's program.
+//! Tests the supervisor with real processes. The test binary runs itself as both the supervisor and its
+//! daemons.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, Write as _};
@@ -40,7 +41,8 @@ fn role(name: &str, dir: &Path) -> Command {
     command
 }
 
-/// A supervisor and its directory, in which the file `mode` says what daemons do, and `lives` has a line from each.
+/// A supervisor process and its directory. The file "mode" controls the daemons' behaviour, and each daemon
+/// that starts appends a line to the file "lives".
 struct Supervisor {
     dir: tempfile::TempDir,
     child: Child,
@@ -69,7 +71,7 @@ impl Supervisor {
         fs::read_to_string(self.path("log")).expect("log")
     }
 
-    /// What the daemons found, once there were so many that serve.
+    /// Waits until `count` daemons have started, and returns what each inherited.
     fn lives(&self, count: usize) -> Vec<String> {
         wait_for(&format!("{count} lives"), || lines(&self.path("lives")).len() >= count);
         lines(&self.path("lives"))
@@ -79,7 +81,7 @@ impl Supervisor {
         kill_process(Pid::from_child(&self.child), signal).expect("signal");
     }
 
-    /// kill -9 the daemon that has just come to serve.
+    /// Sends SIGKILL to the most recently started daemon.
     fn crash(&self) {
         let lives = lines(&self.path("pids"));
         let pid = lives.last().and_then(|pid| pid.parse().ok()).and_then(Pid::from_raw);
@@ -99,13 +101,13 @@ impl Drop for Supervisor {
         }
         drop(self.child.kill());
         drop(self.child.wait());
-        // A daemon goes on without it, but not without this.
+        // A daemon outlives its supervisor, but exits when this file is removed.
         let _ = fs::remove_file(self.path("mode"));
     }
 }
 
 #[test]
-#[ignore = "no test: the supervisor of the others"]
+#[ignore = "helper: the supervisor process of other tests"]
 fn supervise() {
     let Some(dir) = std::env::var_os(DIR).map(PathBuf::from) else { return };
     let command = {
@@ -121,7 +123,7 @@ fn supervise() {
 }
 
 #[test]
-#[ignore = "no test: the daemon of the others"]
+#[ignore = "helper: the daemon process of other tests"]
 fn daemon() {
     let Some(dir) = std::env::var_os(DIR).map(PathBuf::from) else { return };
     let (stop, hand_over) = <(Arc<AtomicBool>, Arc<AtomicBool>)>::default();

@@ -1,6 +1,6 @@
-//! Throws what the kernel keeps of a mount out when the mount's session is over and its own process does not do so: one that
-//! is stopped, or hangs. Others may change the files from then on, and what the kernel kept would be old. And it ends
-//! a mount whose process was killed and cannot end.
+//! The watchdog, which invalidates the kernel's caches if a mount's session expires while its process is
+//! stopped or hung. Other mounts may then change the files, so the cached data would become stale. The
+//! watchdog also aborts the FUSE connection of a killed process that cannot exit.
 
 use std::fs;
 use std::io;
@@ -24,14 +24,16 @@ use crate::mount::abort;
 use crate::session::inval_inode;
 use crate::side_by_side::side_by_side;
 
-/// Between looks at a mount without a session.
+/// The longest interval between checks, which applies while no session is about to expire.
 const IDLE: Duration = Duration::from_millis(500);
-/// A mount's process that runs does it by itself, and leaves out what requests have.
+/// The grace period after a session expires. A responsive mount invalidates the caches itself in this time,
+/// and can skip the pages that requests have locked.
 const OWN_MICROS: u64 = 100_000;
-/// What is thrown out within it is so before anybody else is given a lease.
+/// The time limit for the invalidation, which must finish before the leader grants the leases to another
+/// mount.
 const LIMIT: Duration = Duration::from_millis(300);
 
-/// A killed process whose thread waits for so long waits for an answer of its own.
+/// A killed process that stays blocked for this long is assumed to be waiting for its own FUSE reply.
 const STUCK: Duration = Duration::from_secs(1);
 
 /// Whether a killed process cannot exit because one of its threads waits in the kernel: for a directory's lock, or for a page that
@@ -44,33 +46,37 @@ fn is_stuck(process: u32) -> bool {
     fs::read_dir(dir.join("task")).is_ok_and(|all| all.flatten().any(waits))
 }
 
-/// The same decision, from the `stat` files of the main thread and of another one. A daemon's other threads may wait for a disk,
-/// and its successor takes the mount over. No process takes over from `mount.kosfs`.
+/// Whether a blocked thread keeps a killed process from exiting, given the /proc `stat` lines of the main
+/// thread and of that thread.
+///
+/// In a daemon, only threads that invalidate names count: others may be waiting for a disk, and a successor
+/// will take over the mount. In `mount.kosfs`, which has no successor, any thread counts.
 fn holds_connection(main: &str, thread: &str) -> bool {
     main.contains("(mount.kosfs) Z ") && thread.contains(") D ")
         || main.contains(") Z ") && thread.contains(&format!("({SWEEPER}) D "))
 }
 
-/// As [`Arena::valid_until`].
+/// Returns the current time in microseconds of CLOCK_BOOTTIME, the clock of [`Arena::valid_until`].
 fn now() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
-    // Since the machine's start, so neither is negative.
+    // The time since boot is never negative.
     time.tv_sec.unsigned_abs() * 1_000_000 + time.tv_nsec.unsigned_abs() / 1000
 }
 
-/// When to step in after a session's end. That of a node that is alone never comes, and is the largest number.
+/// Returns when to act on a session that expires at `until`. The addition saturates, because a standalone
+/// node uses `u64::MAX` for a session that never expires.
 const fn due(until: u64) -> u64 {
     until.saturating_add(OWN_MICROS)
 }
 
-/// Of one mount.
+/// Monitors one mount from outside its process.
 #[derive(Debug)]
 pub(super) struct Watchdog {
     arena: Arc<Arena>,
     device: Arc<OwnedFd>,
-    /// The end that was answered already.
+    /// The session expiry time for which the caches were last invalidated.
     answered: u64,
-    /// Since when the mount's process cannot end.
+    /// When the killed mount process was first found unable to exit.
     stuck: Option<Instant>,
 }
 
@@ -79,7 +85,7 @@ impl Watchdog {
         Self { arena, device, answered: 0, stuck: None }
     }
 
-    /// Until the next look.
+    /// Returns the time until the next check.
     pub(super) fn rest(&self) -> Duration {
         match self.arena.valid_until() {
             0 => IDLE,
@@ -107,7 +113,8 @@ impl Watchdog {
         }
     }
 
-    /// Throw everything out, if the session is over.
+    /// Aborts the connection if the mount's process is stuck, and invalidates all cached inodes if its
+    /// session has expired.
     pub(super) fn look(&mut self) {
         self.end_what_is_stuck();
         let until = self.arena.valid_until();
@@ -118,7 +125,7 @@ impl Watchdog {
         let inodes: Vec<u64> = self.arena.kernel_inodes().taken().into_iter().map(|(_, [ino])| ino).collect();
         let count = inodes.len();
         let device = Arc::clone(&self.device);
-        // What waits has changed pages, or a request has some.
+        // An invalidation blocks if the file has dirty pages, or pages that a request has locked.
         let waiting = side_by_side(inodes, Instant::now() + LIMIT, move |ino| tell(&device, ino)).len();
         kos_types::log!(
             "kos-fuse: the mount's process has not renewed its session in time; invalidating the \
@@ -130,7 +137,7 @@ impl Watchdog {
 
 fn tell(device: &OwnedFd, ino: u64) {
     match rustix::io::write(device, &inval_inode(ino, 0, 0)) {
-        // The kernel has forgotten it; or the mount is gone.
+        // These errors mean that the inode is no longer cached or the mount is gone.
         Ok(_) | Err(Errno::NOENT | Errno::NOTCONN | Errno::NODEV | Errno::CONNABORTED) => {}
         Err(e) => kos_types::log!(
             "kos-fuse: cannot invalidate the page cache of inode {ino}, so reads may return stale data: {e}"
@@ -138,20 +145,22 @@ fn tell(device: &OwnedFd, ino: u64) {
     }
 }
 
-/// Start `command` as the watchdog of this process's mount, which calls [`watch`]. It ends with this process.
+/// Starts `command`, which must call [`watch`], as the watchdog of this process's mount. The watchdog exits
+/// when this process does.
 ///
 /// # Errors
-/// When it cannot be started.
+/// Fails if the command cannot be started.
 pub fn watched(mut command: Command) -> io::Result<Link> {
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     let child = command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).spawn()?;
     Ok(Link::to_watchdog(ours, child.id()))
 }
 
-/// Be the watchdog of the process that is at the other end of the standard input, until that ends.
+/// Runs the watchdog for the process at the other end of standard input, until that process exits.
 #[must_use]
 pub fn watch() -> ExitCode {
-    // What is on the way out to a swap file cannot wait for a disk. Without the right to it, it is swapped at worst.
+    // Lock the watchdog into RAM, so that it never has to wait for swap. Without that privilege it still
+    // runs, but may be swapped out.
     let _unlocked = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT);
     match link::standard_input().and_then(|socket| watch_by(&socket)) {
         Ok(()) => ExitCode::SUCCESS,

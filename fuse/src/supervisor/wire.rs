@@ -1,5 +1,6 @@
-//! What daemon and supervisor say to each other: a byte that says what, and at most one descriptor. They may be of different
-//! versions, as an upgrade leaves the supervisor as it is: bytes and words are only ever added.
+//! The messages between the daemon and its supervisor, each with a type byte and at most one descriptor. An
+//! upgrade does not replace the supervisor, so the two may run different versions. The format may therefore
+//! only be extended.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -14,25 +15,25 @@ use rustix::net::{
 
 use std::time::{Duration, Instant};
 
-/// A message's length; what is behind the first byte is nothing yet.
+/// The length of a message. All bytes after the first are reserved.
 const LEN: usize = 8;
 
-/// What a message says.
+/// The type of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Word {
-    /// The daemon's memory.
+    /// Carries the arena's memfd.
     Memory = 1,
-    /// A connection of its mount.
+    /// Carries a /dev/fuse descriptor of the mount.
     Device = 2,
-    /// To a new daemon: that is all that is kept.
+    /// Tells a new process that all inherited descriptors have been sent.
     All = 3,
-    /// From the daemon: it serves.
+    /// Tells the supervisor that the daemon has finished starting.
     Serves = 4,
-    /// To the program that a process becomes: the connection to its supervisor.
+    /// Carries the connection to the supervisor across an exec.
     Supervisor = 5,
-    /// The same to its watchdog.
+    /// Carries the connection to the watchdog across an exec.
     Watchdog = 6,
-    /// To that program, too: a file with what else it is to know.
+    /// Carries a file with the handover state across an exec.
     Note = 7,
 }
 
@@ -45,12 +46,12 @@ impl Word {
 
 #[derive(Debug)]
 pub(super) struct Message {
-    /// None: of a later version.
+    /// The message type, or `None` for an unknown type from a newer version.
     pub(super) word: Option<Word>,
     pub(super) descriptor: Option<OwnedFd>,
 }
 
-/// Say it, and never wait for whoever does not listen.
+/// Sends a message without blocking, even if the peer is not reading.
 pub(super) fn send(socket: BorrowedFd<'_>, word: Word, descriptor: Option<BorrowedFd<'_>>) -> io::Result<()> {
     let mut bytes = [0; LEN];
     bytes[0] = word as u8;
@@ -64,10 +65,10 @@ pub(super) fn send(socket: BorrowedFd<'_>, word: Word, descriptor: Option<Borrow
     Ok(retry_on_intr(|| sendmsg(socket, &[IoSlice::new(&bytes)], &mut control, flags)).map(drop)?)
 }
 
-/// What was said, if anything was.
+/// Receives a message without blocking.
 ///
 /// # Errors
-/// `WouldBlock` when nothing was; `UnexpectedEof` when the other end is gone.
+/// `WouldBlock` if no message is pending, and `UnexpectedEof` if the peer has closed the socket.
 pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<Message> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -85,17 +86,17 @@ pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<Message> {
     Ok(Message { word: Word::of(bytes[0]), descriptor })
 }
 
-/// What is said first, which stays to be received.
+/// Returns the type of the next message without consuming it.
 pub(super) fn first(socket: BorrowedFd<'_>) -> Option<Word> {
     let mut bytes = [0; LEN];
     let (len, _) = recv(socket, &mut bytes, RecvFlags::PEEK | RecvFlags::DONTWAIT).ok()?;
     Word::of(bytes[0]).filter(|_| len > 0)
 }
 
-/// The same, waited for until then.
+/// Waits for a message and receives it.
 ///
 /// # Errors
-/// `TimedOut`.
+/// `TimedOut` if none arrives before `until`.
 pub(super) fn await_message(socket: BorrowedFd<'_>, until: Instant) -> io::Result<Message> {
     loop {
         match receive(socket) {
@@ -110,9 +111,9 @@ pub(super) fn await_message(socket: BorrowedFd<'_>, until: Instant) -> io::Resul
     }
 }
 
-/// Until something happens, a signal at the least, or so long.
+/// Waits until a descriptor is ready, a signal arrives or `limit` has passed.
 pub(super) fn wait(descriptors: &mut [PollFd<'_>], limit: Option<Duration>) -> io::Result<()> {
-    // Longer than anybody means.
+    // A duration too large for a `Timespec` is replaced by one hour.
     let limit = limit.map(|limit| Timespec::try_from(limit).unwrap_or(Timespec { tv_sec: 3600, tv_nsec: 0 }));
     match poll(descriptors, limit.as_ref()) {
         Err(Errno::INTR) => Ok(()),

@@ -6,13 +6,13 @@ use kos_types::{Error, Fabric, Job, JobId, Kind};
 
 use super::{Awaited, Deliver, Requester, Signals, Waiter, Waiting};
 
-/// The reads that wait.
+/// The parked reads of jobs' `wait` files.
 pub(crate) struct JobEnds {
     signals: Arc<Signals>,
     waiting: Waiting<JobId, Vec<u8>>,
 }
 
-/// What `wait` reads as when a job has ended.
+/// Returns the contents of a finished job's `wait` file.
 pub(crate) fn exit_status(job: &Job) -> Vec<u8> {
     format!("{}\n", job.exit.unwrap_or_default()).into_bytes()
 }
@@ -26,14 +26,14 @@ impl JobEnds {
         Self { signals, waiting: Waiting::new() }
     }
 
-    /// A request was interrupted, and gives up waiting.
+    /// Fails a parked read with EINTR.
     pub(crate) fn interrupt(&self, request: u64) {
         if let Some(waiter) = self.waiting.interrupt(request) {
             (waiter.deliver)(Err(interrupted()));
         }
     }
 
-    /// Read from `off` on, now or when the job has ended.
+    /// Delivers the job's exit status from offset `off`, immediately or when the job ends.
     pub(crate) fn read<F: Fabric>(
         &self,
         fabric: &F,

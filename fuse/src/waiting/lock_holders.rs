@@ -1,11 +1,11 @@
-//! Finds out from /proc whether a process has one of some kosfs files open. It is needed only while a lock is lost.
+//! Checks in /proc whether a process has certain kosfs files open. This is needed only after a lock was lost.
 
 use std::fs;
 
 use kos_types::Ino;
 
-/// Whether the process of `thread` has a descriptor of a kosfs file that `is_wanted` selects. A process that this one cannot see
-/// has none.
+/// Whether the process of `thread` has a descriptor of a kosfs file that `is_wanted` selects. Returns false
+/// if the process is not visible.
 pub(super) fn has_open(thread: u32, is_wanted: impl Fn(Ino) -> bool) -> bool {
     let Ok(descriptors) = fs::read_dir(format!("/proc/{thread}/fdinfo")) else { return false };
     // A descriptor that cannot be read has just been closed.

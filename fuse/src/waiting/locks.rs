@@ -1,5 +1,6 @@
-//! File locks of this mount's programs, which the fabric keeps: those of fcntl(2), and of flock(2) where the session tells
-//! them apart. A request waits until the fabric grants its lock, or until a signal is pending.
+//! Forwards file lock requests to the leader, which manages the locks. This covers fcntl(2) locks, and
+//! flock(2) locks if the FUSE backend supports them. A blocking request is parked until it is granted or
+//! interrupted by a signal.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,13 +11,13 @@ use kos_types::{Error, Fabric, FileLock, Ino, Kind, LockAnswer, Result, lock};
 use super::{Awaited, Deliver, Requester, Signals, Waiting};
 use crate::arena::{Arena, LockRecords};
 
-/// A lock that somebody wants.
+/// A pending lock request.
 pub(crate) struct Wanted {
     request: u64,
     ino: Ino,
     handle: u64,
     lock: FileLock,
-    /// The request waits until the lock is free; else it only asks.
+    /// Whether the request blocks until the lock is free, instead of failing on a conflict.
     waits: bool,
 }
 
@@ -28,15 +29,15 @@ impl Wanted {
 
 type Waiter = super::Waiter<Wanted, LockAnswer>;
 
-/// Who may hold a lock: file, owner, the open file it came through, and whether it is one of flock(2).
+/// A possible lock holder: inode, lock owner, file handle, and whether the lock is a flock(2) lock.
 type Owner = (Ino, u64, u64, bool);
 
-/// What a mount knows of its locks: who may hold some, and who waits.
+/// Tracks a mount's lock holders, lost locks and parked lock requests.
 pub(crate) struct Locks {
     signals: Arc<Signals>,
     records: LockRecords,
     owners: Mutex<HashSet<Owner>>,
-    /// Open files through which locks were taken that are lost, with their inodes.
+    /// The file handles whose locks were lost, with their inodes.
     broken: Mutex<HashMap<u64, Ino>>,
     has_broken: AtomicBool,
     waiting: Waiting<Wanted, LockAnswer>,
@@ -54,7 +55,8 @@ impl Locks {
         }
     }
 
-    /// Take the locks again that programs held when an earlier process was killed, before others can.
+    /// Reacquires the locks that programs held when the previous process was killed. Must run before other
+    /// mounts can take them.
     pub(crate) fn recover<F: Fabric>(&self, fabric: &F) {
         for (ino, handle, held) in self.records.left() {
             match fabric.keep_lock(ino, &held) {
@@ -64,7 +66,8 @@ impl Locks {
         }
     }
 
-    /// These locks are lost. What their holders read and write now others may change meanwhile.
+    /// Records locks as lost and makes their handles fail, because other mounts may now change the data that
+    /// the locks protected.
     pub(crate) fn lose(&self, lost: &[(Ino, FileLock)]) {
         let lost: HashSet<_> = lost.iter().map(|(ino, lock)| (*ino, lock.owner, lock.flock)).collect();
         lost.iter().for_each(|&holder| self.records.lose(holder));
@@ -74,7 +77,7 @@ impl Locks {
         self.has_broken.store(!broken.is_empty(), Ordering::Relaxed);
     }
 
-    /// Whether an open file may be used: not once a lock that was taken through it is lost.
+    /// Fails if a lock that was taken through `handle` has been lost.
     pub(crate) fn check(&self, handle: u64) -> Result<()> {
         if self.has_broken.load(Ordering::Relaxed) && lock(&self.broken).contains_key(&handle) {
             return Err(Error::new(Kind::Io, "a lock that was taken through this descriptor is lost"));
@@ -100,7 +103,7 @@ impl Locks {
         lock(&self.owners).iter().any(|own| own.0 == ino && own.1 == owner && !own.3)
     }
 
-    /// The file on which a lock may have been taken through an open file.
+    /// Returns the handle's inode, if a lock may have been taken through the handle.
     pub(crate) fn locked_through(&self, handle: u64) -> Option<Ino> {
         lock(&self.owners).iter().find(|own| own.2 == handle).map(|own| own.0)
     }
@@ -110,7 +113,7 @@ impl Locks {
         !lock(&self.broken).is_empty()
     }
 
-    /// Release a range, given as a lock of no kind.
+    /// Unlocks a range. `what.kind` must be `None`.
     pub(crate) fn give_back<F: Fabric>(
         &self,
         fabric: &F,
@@ -122,7 +125,8 @@ impl Locks {
         answer
     }
 
-    /// Take a lock, and wait for it if `waits`. The answer comes at once, or from another thread.
+    /// Acquires a lock, and parks the request on a conflict if `waits` is set. `deliver` is called
+    /// immediately or later from another thread.
     pub(crate) fn wait<F: Fabric>(
         &self,
         fabric: &F,
@@ -132,7 +136,8 @@ impl Locks {
         deliver: Deliver<LockAnswer>,
     ) {
         self.note(ino, handle, &wanted);
-        // By the kernel's number it keeps its place when the next process is asked for it.
+        // Use the kernel's request ID, so that the request keeps its queue position if the next process
+        // replays it.
         let request = who.request;
         let waiter = Waiter { what: Wanted { request, ino, handle, lock: wanted, waits }, who, deliver };
         match waiter.what.ask(fabric) {
@@ -145,13 +150,13 @@ impl Locks {
         }
     }
 
-    /// Answer a request that does not wait any more.
+    /// Records the outcome of a lock request and replies.
     fn tell<F: Fabric>(&self, fabric: &F, waiter: Waiter, answer: Result<LockAnswer>) {
         let Wanted { ino, handle, lock, .. } = waiter.what;
         self.records.keep(fabric, (ino, handle), &lock, &answer);
         if answer == Ok(LockAnswer::Granted) {
-            // Its process may have closed another descriptor of the file meanwhile, which forgot the owner: then nobody
-            // would release this lock.
+            // Register the owner again. Closing another descriptor during the wait may have removed it, and
+            // the lock would then never be released.
             self.note(ino, handle, &lock);
         }
         (waiter.deliver)(answer);
@@ -163,7 +168,7 @@ impl Locks {
         }
     }
 
-    /// Withdraw a request that waits. Answers `refused`, unless the lock was granted by now.
+    /// Cancels a waiting request. Returns `refused`, unless a final non-blocking attempt gets the lock.
     fn give_up<F: Fabric>(fabric: &F, wanted: &Wanted, refused: Result<LockAnswer>) -> Result<LockAnswer> {
         fabric.cancel_lock(wanted.request)?;
         match fabric.set_lock(wanted.ino, &wanted.lock, None)? {
@@ -172,7 +177,7 @@ impl Locks {
         }
     }
 
-    /// A request was interrupted, and gives up waiting.
+    /// Cancels a parked lock request because its caller received a signal.
     pub(crate) fn interrupt<F: Fabric>(&self, fabric: &F, request: u64) {
         if let Some(waiter) = self.waiting.interrupt(request) {
             self.end(fabric, waiter);
@@ -185,12 +190,12 @@ impl Locks {
         self.tell(fabric, waiter, given_up);
     }
 
-    /// A process closes a file, which releases its locks on it.
+    /// Releases a process's POSIX locks on a file when it closes any descriptor of that file.
     pub(crate) fn closed<F: Fabric>(&self, fabric: &F, ino: Ino, owner: u64) -> Result<()> {
         self.drop_owners(fabric, |own| own.0 == ino && own.1 == owner && !own.3)
     }
 
-    /// An open file is gone, with the locks that were taken through it and its own of flock(2).
+    /// Releases all locks, including flock(2) locks, that were taken through a handle that is now closed.
     pub(crate) fn released<F: Fabric>(&self, fabric: &F, handle: u64) -> Result<()> {
         if self.has_broken.load(Ordering::Relaxed) {
             lock(&self.broken).remove(&handle);
@@ -200,7 +205,7 @@ impl Locks {
 
     fn drop_owners<F: Fabric>(&self, fabric: &F, gone: impl Fn(&Owner) -> bool) -> Result<()> {
         let gone: Vec<Owner> = lock(&self.owners).extract_if(gone).collect();
-        // All are released, also when one fails.
+        // Try every unlock even if one fails, and return the first error.
         let mut done = Ok(());
         for (ino, owner, handle, flock) in gone {
             let all = FileLock { owner, kind: None, start: 0, end: u64::MAX, pid: 0, flock };

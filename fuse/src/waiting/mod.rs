@@ -1,5 +1,9 @@
-//! Requests that wait, for a lock or for the end of a job. They hold no thread of the session: their replies are kept here,
-//! and a thread of its own gives them.
+//! Parks requests that wait for a file lock (`locks`) or for the end of a job (`job_ends`).
+//!
+//! These waits are unbounded, so they must not occupy the threads that serve FUSE requests. Their reply
+//! callbacks are stored in a list instead. One thread per list rechecks the requests whenever the node
+//! reports a change, and periodically for signals (`signals`). Requests that are still parked when the mount
+//! stops fail with EIO.
 
 mod job_ends;
 mod lock_holders;
@@ -16,23 +20,23 @@ pub(crate) use self::job_ends::{JobEnds, exit_status};
 pub(crate) use self::locks::Locks;
 pub(crate) use self::signals::{Requester, Signals};
 
-/// Requests that wait at once, for one kind of thing.
+/// Maximum number of parked requests in one wait list.
 const WAITERS_MAX: usize = 1024;
-/// Time between looks for signals.
+/// How often parked requests are checked for signals.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// Answers one request.
+/// A callback that replies to a parked request.
 pub(crate) type Deliver<A> = Box<dyn FnOnce(Result<A>) + Send>;
 
 /// A request that waits.
 pub(crate) struct Waiter<T, A> {
-    /// For what.
+    /// The lock or job that the request is waiting for.
     pub(crate) what: T,
     pub(crate) who: Requester,
     pub(crate) deliver: Deliver<A>,
 }
 
-/// All requests that wait for one kind of thing.
+/// A list of parked requests of one kind.
 pub(crate) struct Waiting<T, A> {
     state: Mutex<State<T, A>>,
     changed: Condvar,
@@ -48,7 +52,7 @@ impl<T, A> Waiting<T, A> {
         Self { state: Mutex::new(State { list: Vec::new(), stop: false }), changed: Condvar::new() }
     }
 
-    /// Add one; it is returned when there is no room for it.
+    /// Parks a request. Returns it to the caller if the list is full or the mount is stopping.
     pub(crate) fn add(&self, waiter: Waiter<T, A>) -> Option<Waiter<T, A>> {
         let mut state = lock(&self.state);
         if state.stop || state.list.len() >= WAITERS_MAX {
@@ -60,14 +64,15 @@ impl<T, A> Waiting<T, A> {
         None
     }
 
-    /// A request was interrupted, and is returned to be answered. One that is just being rechecked finds its signal after that.
+    /// Removes an interrupted request and returns it, so that the caller can reply. A request that is being
+    /// rechecked is not in the list, and notices the signal at a later check.
     pub(crate) fn interrupt(&self, request: u64) -> Option<Waiter<T, A>> {
         let list = &mut lock(&self.state).list;
         let at = list.iter().position(|waiter| waiter.who.request == request)?;
         Some(list.remove(at))
     }
 
-    /// Look at each request again; those that are returned wait on.
+    /// Calls `look` on each parked request. The requests that it returns stay parked.
     pub(crate) fn recheck(&self, look: impl FnMut(Waiter<T, A>) -> Option<Waiter<T, A>>) {
         let waiting = self.take();
         let mut still = waiting.into_iter().filter_map(look).collect();
@@ -78,14 +83,14 @@ impl<T, A> Waiting<T, A> {
         std::mem::take(&mut lock(&self.state).list)
     }
 
-    /// Wait until somebody waits. False at the end.
+    /// Blocks until a request is parked. Returns false if the mount is stopping.
     fn any(&self) -> bool {
         let idle = |state: &mut State<T, A>| state.list.is_empty() && !state.stop;
         !self.changed.wait_while(lock(&self.state), idle).unwrap_or_else(PoisonError::into_inner).stop
     }
 }
 
-/// What requests may wait for.
+/// A kind of event for which requests can be parked, such as a lock becoming free.
 pub(crate) trait Awaited: Send + Sync + 'static {
     const NAME: &str;
     type What: Send;
@@ -97,14 +102,15 @@ pub(crate) trait Awaited: Send + Sync + 'static {
     fn answer_ready<F: Fabric>(&self, fabric: &F);
 }
 
-/// The thread that answers; it ends when this is dropped.
+/// The thread that replies to parked requests. It stops when this value is dropped.
 pub(crate) struct Answerer<W: Awaited> {
     awaited: Arc<W>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl<W: Awaited> Answerer<W> {
-    /// `changed` waits until the fabric's counter of changes is beyond the given one, and answers the counter.
+    /// Starts the thread. `changed` must wait until the node's change counter exceeds the given value or the
+    /// timeout passes, and return the counter.
     pub(crate) fn start<F: Fabric + 'static>(
         fabric: &Arc<F>,
         awaited: &Arc<W>,

@@ -1,4 +1,4 @@
-//! Signals of programs whose requests wait.
+//! Detects whether the caller of a parked request has been interrupted by a signal.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -8,29 +8,30 @@ use std::time::{Duration, Instant};
 use kos_types::caller::signal_masks;
 use kos_types::lock;
 
-/// Interrupted requests that are remembered: their signals came before they waited, or while they were rechecked.
+/// Maximum number of remembered interrupts. An interrupt must be remembered because it can arrive before its
+/// request is parked, or during a recheck.
 const KEPT_MAX: usize = 1024;
-/// And for how long: longer than either takes, also while the daemon of a mount by its socket is away. Most of them have been
-/// answered.
+/// How long an interrupt is remembered. This exceeds the time to park or recheck a request, even while the
+/// daemon restarts. Most entries belong to requests that were already answered.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// Who made a request.
+/// Identifies a request and its calling thread.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Requester {
-    /// The kernel's number of the request.
+    /// The kernel's request ID.
     pub(crate) request: u64,
-    /// The thread that made it, as this process sees it; 0 when it does not.
+    /// The calling thread's ID, or 0 if the thread is not visible in the mount's PID namespace.
     pub(crate) thread: u32,
 }
 
-/// The signals of a mount's programs.
+/// Tracks which requests of a mount were interrupted by signals.
 #[derive(Debug, Default)]
 pub(crate) struct Signals {
-    /// The session reports them. Else they are looked up in /proc.
+    /// Whether the FUSE backend delivers INTERRUPT requests. If not, pending signals are read from /proc.
     are_told: AtomicBool,
     /// Requests that were interrupted.
     requests: Mutex<VecDeque<(u64, Instant)>>,
-    /// Their number, so that most checks take no lock.
+    /// The length of `requests`, so that checks can skip the lock while it is empty.
     count: AtomicUsize,
 }
 
@@ -43,12 +44,12 @@ impl Signals {
         requests
     }
 
-    /// The session reports signals from now on.
+    /// Declares that the FUSE backend delivers INTERRUPT requests.
     pub(crate) fn will_be_told(&self) {
         self.are_told.store(true, Ordering::Relaxed);
     }
 
-    /// A request was interrupted. Numbers are not used again.
+    /// Records an interrupt. The kernel never reuses request IDs, so a leftover entry is harmless.
     pub(crate) fn tell(&self, request: u64) {
         let mut requests = self.requests();
         if requests.len() == KEPT_MAX {
@@ -58,9 +59,9 @@ impl Signals {
         self.count.store(requests.len(), Ordering::SeqCst);
     }
 
-    /// Whether this one was interrupted; true once for each signal.
+    /// Consumes the interrupt recorded for `request`, and returns whether there was one.
     pub(crate) fn was_told(&self, request: u64) -> bool {
-        // Most programs get none.
+        // Interrupts are rare, so avoid the lock if there are none.
         if self.count.load(Ordering::SeqCst) == 0 {
             return false;
         }
@@ -73,7 +74,7 @@ impl Signals {
         at.is_some()
     }
 
-    /// Whether a request is to give up waiting.
+    /// Whether a signal should end the request's wait.
     pub(crate) fn interrupts(&self, who: Requester) -> bool {
         if self.are_told.load(Ordering::Relaxed) {
             self.was_told(who.request)

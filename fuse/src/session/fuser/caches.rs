@@ -1,4 +1,4 @@
-//! What the kernel remembers of files, thrown out by notifications.
+//! Kernel cache invalidation for the `fuser` backend.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -14,7 +14,7 @@ use crate::session::protocol::notify;
 /// The kernel's caches of one mount.
 pub(super) struct Kernel {
     notifier: Notifier,
-    /// The same connection.
+    /// The FUSE descriptor, for notifications that `notifier` does not support.
     device: Weak<OwnedFd>,
 }
 
@@ -34,7 +34,7 @@ impl Caches for Kernel {
     }
 
     fn drop_name(&self, (dir, name): (Ino, &[u8]), stays: bool) -> io::Result<()> {
-        // The crate has no flags for it.
+        // Encode the message directly, because fuser cannot set `EXPIRE_ONLY`.
         let message = notify::inval_entry(dir.0, name, if stays { notify::EXPIRE_ONLY } else { 0 });
         let Some(device) = self.device.upgrade() else { return Ok(()) };
         known(rustix::io::write(&*device, &message).map(drop).map_err(io::Error::from))
@@ -45,7 +45,7 @@ impl Caches for Kernel {
     }
 }
 
-/// The kernel may have forgotten an inode.
+/// Treats `NotFound` as success, because it means that the kernel has nothing to invalidate.
 fn known(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),

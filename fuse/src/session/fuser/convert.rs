@@ -1,4 +1,4 @@
-//! The crate fuser's words for ours, and our answers as its replies.
+//! Converts between kosfs's types and results and the `fuser` crate's types and replies.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -38,7 +38,7 @@ const fn file_type(kind: FileKind) -> FileType {
 fn system_time(time: Time) -> SystemTime {
     let nanos = Duration::from_nanos(time.nanos.into());
     let secs = Duration::from_secs(time.secs.unsigned_abs());
-    // Out of SystemTime's range is out of the kernel's too; the epoch is the visible mark of it.
+    // A time outside `SystemTime`'s range is outside the kernel's too, and is shown as the epoch.
     let base = if time.secs < 0 { UNIX_EPOCH.checked_sub(secs) } else { UNIX_EPOCH.checked_add(secs) };
     base.and_then(|base| base.checked_add(nanos)).unwrap_or(UNIX_EPOCH)
 }
@@ -93,7 +93,7 @@ const fn open_flags(caching: &Caching) -> FopenFlags {
     match caching {
         Caching::Keep => FopenFlags::FOPEN_KEEP_CACHE,
         Caching::Direct => FopenFlags::FOPEN_DIRECT_IO,
-        // Its flag goes with the copy.
+        // fuser sets the passthrough flag itself when the reply includes a backing file.
         Caching::Fresh | Caching::InPlace(_) => FopenFlags::empty(),
     }
 }
@@ -116,7 +116,7 @@ pub(super) fn attributes(reply: ReplyAttr) -> impl Reply<Found> {
 
 pub(super) fn created(reply: ReplyCreate) -> impl Reply<Created> {
     move |answer: Answer<Created>| match answer {
-        // The crate has one time for the name and the attributes.
+        // fuser takes a single TTL for both the name and the attributes.
         Ok(Created { found: Found { attr, name_ttl, .. }, handle, caching }) => {
             let (handle, flags) = (FileHandle(handle), open_flags(&caching));
             reply.created(&name_ttl, &file_attr(&attr), Generation(0), handle, flags);
@@ -139,7 +139,7 @@ pub(super) fn data(reply: ReplyData, answer: Answer<Vec<u8>>) {
     }
 }
 
-/// A request holds at most a gigabyte.
+/// Replies with a byte count, which fits in 32 bits because a request covers at most 1 GiB.
 pub(super) fn written<N: TryInto<u32>>(reply: ReplyWrite) -> impl Reply<N> {
     move |answer: Answer<N>| match answer.and_then(|len| len.try_into().map_err(|_| libc::EIO)) {
         Ok(len) => reply.written(len),

@@ -1,7 +1,8 @@
-//! Answers in another thread's place.
+//! Replies to a timed-out request on behalf of the blocked thread that is serving it.
 //!
-//! The kernel takes an answer only from the descriptor that the request came by, which is a thread's own. So all of this
-//! process are tried: it must have one mount.
+//! The kernel accepts a reply only on the descriptor that delivered the request, and each fuser thread has
+//! its own. All /dev/fuse descriptors of the process are therefore tried, so the process must serve only one
+//! mount.
 
 use std::fs;
 use std::io;
@@ -10,7 +11,7 @@ use std::path::Path;
 
 use rustix::process::{ForeignRawFd, PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 
-/// Tell the kernel `ETIMEDOUT`, by whichever descriptor the request came.
+/// Fails a request with `ETIMEDOUT`. Returns `NotFound` if it has already been answered.
 pub(super) fn give_up(request: u64) -> io::Result<()> {
     let mut text = Vec::with_capacity(16);
     text.extend(16_u32.to_ne_bytes());
@@ -25,7 +26,7 @@ pub(super) fn give_up(request: u64) -> io::Result<()> {
         let device = pidfd_getfd(&own, number as ForeignRawFd, PidfdGetfdFlags::empty())?;
         match rustix::io::write(&device, &text) {
             Ok(_) => return Ok(()),
-            // Not by this one.
+            // The request is not pending on this descriptor.
             Err(rustix::io::Errno::NOENT) => {}
             Err(e) => told = Err(e.into()),
         }

@@ -1,4 +1,4 @@
-//! Answers as the kernel's protocol encodes them.
+//! Encodes the results of requests as FUSE replies.
 
 use std::fs::File;
 use std::io;
@@ -55,7 +55,7 @@ const fn attr(attr: &Attr) -> reply::Attr {
     }
 }
 
-/// Numbers of inodes are never used again.
+/// Builds an entry reply. The generation is always 0, because inode numbers are never reused.
 const fn entry_of(found: &Attr, ttl: Duration) -> Entry {
     Entry { attr: attr(found), generation: 0, entry_ttl: ttl, attr_ttl: ttl }
 }
@@ -121,7 +121,7 @@ impl Fill for Reply {
     }
 }
 
-/// The answer to an open.
+/// The pending reply to an OPEN, which can register a passthrough backing file.
 pub(super) struct Opening {
     pub(super) reply: Reply,
     pub(super) copies: Arc<Copies>,
@@ -145,14 +145,14 @@ impl Open for Opening {
     }
 }
 
-/// Names, as many as there is room for.
+/// A directory listing that is being encoded. `PLUS` selects the READDIRPLUS format.
 struct Names<const PLUS: bool> {
     reply: Reply,
     room: Vec<u8>,
     used: usize,
 }
 
-/// The answer to a READDIR or READDIRPLUS of at most `size` bytes.
+/// Starts a READDIR or READDIRPLUS reply of at most `size` bytes.
 pub(super) fn names<const PLUS: bool>(reply: Reply, size: u32) -> impl Listing {
     Names::<PLUS> { reply, room: vec![0; size as usize], used: 0 }
 }

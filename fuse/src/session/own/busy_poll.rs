@@ -1,6 +1,8 @@
-//! After an answer one thread looks for the next request for a moment before it sleeps. A program that asks again at once then
-//! waits for no processor to wake, which takes longer than most requests. Where that finds nothing it is tried ever more seldom,
-//! and never while several programs ask: they keep the processors awake, and need them.
+//! Busy polling. After a reply, one thread briefly polls for the next request instead of sleeping, because
+//! waking an idle CPU takes longer than serving most requests.
+//!
+//! Polling backs off while it finds nothing. It stops while several application threads send requests,
+//! because they keep the CPUs awake and need the CPU time.
 
 use std::os::fd::AsFd;
 use std::sync::Mutex;
@@ -10,14 +12,15 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// For a program to wake and ask again.
+/// How long to poll: enough for a program to wake up and send its next request.
 const LIMIT: Duration = Duration::from_micros(50);
-/// After misses in a row up to 2 to the power of this many answers go without: less than a microsecond is lost with each.
+/// Caps the backoff at one poll in 2^N replies, which wastes less than a microsecond per reply.
 const DOUBLED_MAX: u32 = 6;
-/// A thread is alone that has asked so often since another one did.
+/// Number of consecutive requests after which a thread counts as the only active caller.
 const ROW: u32 = 8;
 
-/// Who asked last, and how often in a row. Where two note at once a count is off, which costs one look.
+/// The latest calling thread and its number of consecutive requests. Concurrent updates can miscount, which
+/// costs at most one poll.
 #[derive(Debug, Default)]
 struct Row {
     thread: AtomicU32,
@@ -25,7 +28,8 @@ struct Row {
 }
 
 impl Row {
-    /// Note a request of a thread; 0 is the kernel, or one that cannot be seen. Answers whether nobody else has asked lately.
+    /// Records a request, and returns whether its thread is the only recent caller. Thread 0, the kernel or
+    /// an unidentified caller, does not end a streak.
     fn is_alone(&self, thread: u32) -> bool {
         let is_other = thread != 0 && self.thread.swap(thread, Ordering::Relaxed) != thread;
         let requests = if is_other { 0 } else { self.requests.load(Ordering::Relaxed) };
@@ -34,7 +38,7 @@ impl Row {
     }
 }
 
-/// Which answers are followed by a look.
+/// Decides which replies are followed by a poll.
 #[derive(Debug, Default)]
 struct Backoff {
     misses: u32,
@@ -48,18 +52,20 @@ impl Backoff {
         is_due
     }
 
-    /// One miss is the end of a row of requests, and says nothing of the next row.
+    /// Records whether a poll found a request. A single miss causes no backoff, because every burst of
+    /// requests ends with one.
     fn note(&mut self, found: bool) {
         self.misses = if found { 0 } else { (self.misses + 1).min(DOUBLED_MAX + 1) };
         self.skips = (1 << self.misses.saturating_sub(1)) - 1;
     }
 }
 
-/// Of one connection.
+/// The busy-polling state of one connection.
 #[derive(Debug)]
 pub(super) struct BusyPoll {
     row: Row,
-    /// Who looks has it. None with one processor, which the program needs.
+    /// Locked by the thread that is polling. `None` disables polling on a single CPU, which the application
+    /// needs.
     backoff: Option<Mutex<Backoff>>,
 }
 
@@ -69,7 +75,8 @@ impl BusyPoll {
         Self { row: Row::default(), backoff: has_several.then(Mutex::default) }
     }
 
-    /// A request of this thread is answered. Return once `device` has another, or it is not worth looking any longer.
+    /// Polls after a reply to `thread`, until `device` has another request or the time limit passes. Returns
+    /// immediately if polling is not worthwhile.
     pub(super) fn wait(&self, device: &impl AsFd, thread: u32) {
         let backoff = self.backoff.as_ref().filter(|_| self.row.is_alone(thread));
         let Some(mut backoff) = backoff.and_then(|backoff| backoff.try_lock().ok()) else { return };
@@ -78,7 +85,7 @@ impl BusyPoll {
         }
         let (began, mut found) = (Instant::now(), false);
         while !found && began.elapsed() < LIMIT {
-            // An error is for the read that follows to tell.
+            // Stop on an error too. The following read will report it.
             found = poll(&mut [PollFd::new(device, PollFlags::IN)], Some(&Timespec::default())) != Ok(0);
         }
         backoff.note(found);
@@ -89,7 +96,8 @@ impl BusyPoll {
 mod tests {
     use super::*;
 
-    /// How many of so many answers are followed by a look, of which `finds` says by its number whether it finds a request.
+    /// Simulates replies and returns the number of polls. `finds(n)` says whether the nth poll finds a
+    /// request.
     fn looks(backoff: &mut Backoff, answers: u32, finds: impl Fn(u32) -> bool) -> u32 {
         let mut looks = 0;
         for _ in 0..answers {
@@ -106,14 +114,14 @@ mod tests {
         let row = Row::default();
         assert!((0..100).all(|nth| !row.is_alone(7 + nth / 4 % 2)));
         assert!((0..ROW).all(|_| !row.is_alone(9)));
-        assert!([9, 0, 9].into_iter().all(|thread| row.is_alone(thread)), "a release is nobody's");
+        assert!([9, 0, 9].into_iter().all(|thread| row.is_alone(thread)), "thread 0 is ignored");
         assert!(!row.is_alone(7));
     }
 
     #[test]
     fn looks_that_find_nothing_become_rare_until_one_does() {
         let mut backoff = Backoff::default();
-        assert_eq!(looks(&mut backoff, 1000, |nth| nth % 5 != 0), 1000, "rows of requests");
+        assert_eq!(looks(&mut backoff, 1000, |nth| nth % 5 != 0), 1000, "request bursts");
         assert_eq!(looks(&mut backoff, 64, |_| false), 7);
         assert_eq!(looks(&mut backoff, 6400, |_| false), 100);
         assert!(looks(&mut backoff, 1000, |_| true) > 1000 - 64);

@@ -1,4 +1,4 @@
-//! What the kernel remembers of files, thrown out by notifications.
+//! Kernel cache invalidation for the `dev` and `uring` backends.
 
 use std::io;
 use std::sync::Weak;
@@ -17,7 +17,7 @@ impl Kernel {
     pub(super) fn tell(&self, message: &[u8]) -> io::Result<()> {
         let Some(channels) = self.0.upgrade() else { return Ok(()) };
         match rustix::io::write(channels.first().device(), message) {
-            // It has forgotten the inode.
+            // ENOENT means that the kernel has nothing to invalidate.
             Ok(_) | Err(rustix::io::Errno::NOENT) => Ok(()),
             Err(e) => Err(e.into()),
         }

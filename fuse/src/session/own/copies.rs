@@ -1,6 +1,8 @@
-//! Copies of sealed files that are registered with the kernel, which reads them in place. Each has a slot in the arena
-//! from before it is registered until after the kernel has released it. So the next process finds all copies of a
-//! killed one, and a file stays sealed as long as the kernel has its copy.
+//! Registers cached copies of sealed files with the kernel as passthrough backing files.
+//!
+//! Each backing file has an arena slot from before its registration until after its release. The next process
+//! can therefore find all registrations of a killed one, and a file stays sealed while the kernel holds its
+//! copy.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,19 +19,21 @@ use crate::arena::kill;
 use crate::arena::{Arena, Slot, Slots};
 use crate::kernel_cache::Backing;
 
-/// Of a slot whose copy has no number yet. The rest of the word is a number that the kernel gave out before.
+/// Marks a slot whose registration is in progress. The low bits then hold an earlier backing ID, as a lower
+/// bound for the new one.
 const ASKED: u64 = 1 << 32;
 
-/// All of a connection.
+/// The passthrough backing files of one connection.
 #[derive(Debug)]
 pub(super) struct Copies {
     slots: Slots<1>,
     channels: Weak<Channels>,
-    /// A number that the kernel gave out lately. It counts them up and begins again after 2^31 copies.
+    /// A recently assigned backing ID. The kernel assigns IDs in increasing order and wraps around after
+    /// 2^31.
     given: AtomicU32,
 }
 
-/// One of them. The kernel is told to forget it when the last clone goes.
+/// A registered backing file, which is unregistered when this value is dropped.
 struct Copy {
     id: u32,
     slot: Slot,
@@ -42,10 +46,10 @@ impl Drop for Copy {
         if !kill::is_alive() {
             return;
         }
-        // With the connection they all go.
+        // Closing the connection has already released all backing files.
         let Some(channels) = self.all.channels.upgrade() else { return };
         match ioctl::backing_close(channels.first().device(), self.id) {
-            // Forgotten already where an earlier process was killed just then.
+            // ENOENT means that the previous process was killed just after it unregistered the file.
             Ok(()) | Err(Errno::NOENT) => {}
             Err(e) => kos_types::log!("kos-fuse: cannot close the cached copy of a sealed file: {e}"),
         }
@@ -63,10 +67,10 @@ impl Copies {
         Backing { id, held: Arc::new(Copy { id, slot, all: Arc::clone(self) }) }
     }
 
-    /// Register a copy.
+    /// Registers `copy` as a passthrough backing file.
     ///
     /// # Errors
-    /// The kernel's, and when there are too many.
+    /// Fails if the kernel refuses or the arena's table is full.
     pub(super) fn register(self: &Arc<Self>, copy: impl AsFd) -> io::Result<Backing> {
         let channels = self.channels.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         let asked = ASKED | u64::from(self.given.load(Ordering::Relaxed));
@@ -78,8 +82,9 @@ impl Copies {
         Ok(self.known(id, slot))
     }
 
-    /// The copies that an earlier process registered, by the kernel's numbers: those that are dropped are released.
-    /// Called before any other is registered. `any` is a file that may be registered for a moment.
+    /// Returns the previous process's backing files by ID, and releases those whose registration was
+    /// interrupted. Must be called before any new registration. `any` is an arbitrary file, which is
+    /// registered briefly to learn the kernel's next ID.
     pub(super) fn left(self: &Arc<Self>, any: impl AsFd) -> HashMap<u32, Backing> {
         let (asked, known): (Vec<_>, Vec<_>) =
             self.slots.taken().into_iter().partition(|(_, [word])| word & ASKED != 0);
@@ -91,14 +96,14 @@ impl Copies {
                 self.forget((from + 1..next.id).filter(|id| !known.contains_key(id)));
                 asked.into_iter().for_each(|(slot, _)| self.slots.put_back(slot));
             }
-            // It takes no copies, and has none.
+            // Passthrough is unavailable and was not in use, so there is nothing to release.
             Err(_) if asked.is_empty() && known.is_empty() => {}
             Err(e) => kos_types::log!("kos-fuse: cached copies of sealed files may stay open: {e}"),
         }
         known
     }
 
-    /// It may have any of these, or none.
+    /// Unregisters `ids`. Errors are ignored, because some IDs may not be registered.
     fn forget(&self, ids: impl Iterator<Item = u32>) {
         let Some(channels) = self.channels.upgrade() else { return };
         for id in ids {
@@ -120,10 +125,10 @@ mod tests {
     use crate::session::protocol::{Wanted, flag};
     use crate::tests::live::options;
 
-    /// The first that reads other files in place of a mount's.
+    /// The first Linux version with FUSE passthrough.
     const IN_PLACE: (u32, u32) = (6, 9);
 
-    /// To the kernel, that serves nothing and is in no tree.
+    /// Returns an initialized FUSE connection that is already unmounted and serves no requests.
     fn connection() -> Arc<OwnedFd> {
         let dir = tempfile::tempdir().expect("temporary directory");
         let device = attach(&options(dir.path(), 1), 1 << 20).expect("mount: is this root?");

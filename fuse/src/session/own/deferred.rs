@@ -1,5 +1,5 @@
-//! Requests of a ring that may wait for others: the ring's thread hands them over to a pool of threads, and goes on. There are
-//! never more than the rings have entries.
+//! The queue of io_uring requests that may block. A ring's thread passes them to a thread pool, so that it
+//! can keep serving. The number of ring entries bounds the queue.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,11 +19,11 @@ struct Pending {
     reply: SharedReply,
     unique: u64,
     thread: u32,
-    /// It changes nothing: it may be answered before it is done.
+    /// Whether the request is read-only, so that it can be cancelled while it is still running.
     may_end: bool,
 }
 
-/// A request for the pool.
+/// A request that is queued for the thread pool.
 pub(super) struct Job {
     pub(super) header: Header,
     pub(super) args: Vec<u8>,
@@ -34,9 +34,9 @@ pub(super) struct Job {
 #[derive(Default)]
 struct State {
     jobs: VecDeque<Job>,
-    /// All without an answer, for signals and for those that take too long.
+    /// All unanswered requests, so that they can be interrupted or timed out.
     pending: Vec<Pending>,
-    /// Those whose threads had a signal that did not end them.
+    /// Requests whose caller received a non-fatal signal, and may still be killed by a later one.
     signalled: Vec<Pending>,
     ended: bool,
 }
@@ -69,7 +69,8 @@ impl Deferred {
         self.more.notify_one();
     }
 
-    /// Answer in another's place; `NotFound` when it is not here.
+    /// Fails a request with `errno` on behalf of the thread that serves it. Returns `NotFound` if the request
+    /// is not pending here.
     pub(super) fn answer(&self, unique: u64, errno: i32) -> io::Result<()> {
         let found = lock(&self.state).pending.iter().find(|pending| pending.unique == unique).cloned();
         let reply = found.and_then(|pending| pending.reply.take()).ok_or(io::ErrorKind::NotFound)?;
@@ -77,7 +78,8 @@ impl Deferred {
         Ok(())
     }
 
-    /// As [`Channels::interrupt`](super::device::Channels::interrupt).
+    /// Handles an INTERRUPT of a deferred request. A read-only request is cancelled if its caller is being
+    /// killed.
     pub(super) fn interrupt(&self, unique: u64) {
         let mut state = lock(&self.state);
         let found = state.pending.iter().find(|pending| pending.unique == unique && pending.may_end).cloned();
@@ -86,7 +88,7 @@ impl Deferred {
         self.look();
     }
 
-    /// Whether threads that had a signal end by another one.
+    /// Replies EINTR to the interrupted requests whose caller is now being killed.
     pub(super) fn look(&self) {
         lock(&self.state).signalled.retain(|pending| {
             if !is_killed(pending.thread) {
@@ -107,7 +109,7 @@ impl Deferred {
         self.more.notify_all();
     }
 
-    /// Wait for a request; none at the end.
+    /// Waits for the next request. Returns `None` after shutdown.
     pub(super) fn next(&self) -> Option<Job> {
         let waiting = |state: &mut State| state.jobs.is_empty() && !state.ended;
         let state = self.more.wait_while(lock(&self.state), waiting);

@@ -1,4 +1,5 @@
-//! The descriptors of a connection by /dev/fuse, and the requests that came by each: an answer goes to the same descriptor.
+//! The /dev/fuse descriptors of a connection, and the requests pending on each. A reply must be written to
+//! the descriptor that delivered the request.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,26 +15,26 @@ use super::unanswered::Inherited;
 use crate::arena::Left;
 use crate::session::protocol::{OutHeader, opcode};
 
-/// In the number of an answer: it answers an INTERRUPT.
+/// The bit in a reply's request ID that marks it as a reply to an INTERRUPT.
 const OF_SIGNAL: u64 = 1;
 
-/// One descriptor of a connection, and what came by it.
+/// One /dev/fuse descriptor and its pending requests.
 #[derive(Debug)]
 pub(super) struct Channel {
     device: Arc<OwnedFd>,
-    /// Unanswered requests that may be given up, and their threads.
+    /// The request ID and calling thread of each unanswered request that can be cancelled.
     pending: Mutex<Vec<(u64, u32)>>,
 }
 
-/// All of a connection.
+/// All /dev/fuse descriptors of a connection.
 #[derive(Debug)]
 pub(super) struct Channels {
     first: Arc<Channel>,
     others: Mutex<Vec<Arc<Channel>>>,
-    /// Requests that may be given up, with threads whose signal did not end them. The kernel reports only the first
-    /// signal.
+    /// Cancellable requests whose caller received a non-fatal signal. They are polled, because the kernel
+    /// reports only the first signal and a fatal one may follow.
     signalled: Mutex<Vec<(u64, u32)>>,
-    /// Requests that an earlier process left unanswered, and where they came from.
+    /// Requests that the previous process left unanswered, each with the channel that delivered it.
     inherited: Mutex<Vec<(Arc<Channel>, Inherited)>>,
 }
 
@@ -47,7 +48,7 @@ impl Channels {
         }
     }
 
-    /// One that is there already.
+    /// Adds an existing descriptor of the connection.
     pub(super) fn add(&self, device: OwnedFd) {
         lock(&self.others).push(Arc::new(Channel::new(Arc::new(device))));
     }
@@ -56,7 +57,7 @@ impl Channels {
         &self.first
     }
 
-    /// One more.
+    /// Adds a channel by cloning the first descriptor.
     pub(super) fn more(&self) -> io::Result<()> {
         self.add(ioctl::clone(&self.first.device)?);
         Ok(())
@@ -67,11 +68,11 @@ impl Channels {
         [Arc::clone(&self.first)].into_iter().chain(others.iter().cloned()).collect()
     }
 
-    /// Take over requests of an earlier process, as far as the kernel still waits for them. Answers those that have no answer and
-    /// were not done.
+    /// Queues the previous process's requests for replay if the kernel is still waiting for them. Returns the
+    /// unprocessed FORGET requests, which need no reply.
     pub(super) fn inherit(&self, left: Vec<Left>) -> Vec<Inherited> {
         let all = self.all();
-        // The same may have been read, and then kept.
+        // Deduplicate by ID, because a request can be both in a thread's read buffer and in a saved copy.
         let found: BTreeMap<u64, Inherited> = left
             .into_iter()
             .filter_map(Inherited::new)
@@ -87,20 +88,20 @@ impl Channels {
         told.into_values().collect()
     }
 
-    /// One of the requests that were taken over.
+    /// Takes the next request to replay.
     pub(super) fn next_inherited(&self) -> Option<(Arc<Channel>, Inherited)> {
         lock(&self.inherited).pop()
     }
 
-    /// Answer in another thread's place, by whichever descriptor the request came. `NotFound` when it has been
-    /// answered.
+    /// Fails a request with `errno` on behalf of the thread that serves it, trying every descriptor. Returns
+    /// `NotFound` if the request was already answered.
     pub(super) fn answer(&self, unique: u64, errno: i32) -> io::Result<()> {
         let text = OutHeader::error(unique, errno).encode();
         let mut told = Err(io::ErrorKind::NotFound.into());
         for channel in self.all() {
             match rustix::io::write(&channel.device, &text) {
                 Ok(_) => return Ok(()),
-                // Not by this one.
+                // The request is not pending on this descriptor.
                 Err(Errno::NOENT) => {}
                 Err(e) => told = Err(e.into()),
             }
@@ -108,8 +109,8 @@ impl Channels {
         told
     }
 
-    /// The thread of a request has a signal. If that ends it, the request is answered EINTR, provided that it may be
-    /// given up.
+    /// Handles an INTERRUPT. The request is failed with EINTR if it is cancellable and its caller is being
+    /// killed.
     pub(super) fn interrupt(&self, unique: u64) {
         let thread = self.all().iter().find_map(|channel| channel.thread_of(unique));
         if let Some(thread) = thread {
@@ -118,7 +119,7 @@ impl Channels {
         }
     }
 
-    /// Whether threads that had a signal end by another one.
+    /// Replies EINTR to the interrupted requests whose caller is now being killed.
     pub(super) fn look(&self) {
         let all = self.all();
         lock(&self.signalled).retain(|&(unique, thread)| {
@@ -134,7 +135,7 @@ impl Channels {
     }
 }
 
-/// Requests that change nothing, and may be answered before they are done.
+/// Whether an opcode has no side effects, so that its request can be cancelled while it is still running.
 pub(super) const fn may_be_given_up(op: u32) -> bool {
     matches!(
         op,
@@ -159,15 +160,15 @@ impl Channel {
         lock(&self.pending).iter().find(|pending| pending.0 == unique).map(|pending| pending.1)
     }
 
-    /// A request of this thread begins, which may be given up.
+    /// Registers a cancellable request from `thread`.
     pub(super) fn begin(&self, unique: u64, thread: u32) {
         lock(&self.pending).push((unique, thread));
     }
 
-    /// A request is about to be answered. Whether it was unanswered.
+    /// Removes a pending request before replying. Returns false if another thread has already replied.
     pub(super) fn forget(&self, unique: u64) -> bool {
         let mut pending = lock(&self.pending);
-        // Few, and the newest most often.
+        // The list is short, and the request is usually the newest.
         let at = pending.iter().rposition(|other| other.0 == unique);
         at.map(|at| pending.swap_remove(at)).is_some()
     }
@@ -183,10 +184,11 @@ impl Channel {
         &self.device
     }
 
-    /// Whether the kernel still waits for a request of this channel. If it had a signal since, the kernel reports that
-    /// once more.
+    /// Whether the kernel is still waiting for a reply to `unique` on this channel. If the request was
+    /// interrupted, the kernel resends the INTERRUPT.
     fn awaits(&self, unique: u64) -> bool {
-        // An answer to a signal: the kernel looks for its request, and asks for it again if there was a signal.
+        // Probe with an EAGAIN reply to an INTERRUPT, which makes the kernel look the request up without
+        // completing it. EINVAL means that it is pending and was not interrupted.
         let asked = OutHeader::error(unique | OF_SIGNAL, libc::EAGAIN).encode();
         matches!(rustix::io::write(&self.device, &asked), Ok(_) | Err(Errno::INVAL))
     }

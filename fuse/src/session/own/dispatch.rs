@@ -1,4 +1,4 @@
-//! Decodes the kernel's operations, and encodes the answers.
+//! Decodes each FUSE request, calls its handler, and encodes the reply.
 
 use std::sync::{Arc, Weak};
 
@@ -17,15 +17,17 @@ use crate::session::protocol::{
 };
 use crate::session::requests::{Answer, Created, Found, From, Lock, Requests, Write, kind_of_mode};
 
-/// What lsattr(1) and chattr(1) ask, as the kernel passes it on; before it sets flags it asks for those of XFS.
+/// The ioctls behind lsattr(1) and chattr(1). Before the kernel sets flags, it also reads the XFS-style
+/// flags.
 const GET_FLAGS: u32 = libc::FS_IOC_GETFLAGS as u32;
 const SET_FLAGS: u32 = libc::FS_IOC_SETFLAGS as u32;
 const GET_XFLAGS: u32 = opcode::read::<[u32; 7]>(b'X', 31) as u32;
 
-/// What a copy's answer can count in 32 bits; whole blocks keep the next call aligned.
+/// The length limit of COPY_FILE_RANGE, whose reply has a 32-bit count. A multiple of the block size keeps
+/// the next call aligned.
 const COPY_MAX: u64 = 1 << 30;
 
-/// The requests of a connection.
+/// Routes the requests of one connection to their handlers.
 pub(super) struct Dispatch<F> {
     pub(super) requests: Requests<F>,
     pub(super) agreed: Agreed,
@@ -58,7 +60,7 @@ const fn lock_of(lock: &protocol::Lock) -> Lock {
 }
 
 impl<F: Fabric + 'static> Dispatch<F> {
-    /// What the kernel forgot while an earlier process was being killed.
+    /// Applies a FORGET or BATCH_FORGET that the previous process had read but not finished.
     pub(super) fn forget_left(&self, forget: &Inherited) {
         let Ok((args, payload)) =
             split(forget.header.opcode, &forget.request()[HEADER_BYTES..], &self.agreed)
@@ -73,7 +75,7 @@ impl<F: Fabric + 'static> Dispatch<F> {
         }
     }
 
-    /// Answer a request, here or later in another thread.
+    /// Handles a request. The reply may be sent later by another thread.
     pub(super) fn handle(&self, header: &Header, args: &[u8], payload: &[u8], reply: Reply) {
         match decode(header, args, payload, &self.agreed) {
             Ok(operation) => self.ask(header, operation, reply.timed(timed::begin(header, payload))),
@@ -84,7 +86,7 @@ impl<F: Fabric + 'static> Dispatch<F> {
         }
     }
 
-    #[expect(clippy::too_many_lines, reason = "one line or two for each operation that there is")]
+    #[expect(clippy::too_many_lines, reason = "one short match arm per FUSE operation")]
     fn ask(&self, header: &Header, operation: Operation<'_>, reply: Reply) {
         let all = &self.requests;
         let node = Ino(header.node);
@@ -149,7 +151,7 @@ impl<F: Fabric + 'static> Dispatch<F> {
                 all.tmpfile(node, (mode, umask), flags, from, opened(reply));
             }
             Operation::Read { fh, off, size, lock_owner, .. } => {
-                // The kernel names an owner where a program's read comes as it is.
+                // The kernel sends a lock owner for direct reads, but not for reads that fill the page cache.
                 all.read((node, fh), (off, size), lock_owner.is_none(), from, reply);
             }
             Operation::Write { fh, off, data, flags, cache, kill_suidgid, .. } => {
@@ -203,7 +205,7 @@ impl<F: Fabric + 'static> Dispatch<F> {
                 let done = |set: Answer<()>| reply.answer(set.map(|()| encode::ioctl(0)));
                 all.set_flags(node, u32::from_ne_bytes([a, b, c, d]), from, done);
             }
-            // The kernel does without, and does not ask again.
+            // These operations are optional. ENOSYS tells the kernel that they are not implemented.
             Operation::Access { .. }
             | Operation::Bmap { .. }
             | Operation::Ioctl { .. }
@@ -213,7 +215,7 @@ impl<F: Fabric + 'static> Dispatch<F> {
         }
     }
 
-    /// A signal for who asked.
+    /// Handles an INTERRUPT, which means that the caller of request `unique` received a signal.
     pub(super) fn interrupt(&self, unique: u64) {
         self.requests.interrupt(unique);
         if let Some(channels) = self.channels.upgrade() {

@@ -1,4 +1,12 @@
-//! Our own session: the kernel's protocol on /dev/fuse, or by io_uring.
+//! kosfs's native FUSE backends: `dev`, which reads /dev/fuse, and `uring`, which uses io_uring.
+//!
+//! With `dev`, a thread pool (`threads`, `serve`) reads requests directly into the arena, so that the next
+//! process can replay them after a crash (`unanswered`). With `uring`, one thread per CPU (`ring`) serves
+//! short requests and passes the others to a pool (`deferred`). If io_uring is unavailable, `uring` falls
+//! back to `dev`.
+//!
+//! Both decode requests in `dispatch`. Each request gets at most one reply, and a reply that is dropped
+//! unsent becomes EIO (`reply`).
 
 mod answer;
 mod busy_poll;
@@ -42,13 +50,14 @@ use super::{BACKGROUND_MAX, PAGE_BYTES, Session, WRITE_BYTES_MAX};
 use crate::fs::Fs;
 use crate::kernel_cache::{Backing, Caches};
 
-/// The kernel offers less; what it reads ahead is set after mounting.
+/// A readahead limit above anything that the kernel offers. The actual readahead is set through sysfs after
+/// mounting.
 const MAX_READAHEAD: u32 = 1 << 30;
-/// The kernel sends its first request when it is mounted.
+/// How long to wait for INIT, which the kernel sends immediately at mount time.
 const HANDSHAKE_SECONDS: i64 = 10;
-/// Larger than the first request.
+/// The size of the buffer for reading INIT.
 const HANDSHAKE_BYTES: usize = 8192;
-/// What the mount wants from the kernel, and what it does without.
+/// The FUSE features to request, each with the description that is logged if the kernel lacks it.
 const WANTED: [(u64, &str); 16] = [
     (flag::ASYNC_READ, "asynchronous readahead"),
     (flag::EXPORT_SUPPORT, "file handles for NFS export"),
@@ -68,13 +77,13 @@ const WANTED: [(u64, &str); 16] = [
     (flag::INIT_EXT, "extended INIT flags"),
 ];
 
-/// Entries that each ring begins with, and those that it may come to have.
+/// The initial number of entries per ring. A ring can grow to `ENTRIES_MAX`.
 const DEPTH: usize = 4;
 const ENTRIES_MAX: usize = 512;
-/// Threads for what waits.
+/// Minimum number of pool threads for io_uring requests that may block.
 const WORKERS: usize = 8;
 
-/// The connection, and whether it is wanted by rings.
+/// A FUSE connection served by kosfs's own backend. `RING` says whether to try io_uring.
 pub(crate) struct Own<F, const RING: bool> {
     dispatch: Arc<Dispatch<F>>,
     channels: Arc<Channels>,
@@ -83,7 +92,7 @@ pub(crate) struct Own<F, const RING: bool> {
     threads: usize,
 }
 
-/// What answers the requests of a connection.
+/// Applies the negotiated features to `fs`, and creates the connection's request dispatcher.
 fn dispatch<F: Fabric + 'static>(
     fs: Arc<Fs<F>>,
     agreed: Agreed,
@@ -116,7 +125,7 @@ fn dispatch<F: Fabric + 'static>(
     })
 }
 
-/// Rings for requests, where the system allows them.
+/// Sets up the io_uring queues, or logs the reason and returns `None` if io_uring is unavailable.
 fn prepare<F: Fabric + 'static>(wanted: &Wanted, ringed: &Arc<Ringed<F>>) -> Option<Prepared> {
     let payload_bytes = (u32::from(wanted.max_pages) * PAGE_BYTES) as usize;
     let shape = Shape { payload_bytes, depth: DEPTH, entries_max: ENTRIES_MAX };
@@ -124,10 +133,11 @@ fn prepare<F: Fabric + 'static>(wanted: &Wanted, ringed: &Arc<Ringed<F>>) -> Opt
     prepared.inspect_err(|e| kos_types::log!("kos-fuse: no io_uring: {e}; using /dev/fuse instead")).ok()
 }
 
-/// Read the kernel's first request and answer it.
+/// Reads the kernel's INIT request, replies, and returns the negotiated parameters.
 fn shake_hands(device: &OwnedFd, wanted: &Wanted) -> io::Result<Agreed> {
     let mut buffer = vec![0; HANDSHAKE_BYTES];
-    // One answer to a newer kernel, which asks again, and one to that.
+    // A kernel with a newer major version sends INIT a second time after it has learned the supported
+    // version.
     for _ in 0..2 {
         let mut polled = [PollFd::new(device, PollFlags::IN)];
         let limit = Timespec { tv_sec: HANDSHAKE_SECONDS, tv_nsec: 0 };
@@ -164,7 +174,7 @@ fn shake_hands(device: &OwnedFd, wanted: &Wanted) -> io::Result<Agreed> {
 
 impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
     fn before_mount() {
-        // What is in the way is said when the rings are made.
+        // An error is ignored here, because it is logged when the rings are created.
         if RING && switch_on().unwrap_or(false) {
             kos_types::log!(
                 "kos-fuse: enabled io_uring for FUSE; this applies to all new FUSE mounts on this machine"
@@ -182,13 +192,14 @@ impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
             max_readahead: MAX_READAHEAD,
             max_pages: WRITE_BYTES_MAX.div_ceil(PAGE_BYTES) as u16,
             max_background: BACKGROUND_MAX,
-            // A copy lies on a filesystem that is on no other one.
+            // Backing files are on a filesystem that is not stacked, so a depth of 1 suffices.
             max_stack_depth: 1,
             ..Wanted::default()
         };
         let deferred = Arc::<Deferred>::default();
         let ringed = Arc::new(Ringed { dispatch: OnceLock::new(), deferred: Arc::clone(&deferred) });
-        // Whatever can fail without the kernel's side fails before it is told.
+        // Create the rings before the handshake, because a failure after agreeing to io_uring could hang the
+        // mount.
         let prepared = if RING { prepare(&wanted, &ringed) } else { None };
         if prepared.is_some() {
             wanted.flags |= flag::OVER_IO_URING;
@@ -218,7 +229,7 @@ impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
         let mut ring = None;
         if let Some(prepared) = prepared.filter(|_| agreed.has(flag::OVER_IO_URING)) {
             serve_deferred(&deferred, WORKERS.max(threads), &dispatch)?;
-            // Set once, here.
+            // This cannot fail, because the cell is set only here.
             drop(ringed.dispatch.set(Arc::clone(&dispatch)));
             match prepared.start(&device) {
                 Ok(rings) => ring = Some(rings),
@@ -256,7 +267,8 @@ impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
         told.iter().for_each(|forget| self.dispatch.forget_left(forget));
     }
 
-    /// By a ring requests can be lost that come while its thread is being killed.
+    /// Returns no descriptors with io_uring. A takeover is unsafe there, because a request that arrives while
+    /// a ring's thread is being killed can be lost.
     fn devices(&self) -> Vec<Arc<OwnedFd>> {
         if self.ring.is_some() {
             return Vec::new();
@@ -279,7 +291,7 @@ impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
     fn serve(self) -> io::Result<()> {
         let Self { dispatch, channels, deferred, ring, threads } = self;
         let Some(ring) = ring else { return serve_device(&dispatch, &channels, threads) };
-        // By it come forgets and interrupts only.
+        // With io_uring, /dev/fuse delivers only FORGET and INTERRUPT, so one thread is enough.
         let end = ring.ender();
         let serve = move || {
             let ended = serve_device(&dispatch, &channels, 1);
@@ -289,7 +301,8 @@ impl<F: Fabric + 'static, const RING: bool> Session<F> for Own<F, RING> {
         let device = thread::Builder::new().name("fuse".into()).spawn(serve)?;
         let ended = ring.join();
         deferred.end();
-        // The others' programs have answers until whoever is told of it ends the connection.
+        // If one queue failed, return without waiting. The other queues keep serving until the caller ends
+        // the connection.
         ended?;
         device.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked")))
     }

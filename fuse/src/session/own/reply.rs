@@ -1,4 +1,4 @@
-//! The one answer that a request gets.
+//! Sends the single reply to a request, through the transport that delivered the request.
 
 use std::io::IoSlice;
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,8 @@ use crate::session::protocol::OutHeader;
 use crate::session::read_buffer;
 use crate::session::requests::Answer;
 
-/// A ring's reply that is given by whoever comes first: the thread that serves the request, or another in its place.
+/// An io_uring reply that is sent by whichever thread takes it first: the serving thread, or one that cancels
+/// or times out the request.
 #[derive(Debug, Clone)]
 pub(super) struct SharedReply(Arc<Mutex<Option<RingReply>>>);
 
@@ -34,18 +35,18 @@ impl SharedReply {
     }
 }
 
-/// Where a request came from, and its answer goes to.
+/// The transport through which a reply must be sent.
 #[derive(Debug)]
 enum Way {
-    /// By /dev/fuse. `may_end`: the channel has it among those that may be given up.
+    /// /dev/fuse. `may_end` says whether the channel lists the request as cancellable.
     Device { channel: Arc<Channel>, may_end: bool, unanswered: Arc<Unanswered> },
-    /// By a ring.
+    /// An io_uring entry.
     Ring(RingReply),
-    /// By a ring, and it is served by another thread.
+    /// An io_uring entry whose request was passed to the thread pool.
     Shared(SharedReply),
 }
 
-/// Gives the answer. Dropped without, it is EIO: a program waits for it.
+/// The pending reply to a request. Dropping it unsent replies with EIO, so that the caller does not hang.
 #[derive(Debug)]
 pub(super) struct Reply {
     unique: u64,
@@ -54,7 +55,8 @@ pub(super) struct Reply {
 }
 
 impl Reply {
-    /// `may_end`: the channel has it among those that may be given up. `unanswered` is dropped after the answer.
+    /// Creates a reply for /dev/fuse. `may_end` says whether the channel lists the request as cancellable.
+    /// `unanswered` is dropped after the reply is sent.
     pub(super) fn to(
         channel: &Arc<Channel>,
         unique: u64,
@@ -76,13 +78,13 @@ impl Reply {
         Self { unique, to: Some(Way::Shared(shared)), timed: None }
     }
 
-    /// The call ends with this answer.
+    /// Attaches a latency timer, which stops when the reply is sent.
     pub(super) const fn timed(mut self, timed: Option<Timed>) -> Self {
         self.timed = timed;
         self
     }
 
-    /// There is none for this request.
+    /// Completes a request that takes no reply, such as FORGET.
     pub(super) fn none(mut self) {
         if let Some(Way::Ring(ring)) = self.to.take() {
             ring.bytes(&[]);
@@ -108,7 +110,7 @@ impl Reply {
         }
     }
 
-    /// Have up to `len` bytes filled in, and answer with what that has read.
+    /// Calls `fill` with a buffer of `len` bytes, and replies with the data that it read.
     pub(super) fn fill(mut self, len: usize, fill: impl FnOnce(&mut [u8]) -> Answer<Read>) {
         let mut timed = self.timed.take();
         let fill = |out: &mut [u8]| {
@@ -141,14 +143,14 @@ impl Reply {
     }
 
     fn give(&mut self, answer: Answer<&[u8]>) {
-        // Before the answer: a program that looks at the figures next finds its call there.
+        // Record the call before replying, so that a program that reads the metrics next sees its own call.
         self.timed.take().into_iter().for_each(|timed| timed.end(answer.is_ok()));
         match self.to.take() {
             Some(Way::Device { channel, may_end, unanswered }) if !may_end || channel.forget(self.unique) => {
                 send(&channel, self.unique, answer);
                 drop(unanswered);
             }
-            // Answered already.
+            // The request was already answered or cancelled.
             None | Some(Way::Device { .. }) => {}
             Some(Way::Ring(ring)) => give_ring(ring, answer),
             Some(Way::Shared(shared)) => {
@@ -176,7 +178,8 @@ fn send(channel: &Channel, unique: u64, answer: Answer<&[u8]>) {
     let parts = [IoSlice::new(&header), IoSlice::new(body)];
     let parts = if body.is_empty() { &parts[..1] } else { &parts[..] };
     match rustix::io::writev(channel.device(), parts) {
-        // Who asked is gone, or was answered in our place; or the mount is gone.
+        // These errors are harmless: the caller is gone, another thread has replied, or the filesystem was
+        // unmounted.
         Ok(_) | Err(Errno::NOENT | Errno::NODEV | Errno::CONNABORTED | Errno::NOTCONN) => {}
         Err(e) => {
             kos_types::log!("kos-fuse: the kernel rejected a reply of {} bytes: {e}", body.len());

@@ -1,25 +1,31 @@
-//! Requests by io_uring instead of read(2) and write(2) on /dev/fuse: a queue with a ring and a pinned thread for each
-//! processor the machine can have, as the kernel wants it. It carries requests and answers, and knows of none what it
-//! means.
+//! The io_uring transport for FUSE, which carries requests and replies without interpreting them.
 //!
-//! What the kernel does (fs/fuse/dev_uring.c, since 6.14), and what follows for the caller:
-//! - FORGET, INTERRUPT and INIT come by /dev/fuse all the same, and notifications go there: somebody has to read it.
-//! - Once INIT is answered with `FUSE_OVER_IO_URING`, no request comes at all until each queue has an entry, or until a
-//!   registration fails. So everything that can fail without the connection is done by [`Ring::prepare`], before that
-//!   answer; and when [`Prepared::start`] fails, it makes a registration fail, after which requests come by /dev/fuse.
-//!   Entries that were registered by then stay unused until the connection ends. Where not even that reaches the
-//!   kernel, `usable` of [`Refused`] is false, and the connection is of no use.
-//! - A queue whose first entry is registered counts as ready, with its thread or without. A queue that has begun and
-//!   breaks leaves the requests of its processor's programs hanging: the caller has to end the connection.
-//! - An entry is one request's, until its answer. Requests that find none wait in the kernel, in order, also those
-//!   that others wait for; so entries are added while requests are kept for later ([`RingReply::may_wait`]).
-//! - An entry that is added takes no request that waits already; only a commit does. So where everything that came is
-//!   kept, the queue causes a request to itself (a RETRIEVE of 0 bytes of some file) and commits it. It needs a regular
-//!   file that the kernel knows, from the requests that came, and a thread on its own processor. Where it has neither,
-//!   what waits already goes on with the next request or answer of that processor's queue.
-//! - An entry cannot be taken back but by the end of the ring or of the connection.
-//! - A registration that fails later, for an entry more, has the kernel forget that the connection uses io_uring. It
-//!   goes on; only when fuse's parameter `enable_uring` is set to N as well, it takes no answers any more.
+//! The kernel requires one queue for every possible CPU. Each queue (`queue`) has a pinned thread, an
+//! io_uring (`submission`) and *entries*, which are buffers that hold one request and then its reply
+//! (`memory`). Any thread may produce a reply (`reply`), but only the queue's thread *commits* it to the
+//! kernel.
+//!
+//! The kernel (fs/fuse/dev_uring.c, since Linux 6.14) imposes these constraints:
+//!
+//! - FORGET, INTERRUPT, INIT and notifications still use /dev/fuse, so the caller must keep reading it.
+//! - After an INIT reply with `FUSE_OVER_IO_URING`, no request arrives until every queue has an entry or a
+//!   registration fails. [`Ring::prepare`] therefore does everything that needs no connection before that
+//!   reply. If [`Prepared::start`] fails, it provokes a failed registration, so that the kernel falls back to
+//!   /dev/fuse. Entries that were already registered stay unused. If even that attempt does not reach the
+//!   kernel, [`Refused`] has `usable` set to false.
+//! - A queue counts as ready once it has an entry, even if its thread has exited. If a running queue fails,
+//!   requests from its CPU hang, and the caller must end the connection.
+//! - A request occupies its entry until the reply. Without a free entry, requests queue in the kernel, even
+//!   those that parked requests depend on. Entries are therefore added while requests are parked
+//!   ([`RingReply::may_wait`]).
+//! - A new entry does not fetch an already queued request. Only a commit does. If all received requests are
+//!   parked, the queue therefore triggers a dummy request (a zero-length RETRIEVE) and commits that. This
+//!   needs a regular file from an earlier request, and a thread that runs on the queue's CPU. Otherwise
+//!   queued requests wait for the queue's next request or reply.
+//! - An entry can be withdrawn only by closing the ring or the connection.
+//! - If registering an additional entry fails, the kernel clears the connection's io_uring flag. The queues
+//!   keep working, unless the module parameter `enable_uring` is also set to N, in which case the kernel
+//!   rejects all replies.
 
 mod memory;
 mod queue;
@@ -44,15 +50,15 @@ use self::reply::Mailbox;
 pub(super) use self::reply::RingReply;
 use crate::session::protocol::HEADER_BYTES;
 
-/// The kernel's switch, for all mounts that are made from then on.
+/// The module parameter that enables io_uring for FUSE mounts created afterwards.
 const PARAMETER: &str = "/sys/module/fuse/parameters/enable_uring";
-/// Processors that the machine has or can have: the kernel wants a queue for each.
+/// Lists all CPUs that the machine can have. The kernel requires a queue for each.
 const POSSIBLE: &str = "/sys/devices/system/cpu/possible";
 
-/// Have the kernel offer rings to mounts that are made from now on. Whether it did not before.
+/// Enables io_uring for future FUSE mounts. Returns true if it was disabled before.
 ///
 /// # Errors
-/// When this kernel has none (not found), or only root may.
+/// `NotFound` if the kernel lacks the feature. Changing the setting also fails without root.
 pub(super) fn switch_on() -> io::Result<bool> {
     let on = |e: io::Error| io::Error::new(e.kind(), format!("{PARAMETER}: {e}"));
     if fs::read_to_string(PARAMETER).map_err(on)?.trim() == "Y" {
@@ -61,35 +67,38 @@ pub(super) fn switch_on() -> io::Result<bool> {
     fs::write(PARAMETER, "Y").map_err(on).map(|()| true)
 }
 
-/// What requests are handed to.
+/// Handles the requests that arrive on the io_uring queues.
 pub(super) trait Handler: Send + Sync + 'static {
-    /// Answer a request here, or keep `answer` for later and return; never wait. `header` is `fuse_in_header`; `args`
-    /// begins with the operation's structure and has 128 bytes always, the rest being of other requests; `payload` is
-    /// what follows it: names, data. NOTIFY_REPLY wants an answer, too: any.
+    /// Replies to a request, or stores `answer` to reply later. Must not block.
+    ///
+    /// `header` is `fuse_in_header`. `args` always has 128 bytes: the operation's structure, followed by
+    /// leftovers from earlier requests. `payload` holds names and data. Even NOTIFY_REPLY needs a reply,
+    /// whose contents do not matter.
     fn handle(&self, header: &[u8; HEADER_BYTES], args: &[u8], payload: &[u8], answer: RingReply);
 }
 
-/// The size of queues.
+/// The buffer size and entry counts of each queue.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Shape {
-    /// Bytes of the longest payload: not less than `max_write`, nor than `max_pages` pages, nor than 8 KiB, or the kernel
-    /// refuses.
+    /// The size of an entry's payload buffer. The kernel requires at least `max_write`, `max_pages` pages and
+    /// 8 KiB.
     pub(super) payload_bytes: usize,
-    /// Entries that each queue begins with, at least one: requests it has in hand or waiting for its thread.
+    /// The initial number of entries per queue, which must be at least 1. Each entry holds one request.
     pub(super) depth: usize,
-    /// Entries that each queue may come to have while requests are kept for later.
+    /// The number of entries to which a queue may grow while requests are parked.
     pub(super) entries_max: usize,
 }
 
-/// Why there are no queues.
+/// A failure to start the io_uring queues.
 #[derive(Debug)]
 pub(super) struct Refused {
     pub(super) error: io::Error,
-    /// Requests come by /dev/fuse now. Else none ever does.
+    /// Whether the kernel fell back to /dev/fuse. If not, the connection will never deliver a request.
     pub(super) usable: bool,
 }
 
-/// Queues that have threads, rings and memory, and no connection. Dropped it is all gone.
+/// Queues that have their threads, rings and memory but are not registered with a connection yet. Dropping
+/// this value releases them.
 pub(super) struct Prepared {
     members: Vec<Member>,
     ended: Receiver<io::Result<()>>,
@@ -107,21 +116,22 @@ struct Member {
     thread: JoinHandle<()>,
 }
 
-/// To the thread of a queue. It ends when there will be no more.
+/// A command to a queue's thread, which exits when the command channel closes.
 enum Order {
-    /// The first entry.
+    /// Register the queue's first entry, and report the result.
     Register(Arc<OwnedFd>, Sender<io::Result<()>>),
-    /// Tell the kernel that there will be no queues. Answers whether it heard.
+    /// Make the kernel fall back to /dev/fuse, and report whether that succeeded.
     Refuse(Arc<OwnedFd>, Sender<bool>),
-    /// Until the connection ends.
+    /// Serve requests until the connection ends.
     Serve,
 }
 
 impl Ring {
-    /// Get ready. To be called before INIT is answered with `FUSE_OVER_IO_URING`: see above.
+    /// Creates the threads, rings and buffers. Call this before replying to INIT with `FUSE_OVER_IO_URING`,
+    /// after which a failure could hang the mount.
     ///
     /// # Errors
-    /// When the system allows no rings (ENOSYS, EPERM), or there is not enough of threads, descriptors or memory.
+    /// Fails if io_uring is unavailable (ENOSYS, EPERM), or if threads, descriptors or memory run out.
     pub(super) fn prepare<H: Handler>(shape: Shape, handler: &Arc<H>) -> io::Result<Prepared> {
         assert!(shape.depth > 0 && shape.entries_max >= shape.depth, "{shape:?}");
         let processors =
@@ -140,10 +150,11 @@ impl Ring {
                 let result = catch_unwind(AssertUnwindSafe(run));
                 let result = result.unwrap_or_else(|_| Err(io::Error::other("a queue's thread panicked")));
                 if result.is_ok() {
-                    // A queue that has no entry in the kernel does not hear from it that the connection is gone.
+                    // Stop the other queues, because the kernel does not report the disconnect to a queue
+                    // without a free entry.
                     all.iter().for_each(|mailbox| mailbox.end());
                 }
-                // Nobody listens when the ring was dropped.
+                // The send fails only if the ring was dropped.
                 let _ = ending.send(result);
             };
             let thread = thread::Builder::new().name(format!("ring-{number}")).spawn(run)?;
@@ -155,23 +166,25 @@ impl Ring {
         Ok(Prepared { members, ended })
     }
 
-    /// Wait for the connection's end. What is still kept for later then may be answered as before, to nobody.
+    /// Waits for the connection to end. Replies to parked requests can still be sent afterwards, and are
+    /// discarded.
     ///
     /// # Errors
-    /// A queue's, at once, while the others go on: the caller has to end the connection.
+    /// Returns a queue's error immediately. The other queues keep running, and the caller must end the
+    /// connection.
     pub(super) fn join(self) -> io::Result<()> {
         for _ in &self.members {
             self.ended.recv().map_err(io::Error::other)??;
         }
         for member in self.members {
-            // It said that it ended well.
+            // The thread has already reported success.
             let _ = member.thread.join();
         }
         Ok(())
     }
 
-    /// Ends the queues when /dev/fuse says ENODEV: they hear it from the kernel as well, but not when each has kept as
-    /// many requests as it can.
+    /// Returns a function that stops all queues, for when /dev/fuse reports ENODEV. The queues cannot detect
+    /// the disconnect themselves if all their entries hold parked requests.
     pub(super) fn ender(&self) -> impl Fn() + Send + Sync + 'static {
         let mailboxes = self.members.iter().map(|member| Arc::clone(&member.mailbox)).collect::<Vec<_>>();
         move || mailboxes.iter().for_each(|mailbox| mailbox.end())
@@ -179,11 +192,12 @@ impl Ring {
 }
 
 impl Prepared {
-    /// Have the connection of `device` send its requests here. INIT was answered, with `FUSE_OVER_IO_URING`.
+    /// Registers the queues with `device` and starts serving. INIT must have been answered with
+    /// `FUSE_OVER_IO_URING`.
     ///
     /// # Errors
-    /// When the kernel refuses an entry of any queue: EINVAL for a payload too small, EOPNOTSUPP when the module's
-    /// parameter `enable_uring` was changed, EPERM or EACCES by a security module, ENOMEM. Then all is given back.
+    /// Fails and releases all queues if the kernel rejects any entry: EINVAL if the payload buffer is too
+    /// small, EOPNOTSUPP if `enable_uring` was changed, EPERM or EACCES from a security module, or ENOMEM.
     pub(super) fn start(self, device: &Arc<OwnedFd>) -> Result<Ring, Refused> {
         let (reporting, reports) = mpsc::channel();
         let mut failed = None;
@@ -194,7 +208,8 @@ impl Prepared {
         }
         drop(reporting);
         for e in reports.into_iter().filter_map(Result::err) {
-            // A kernel that has refused one queue may tell the others only that the connection has no rings.
+            // Prefer the original error. After one queue was rejected, the others may fail with just
+            // EOPNOTSUPP.
             if failed.is_none() || e.raw_os_error() != Some(libc::EOPNOTSUPP) {
                 failed = Some(e);
             }
@@ -202,7 +217,7 @@ impl Prepared {
         match failed {
             None => {
                 for member in &self.members {
-                    // One that is gone is seen by `join`.
+                    // If the thread has exited, `join` will report that.
                     let _ = member.orders.send(Order::Serve);
                 }
                 Ok(Ring { members: self.members, ended: self.ended })
@@ -211,7 +226,8 @@ impl Prepared {
         }
     }
 
-    /// True once one of the threads has told the kernel.
+    /// Makes the kernel fall back to /dev/fuse, and stops all queue threads. Returns whether the fallback
+    /// succeeded.
     fn refuse(self, device: &Arc<OwnedFd>) -> bool {
         let usable = self.members.iter().any(|member| {
             let (reporting, report) = mpsc::channel();
@@ -220,7 +236,7 @@ impl Prepared {
         });
         for Member { orders, thread, .. } in self.members {
             drop(orders);
-            // A panic has been told of by its hook.
+            // The panic hook has already reported any panic.
             let _ = thread.join();
         }
         usable
@@ -239,7 +255,7 @@ impl fmt::Debug for Ring {
     }
 }
 
-/// A queue's thread.
+/// The main function of a queue's thread.
 fn run<H: Handler>(
     number: u16,
     shape: Shape,
@@ -250,7 +266,7 @@ fn run<H: Handler>(
 ) -> io::Result<()> {
     pin(usize::from(number));
     let made = Queue::new(number, shape, handler, mailbox);
-    // Whoever asked may be gone: then there are no orders either.
+    // If a report cannot be sent, the command channel is closed too and the thread exits.
     let mut queue = match made {
         Ok(queue) => {
             let _ = prepared.send(Ok(()));
@@ -271,7 +287,7 @@ fn run<H: Handler>(
     Ok(())
 }
 
-/// Keep this thread on a processor. Where that may not be, or the processor is not there, it runs anywhere.
+/// Pins this thread to a CPU. The thread stays unpinned if that CPU is absent or not allowed.
 fn pin(processor: usize) {
     let Ok(allowed) = sched_getaffinity(None) else { return };
     if processor < CpuSet::MAX_CPU && allowed.is_set(processor) {

@@ -1,5 +1,5 @@
-//! Requests that come by rings. Those that most likely end soon are served in the ring's own thread, the others are
-//! deferred.
+//! Routes io_uring requests. Requests that are likely to be fast run on the ring's own thread, and the others
+//! go to a thread pool.
 
 use std::sync::{Arc, OnceLock};
 
@@ -12,13 +12,14 @@ use super::reply::Reply;
 use super::ring::{Handler, RingReply};
 use crate::session::protocol::{HEADER_BYTES, Header, opcode};
 
-/// What rings hand requests to. The terms are known later than the rings.
+/// The handler for io_uring requests. `dispatch` is set later, because the rings must exist before the INIT
+/// handshake.
 pub(super) struct Ringed<F> {
     pub(super) dispatch: OnceLock<Arc<Dispatch<F>>>,
     pub(super) deferred: Arc<Deferred>,
 }
 
-/// Operations that wait for disks, or for everything that others have written.
+/// Whether an opcode may wait for a disk or for a flush of buffered writes.
 const fn takes_long(op: u32) -> bool {
     matches!(
         op,
@@ -45,7 +46,7 @@ const fn takes_long(op: u32) -> bool {
     )
 }
 
-/// Whether a write waits for the disk, by the flags of `struct fuse_write_in`.
+/// Whether a write is synchronous, according to the open flags in `struct fuse_write_in`.
 fn is_durable(args: &[u8]) -> bool {
     let flags = args.get(32..36).and_then(|flags| flags.try_into().ok()).map_or(0, i32::from_ne_bytes);
     flags & libc::O_DSYNC != 0
@@ -57,13 +58,14 @@ impl<F: Fabric + 'static> Handler for Ringed<F> {
             return answer.error(libc::EIO);
         };
         let fs = &dispatch.requests.fs;
-        // Beside other mounts nearly everything may wait for a lease, and elsewhere for an answer.
+        // With other mounts, almost any request may wait for a lease. On a client mount, it may wait for the
+        // leader.
         let may_wait = fs.is_remote
             || fs.fabric.shared()
             || takes_long(header.opcode)
             || header.opcode == opcode::SETLKW
             || header.opcode == opcode::READ && fs.is_wait(Ino(header.node));
-        // Nobody closes a file twice: where no more may be kept, these are done here.
+        // A close is never retried, so if the queue is full it runs on this thread instead of failing.
         let closes = matches!(header.opcode, opcode::FLUSH | opcode::RELEASE);
         if may_wait && !closes && !answer.may_wait() {
             return answer.error(libc::EAGAIN);
@@ -76,7 +78,7 @@ impl<F: Fabric + 'static> Handler for Ringed<F> {
         if answer.may_wait() && (fs.is_remote || takes_long(header.opcode)) || is_slow() {
             let may_end = may_be_given_up(header.opcode);
             self.deferred.put(&header, (args, payload), may_end, answer);
-            // The signal comes by /dev/fuse, and may have been faster.
+            // The INTERRUPT arrives through /dev/fuse and may have overtaken the request.
             if may_end && fs.signals.was_told(header.unique) {
                 dispatch.interrupt(header.unique);
             }

@@ -1,4 +1,5 @@
-//! The threads of a connection: those that read requests from /dev/fuse, and those that serve the deferred ones of rings.
+//! The serving loops of a connection: one reads requests from /dev/fuse, and one runs the io_uring requests
+//! that were passed to the thread pool.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use super::threads::{ThreadPool, Worker};
 use super::unanswered::{RequestBuffer, Unanswered};
 use crate::session::protocol::{Agreed, HEADER_BYTES, Header, Operation, decode, opcode, split};
 
-/// Serve /dev/fuse with so many threads, and one for each descriptor at least, until the connection ends.
+/// Serves /dev/fuse until the connection ends, with `threads` threads but at least one per descriptor.
 pub(super) fn serve_device<F: Fabric + 'static>(
     dispatch: &Arc<Dispatch<F>>,
     channels: &Arc<Channels>,
@@ -25,14 +26,16 @@ pub(super) fn serve_device<F: Fabric + 'static>(
 ) -> io::Result<()> {
     let (all, dispatch, channels) = (channels.all(), Arc::clone(dispatch), Arc::clone(channels));
     let (threads, busy_poll) = (threads.max(all.len()), Arc::new(BusyPoll::new()));
-    // Those beyond share a descriptor: the next process has to have all that there are.
+    // Additional threads share the existing descriptors, because a takeover needs every descriptor of the
+    // connection.
     let serve = move |worker: &mut Worker| {
         serve_channel(&all[worker.number() % all.len()], (&channels, &busy_poll), &dispatch, worker)
     };
     ThreadPool::run("fuse", threads, serve)
 }
 
-/// Serve deferred requests with so many threads, and more while these are blocked, until the end.
+/// Starts a pool of `threads` threads for deferred io_uring requests. The pool grows while all of them are
+/// blocked.
 pub(super) fn serve_deferred<F: Fabric + 'static>(
     deferred: &Arc<Deferred>,
     threads: usize,
@@ -56,8 +59,8 @@ pub(super) fn serve_deferred<F: Fabric + 'static>(
     thread::Builder::new().name("fuse-work".into()).spawn(run).map(drop)
 }
 
-/// Serve requests until the mount is gone, or other threads are enough. Those that an earlier process left unanswered are
-/// first.
+/// Replays the previous process's unanswered requests, and then serves `channel` until the mount ends or the
+/// pool no longer needs this thread.
 fn serve_channel<F: Fabric + 'static>(
     channel: &Arc<Channel>,
     (channels, busy_poll): (&Channels, &BusyPoll),
@@ -74,7 +77,8 @@ fn serve_channel<F: Fabric + 'static>(
     loop {
         let len = match rustix::io::read(channel.device(), buffer.bytes()) {
             Ok(len) => len,
-            // Interrupted here, or by who asked: before it was read, or as there is nothing.
+            // The read was interrupted, no request was available, or the request was cancelled before it was
+            // read.
             Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => continue,
             // Unmounted, or aborted.
             Err(Errno::NODEV | Errno::CONNABORTED | Errno::NOTCONN) => return Ok(()),
@@ -94,10 +98,10 @@ fn serve_channel<F: Fabric + 'static>(
     }
 }
 
-/// Whether the next process may do all of a request again, however far this one has come with it.
+/// Whether the next process can safely replay a request, no matter how much of it this process has executed.
 fn may_be_repeated(header: &Header, request: &[u8], agreed: &Agreed) -> bool {
     match header.opcode {
-        // Pages of a mapping: recalls wait for them.
+        // Write-back of mapped pages must not be paused, because lease recalls wait for it.
         opcode::WRITE => {
             split(header.opcode, &request[HEADER_BYTES..], agreed).is_ok_and(|(args, payload)| {
                 matches!(decode(header, args, payload, agreed), Ok(Operation::Write { cache: true, .. }))
@@ -111,7 +115,7 @@ fn may_be_repeated(header: &Header, request: &[u8], agreed: &Agreed) -> bool {
     }
 }
 
-/// Answers whether it is done: otherwise another thread has the reply.
+/// Handles one request. Returns true if it was answered, and false if another thread will reply later.
 fn answer<F: Fabric + 'static>(
     channel: &Arc<Channel>,
     header: &Header,
@@ -128,7 +132,7 @@ fn answer<F: Fabric + 'static>(
     let reply = Reply::to(channel, header.unique, may_end, Arc::clone(&unanswered));
     match split(header.opcode, &request[HEADER_BYTES..], &dispatch.agreed) {
         Ok((args, payload)) => {
-            // The signal may have come by another thread of ours, and have been faster.
+            // Another thread may already have received the INTERRUPT for this request.
             if may_end && dispatch.requests.fs.signals.was_told(header.unique) {
                 dispatch.interrupt(header.unique);
             }
@@ -140,7 +144,7 @@ fn answer<F: Fabric + 'static>(
         }
     }
     let is_answered = Arc::strong_count(&unanswered) == 1;
-    // This thread reads its next request over this one.
+    // Save a parked request for replay, because this thread's next read overwrites the buffer.
     if !is_answered
         && fs.outlives.load(Ordering::Relaxed)
         && let Err(e) = unanswered.keep(&fs.files.buffers, request)

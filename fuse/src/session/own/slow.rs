@@ -1,15 +1,16 @@
-//! Requests that were slow lately: a ring's thread defers them, and serves its processor's other programs.
+//! Tracks which requests were recently slow. A ring's thread passes similar requests to the thread pool, so
+//! that they do not delay other programs on its CPU.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::session::protocol::Header;
 
-/// Longer than anything that is in memory takes, shorter than most disks.
+/// The threshold for a slow request: above any in-memory operation, and below the latency of most disks.
 const SLOW: Duration = Duration::from_millis(1);
-/// After so many fast ones in a row it is served in the ring's thread again.
+/// Number of consecutive fast requests after which an operation runs on the ring's thread again.
 const MARK: u8 = 8;
-/// Requests that share a slot count as slow together.
+/// The size of the hash table. Operations that collide are treated as slow together.
 const SLOTS: usize = 256;
 
 /// For each inode and operation, whether it was slow.
@@ -38,7 +39,7 @@ impl Slow {
         let start = Instant::now();
         run();
         let (slot, took) = (self.slot(header), start.elapsed());
-        // Whoever loses a count by another's is a little early or late.
+        // The update is not atomic. A lost update only makes the switch happen slightly early or late.
         match slot.load(Ordering::Relaxed) {
             _ if took >= SLOW => slot.store(MARK, Ordering::Relaxed),
             0 => {}

@@ -1,5 +1,5 @@
-//! A pool of threads that grows while all of them are blocked: a request that waits for a disk or another process holds its
-//! thread, and the others go on. It does not know what a request is.
+//! A thread pool that grows while all its threads are blocked, so that requests that wait for a disk or
+//! another process do not stall the rest. The pool does not interpret requests.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,18 +9,20 @@ use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::Duration;
 
-/// Between two looks. A thread that serves the same request at both is blocked.
+/// The interval between checks. A thread that serves the same request at two consecutive checks counts as
+/// blocked.
 const PERIOD: Duration = Duration::from_millis(10);
-/// Threads that begin while others are blocked. Each has a buffer for the longest request.
+/// Maximum number of additional threads. Each needs a buffer for the largest request.
 const MORE_MAX: usize = 64;
 
-/// A thread's counter of steps: one when it begins a request and one at its end, so it is odd in between. 0 without a thread.
-/// In a cache line of its own, as each request writes it.
+/// A thread's progress counter. It is incremented at the start and end of each request, so it is odd while
+/// the thread is busy. 0 means no thread. Each counter has its own cache line, because every request writes
+/// it.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 struct Steps(AtomicU64);
 
-/// The first count of a thread.
+/// The initial value of a thread's progress counter: even, meaning idle, and nonzero.
 const HERE: u64 = 2;
 
 /// Whether a thread with this count waits for a request.
@@ -29,23 +31,22 @@ const fn is_free(count: u64) -> bool {
 }
 
 enum Event {
-    /// A request, while nobody looked.
+    /// A request started while monitoring was suspended.
     Begun,
     Ended(io::Result<()>),
 }
 
-/// The pool.
 #[derive(Debug)]
 pub(super) struct ThreadPool {
-    /// So many threads stay until the end, in the first places.
+    /// Number of permanent threads, which occupy the first slots.
     least: usize,
     places: Box<[Steps]>,
-    /// Nobody looks until a request begins.
+    /// Whether monitoring for blocked threads is suspended until the next request starts.
     unwatched: AtomicBool,
     watcher: Sender<Event>,
 }
 
-/// One of its threads.
+/// A thread's handle to its pool.
 pub(super) struct Worker {
     pool: Arc<ThreadPool>,
     place: usize,
@@ -59,18 +60,20 @@ impl Drop for Worker {
 }
 
 impl Worker {
-    /// Its number: those that stay until the end have the lowest ones.
+    /// Returns the thread's index. Permanent threads have the lowest indices.
     pub(super) const fn number(&self) -> usize {
         self.place
     }
 
-    /// Serve a request. One that panics is answered EIO, and the thread goes on. Answers whether it is to take another one.
+    /// Runs a request, and returns false if this thread is no longer needed. A panic is caught, and the
+    /// request's dropped reply sends EIO.
     pub(super) fn serve(&mut self, request: impl FnOnce()) -> bool {
         let place = &self.pool.places[self.place].0;
-        // In one order with the other one: this sees that nobody looks, or whoever stops looking sees this.
+        // `SeqCst` ensures that either this thread sees `unwatched`, or the monitor sees the new count before
+        // it sleeps.
         place.store(self.count + 1, Ordering::SeqCst);
         if self.pool.unwatched.load(Ordering::SeqCst) && self.pool.unwatched.swap(false, Ordering::SeqCst) {
-            // Nobody is there any more when the connection has ended.
+            // The send fails only after the connection has ended.
             let _ = self.pool.watcher.send(Event::Begun);
         }
         drop(catch_unwind(AssertUnwindSafe(request)));
@@ -81,10 +84,11 @@ impl Worker {
 }
 
 impl ThreadPool {
-    /// Run `serve` in so many threads, and in more while these are blocked, until all have ended.
+    /// Runs `serve` on `threads` threads, adds threads while all are blocked, and returns when all have
+    /// exited.
     ///
     /// # Errors
-    /// The first of them, and when there is no thread.
+    /// The first error of any thread, or a failure to start one of the initial threads.
     pub(super) fn run(
         name: &str,
         threads: usize,
@@ -140,8 +144,8 @@ impl ThreadPool {
         self.places.iter().map(|place| place.0.load(Ordering::SeqCst)).collect()
     }
 
-    /// The place for another thread, if all have been blocked since the last look. If nothing has changed and none is needed, the
-    /// pool is not looked at until a request begins.
+    /// Returns a slot for a new thread if all threads have been blocked since the last check. If nothing has
+    /// changed and no thread is to be added, suspends monitoring until the next request.
     fn look(&self, seen: &mut Vec<u64>) -> Option<usize> {
         let now = self.counts();
         let before = std::mem::replace(seen, now);
@@ -149,7 +153,7 @@ impl ThreadPool {
             return None;
         }
         let (always, more) = seen.split_at(self.least);
-        // Those that are always there end with the connection.
+        // A permanent thread exits only when the connection ends, and no thread should be added then.
         let held_up = always.iter().all(|count| count % 2 == 1) && !more.iter().any(|&count| is_free(count));
         let place = more.iter().position(|&count| count == 0).filter(|_| held_up);
         if place.is_none() {
@@ -173,10 +177,10 @@ mod tests {
 
     use super::*;
 
-    /// Far more than anything takes on a busy machine.
+    /// A timeout that is generous even on a busy machine.
     const DEADLINE: Duration = Duration::from_secs(60);
 
-    /// Requests that come, and how many of those that wait for it are let go.
+    /// A simulated source of fast requests, and of slow ones that block until the test releases them.
     #[derive(Default)]
     struct Requests {
         state: Mutex<State>,
@@ -242,7 +246,7 @@ mod tests {
         let served = Arc::clone(&requests);
         let pool = thread::spawn(move || ThreadPool::run("test", 3, move |worker| served.serve(worker)));
         for round in 0..3 {
-            // Idle for longer than it looks.
+            // Stay idle long enough for the pool to suspend its monitoring.
             thread::sleep(5 * PERIOD);
             requests.change(|state| {
                 state.holds = true;
@@ -253,7 +257,7 @@ mod tests {
             requests.wait(|state| state.quick == 0);
             requests.change(|state| state.holds = false);
             requests.wait(|state| state.held_up == 0);
-            // They go with the requests that come then.
+            // Surplus threads exit only after serving a request, so keep sending some.
             let start = Instant::now();
             while requests.state.lock().expect("lock").threads > 4 {
                 assert!(start.elapsed() < DEADLINE, "round {round}: more threads stay than are needed");

@@ -1,4 +1,4 @@
-//! Which requests count as which calls of programs.
+//! Maps FUSE opcodes to the call types of the latency metrics.
 
 use kos_types::Ino;
 use kos_types::calls::Call;
@@ -7,8 +7,8 @@ use crate::fs::Place;
 use crate::meter::Timed;
 use crate::session::protocol::{Header, opcode};
 
-/// None for what no program waits for, for what waits because it is meant to, and for files that the mount makes: who looks at
-/// the figures does not change them.
+/// Starts a latency timer for a request. Returns `None` for asynchronous requests and blocking lock requests,
+/// and for virtual files, so that reading the metrics does not change them.
 pub(super) fn begin(header: &Header, payload: &[u8]) -> Option<Timed> {
     let call = call_of(header.opcode).filter(|_| Place::of(Ino(header.node)).is_stored())?;
     let bytes = if call == Call::Write { payload.len() } else { 0 };

@@ -1,5 +1,5 @@
-//! Unanswered requests, kept in the arena. If this process is killed the next one serves them: the kernel does not send them
-//! again, and knows which of them it still waits for.
+//! Stores unanswered requests in the arena, so that the next process can replay them after a crash. The
+//! kernel does not resend them, but can be asked which are still pending.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -12,12 +12,12 @@ use crate::session::protocol::{Agreed, HEADER_BYTES, Header, args_bytes, opcode}
 
 const PAGE_BYTES: usize = 4096;
 
-/// Where a header has its opcode.
+/// The position of the opcode in a request's header.
 const OPCODE: Range<usize> = 4..8;
-/// In place of the opcode of what was done and has no answer.
+/// Overwrites the opcode of a processed FORGET, so that it is not replayed.
 const DONE: u32 = 0;
 
-/// Whether the kernel tells it and waits for no answer.
+/// Whether an opcode is FORGET or BATCH_FORGET, which take no reply.
 const fn is_told(opcode: u32) -> bool {
     matches!(opcode, opcode::FORGET | opcode::BATCH_FORGET)
 }
@@ -30,14 +30,14 @@ pub(super) struct RequestBuffer {
 
 impl RequestBuffer {
     /// # Errors
-    /// `NoSpace` when more threads have one than there ever are.
+    /// `NoSpace` if the arena is out of request buffers, which the limit on threads should prevent.
     pub(super) fn new(buffers: &Arc<Buffers>, agreed: &Agreed) -> Result<Self> {
-        // What is written begins with a page: the kernel copies pages, and some processors copy at a quarter of their
-        // speed to where nothing is aligned.
+        // Align the data of a WRITE to a page. The kernel copies whole pages, and some CPUs copy four times
+        // slower to an unaligned destination.
         let head = HEADER_BYTES + args_bytes(opcode::WRITE, agreed);
         let begin = head.wrapping_neg() % PAGE_BYTES;
-        // All its pages are there from now on: a process that is just being killed gets no more, and the kernel would
-        // take a request for failed that it cannot hand over.
+        // Touch all pages now. A process that is being killed cannot fault pages in, and the kernel fails any
+        // request that it cannot copy.
         let pages = vec![0; begin + agreed.buffer_bytes()];
         Ok(Self { buf: Buf::of_request(buffers, begin, &pages)?, begin })
     }
@@ -46,7 +46,8 @@ impl RequestBuffer {
         &mut self.buf.bytes()[self.begin..]
     }
 
-    /// What has no answer was done: the kernel does not tell the next process so.
+    /// Marks a FORGET as processed. It has no reply, so the next process could not learn this from the
+    /// kernel.
     pub(super) fn done(&mut self, opcode: u32) {
         if is_told(opcode) {
             self.bytes()[OPCODE].fill(0);
@@ -54,7 +55,8 @@ impl RequestBuffer {
     }
 }
 
-/// A request that another thread answers. It is copied here when its buffer is used again.
+/// State that lives until a request is answered. It holds a copy of a parked request, whose read buffer is
+/// reused.
 #[derive(Debug, Default)]
 pub(super) struct Unanswered {
     kept: Mutex<Option<Buf>>,
@@ -66,10 +68,10 @@ impl Unanswered {
         Self { kept: Mutex::default(), _under_way: under_way }
     }
 
-    /// Keep it until this is dropped.
+    /// Copies `request` into the arena until this value is dropped.
     ///
     /// # Errors
-    /// `NoSpace` when as many are kept as can be.
+    /// `NoSpace` if the arena has no free buffer.
     pub(super) fn keep(&self, buffers: &Arc<Buffers>, request: &[u8]) -> Result<()> {
         let kept = Buf::of_request(buffers, 0, request)?;
         *lock(&self.kept) = Some(kept);
@@ -86,7 +88,8 @@ pub(super) struct Inherited {
 }
 
 impl Inherited {
-    /// None for what was done, or comes too late.
+    /// Parses an inherited buffer. Returns `None` if the request is incomplete, already processed, or an
+    /// obsolete INTERRUPT.
     pub(super) fn new(left: Left) -> Option<Self> {
         let begin = left.off as usize;
         let header = Header::decode(left.buf.get(begin..)?).ok()?;
@@ -95,12 +98,12 @@ impl Inherited {
         (is_whole && is_due).then_some(Self { buf: left.buf, begin, header })
     }
 
-    /// Whether the kernel waits for no answer.
+    /// Whether this is a FORGET or BATCH_FORGET, which takes no reply.
     pub(super) const fn is_told(&self) -> bool {
         is_told(self.header.opcode)
     }
 
-    /// All of it.
+    /// Returns the whole request, including its header.
     pub(super) fn request(&self) -> &[u8] {
         &self.buf[self.begin..][..self.header.len as usize]
     }
@@ -124,7 +127,7 @@ mod tests {
         let arena = Arena::new().expect("arena");
         let buffers = Buffers::new(Arc::clone(&arena));
         let [read, kept, answered] = [Unanswered::default(), Unanswered::default(), Unanswered::default()];
-        // A thread's buffer has room for more, and remains of others.
+        // A thread's buffer is larger than the request, and contains leftovers from earlier requests.
         let mut room = vec![9; 100];
         room.extend([request(opcode::READ, 2), vec![9; 100]].concat());
         *lock(&read.kept) = Some(Buf::of_request(&buffers, 100, &room).expect("room"));
@@ -140,12 +143,12 @@ mod tests {
         done.done(opcode::BATCH_FORGET);
 
         let next = Buffers::new(arena);
-        assert_eq!(next.left().len(), 0, "none is of a file");
+        assert_eq!(next.left().len(), 0, "no buffer holds file data");
         let mut found: Vec<_> = next.unanswered().into_iter().filter_map(Inherited::new).collect();
         found.sort_by_key(|request| request.header.unique);
         let found: Vec<_> = found.iter().map(Inherited::request).collect();
         assert_eq!(found, [request(opcode::READ, 2), request(opcode::WRITE, 4), request(opcode::FORGET, 8)]);
-        // Their own process is gone.
+        // A killed process runs no destructors.
         std::mem::forget(([read, kept, told], done));
     }
 }

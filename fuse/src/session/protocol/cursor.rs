@@ -1,28 +1,27 @@
-//! Reading: whatever is missing is an error.
+//! A bounds-checked reader for the fields of a request.
 
 use std::fmt;
 
-/// Bytes that are no request.
+/// The error for bytes that are not a valid FUSE request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Malformed {
-    /// The part that is wrong.
+    /// The part of the request that is invalid, such as "header".
     pub(crate) part: &'static str,
-    /// What is wrong with it.
     pub(crate) fault: Fault,
 }
 
-/// What may be wrong.
+/// The way in which part of a request is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// Fewer bytes than it has.
+    /// The part is truncated.
     Short,
     /// A name without the NUL that ends it.
     Unterminated,
-    /// A name of no bytes.
+    /// A name is empty.
     Empty,
-    /// Bytes follow that belong to nothing.
+    /// Unexpected bytes follow the last field.
     Trailing,
-    /// A number that cannot be.
+    /// A number is out of range.
     Range,
 }
 
@@ -47,7 +46,7 @@ impl fmt::Display for Malformed {
 
 impl std::error::Error for Malformed {}
 
-/// What is left of a part.
+/// Reads one part of a request sequentially. `part` names it in errors.
 #[derive(Debug)]
 pub(super) struct Cursor<'a> {
     rest: &'a [u8],
@@ -89,25 +88,24 @@ impl<'a> Cursor<'a> {
         self.array().map(i64::from_ne_bytes)
     }
 
-    /// `N` bytes that mean nothing.
+    /// Skips `N` bytes of padding or unused fields.
     pub(super) fn skip<const N: usize>(&mut self) -> Result<(), Malformed> {
         self.array::<N>().map(|_| ())
     }
 
-    /// `len` bytes.
     pub(super) fn bytes(&mut self, len: usize) -> Result<&'a [u8], Malformed> {
         let (head, rest) = self.rest.split_at_checked(len).ok_or_else(|| self.fault(Fault::Short))?;
         self.rest = rest;
         Ok(head)
     }
 
-    /// A name, without the NUL that ends it.
+    /// Reads a non-empty, NUL-terminated name, and returns it without the NUL.
     pub(super) fn name(&mut self) -> Result<&'a [u8], Malformed> {
         let name = self.text()?;
         if name.is_empty() { Err(self.fault(Fault::Empty)) } else { Ok(name) }
     }
 
-    /// Bytes up to a NUL, maybe none.
+    /// Reads a NUL-terminated string, which may be empty.
     pub(super) fn text(&mut self) -> Result<&'a [u8], Malformed> {
         let end =
             self.rest.iter().position(|byte| *byte == 0).ok_or_else(|| self.fault(Fault::Unterminated))?;
@@ -116,7 +114,7 @@ impl<'a> Cursor<'a> {
         Ok(text)
     }
 
-    /// All that is left.
+    /// Consumes all remaining bytes.
     pub(super) fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.rest)
     }
@@ -125,7 +123,7 @@ impl<'a> Cursor<'a> {
         self.rest.is_empty()
     }
 
-    /// That nothing is left.
+    /// Fails if any bytes remain.
     pub(super) const fn end(&self) -> Result<(), Malformed> {
         if self.is_empty() { Ok(()) } else { Err(self.fault(Fault::Trailing)) }
     }

@@ -1,4 +1,4 @@
-//! From bytes to an [`Operation`]. The structures are those of linux/fuse.h, field by field.
+//! Decodes a request into an [`Operation`], following the structures of linux/fuse.h field by field.
 
 use super::cursor::{Cursor, Fault, Malformed};
 use super::extension;
@@ -20,7 +20,7 @@ const LK_FLOCK: u32 = 1 << 0;
 const NANOS: u32 = 1_000_000_000;
 
 mod fattr {
-    //! What of SETATTR is meant.
+    //! The bits that say which fields of a SETATTR request are valid.
 
     pub(super) const MODE: u32 = 1 << 0;
     pub(super) const UID: u32 = 1 << 1;
@@ -38,11 +38,11 @@ mod fattr {
 
 type Decoded<'a> = Result<Operation<'a>, Malformed>;
 
-/// The request of `header`. `args` may be longer than its structure, as io_uring's always are; `payload` is
-/// exactly what was sent.
+/// Decodes a request. `args` may be longer than the opcode's structure, as it always is with io_uring.
+/// `payload` must be exactly what the kernel sent.
 ///
 /// # Errors
-/// When they are no such request.
+/// Fails if the bytes are not valid for the header's opcode.
 pub(crate) fn decode<'a>(header: &Header, args: &'a [u8], payload: &'a [u8], agreed: &Agreed) -> Decoded<'a> {
     let args = args.get(..args_bytes(header.opcode, agreed));
     let args = args.ok_or(Malformed::new("arguments", Fault::Short))?;
@@ -142,7 +142,7 @@ impl<'a> Request<'a> {
         Ok(Operation::BatchForget(Forgets(forgets)))
     }
 
-    /// Flags, and the open file that they say is there.
+    /// Reads the flags of GETATTR or STATX, and the file handle if the flags mark it as valid.
     fn optional_handle(&mut self) -> Result<(u32, Option<u64>), Malformed> {
         let flags = self.args.u32()?;
         self.args.skip::<4>()?;
@@ -276,7 +276,7 @@ impl<'a> Request<'a> {
         })
     }
 
-    /// The structure of CREATE and TMPFILE: flags, mode, umask, and whether setuid and setgid bits go.
+    /// Reads the arguments of CREATE and TMPFILE: flags, mode, umask, and whether to clear setuid and setgid.
     fn created(&mut self) -> Result<(i32, u32, u32, bool), Malformed> {
         let args = &mut self.args;
         Ok((args.i32()?, args.u32()?, args.u32()?, args.u32()? & OPEN_KILL_SUIDGID != 0))
@@ -290,7 +290,7 @@ impl<'a> Request<'a> {
 
     fn tmpfile(&mut self) -> Decoded<'a> {
         let (flags, mode, umask, kill_suidgid) = self.created()?;
-        // The kernel's own word for a file without a name.
+        // Skip the placeholder name that the kernel sends for an unnamed file.
         self.payload.text()?;
         Ok(Operation::Tmpfile { flags, mode, umask, kill_suidgid, group: self.group })
     }

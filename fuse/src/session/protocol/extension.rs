@@ -1,15 +1,16 @@
-//! What a request that makes an inode may have at its end.
+//! Parses the extensions that may follow a request that creates an inode.
 
 use super::cursor::{Cursor, Fault, Malformed};
 
-/// Bytes that say the size and the type, which count as its size.
+/// The length of an extension's header, which holds its size and type. The size includes the header.
 const HEAD_BYTES: u32 = 8;
-/// Each ends at such a boundary.
+/// The size of each extension is a multiple of this.
 const ALIGNMENT: u32 = 8;
-/// The type of groups. Below are security contexts: the type is their number.
+/// The extension type for supplementary groups. Lower values denote security contexts, and give their number.
 const GROUPS: u32 = 32;
 
-/// The payload without the last `bytes`, and the group that they name: one of the caller's, the directory's.
+/// Splits `bytes` of extensions off the end of `payload`. Returns the rest, and the caller's supplementary
+/// group that matches the directory's group, if the kernel sent one.
 pub(super) fn cut(payload: &[u8], bytes: u32) -> Result<(&[u8], Option<u32>), Malformed> {
     let short = Malformed::new("payload with extensions", Fault::Short);
     let at = payload.len().checked_sub(bytes as usize).ok_or(short)?;
@@ -29,7 +30,8 @@ pub(super) fn cut(payload: &[u8], bytes: u32) -> Result<(&[u8], Option<u32>), Ma
     Ok((payload, group))
 }
 
-/// The kernel sends one. That none of those that it counts is missing is looked at all the same.
+/// Returns the first group in the list. The kernel sends only one, but the whole list is checked against its
+/// count.
 fn first_group(groups: &[u8]) -> Result<Option<u32>, Malformed> {
     let mut from = Cursor::new(groups, "list of groups");
     let count = from.u32()?;

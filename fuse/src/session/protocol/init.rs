@@ -1,28 +1,28 @@
-//! What is agreed upon before anything else: INIT.
+//! The INIT handshake, which negotiates the protocol version, features and limits.
 
 use std::fmt;
 
 use super::cursor::{Cursor, Malformed};
 use super::small::Small;
 
-/// The protocol's version that is spoken.
+/// The supported major version of the FUSE protocol.
 pub(crate) const MAJOR: u32 = 7;
-/// The newest minor one, and the oldest.
+/// The newest supported minor version.
 pub(crate) const MINOR: u32 = 45;
-/// Older kernels would need other structures: 7.31 is that of Linux 5.4.
+/// The oldest supported minor version, that of Linux 5.4. Older kernels use different structures.
 pub(crate) const MINOR_LEAST: u32 = 31;
 
-/// The kernel makes no request smaller.
+/// The kernel's lower limit for `max_write`.
 const WRITE_BYTES_LEAST: u32 = 4096;
-/// Pages of a request where [`flag::MAX_PAGES`] is not agreed upon.
+/// Maximum pages per request if [`flag::MAX_PAGES`] is not negotiated.
 const PAGES_DEFAULT: u16 = 32;
-/// The kernel takes no smaller buffer for a request, on either way.
+/// The smallest request buffer that the kernel accepts, with /dev/fuse or io_uring.
 const BUFFER_BYTES_LEAST: usize = 8192;
-/// Headers before the data of a WRITE.
+/// The size of the headers before the data of a WRITE.
 const WRITE_HEAD_BYTES: usize = 80;
 
 pub(crate) mod flag {
-    //! What a kernel may offer, and a filesystem want, named as in linux/fuse.h, without FUSE_.
+    //! The feature flags of INIT, named as in linux/fuse.h without the prefix `FUSE_`.
 
     pub(crate) const ASYNC_READ: u64 = 1 << 0;
     pub(crate) const POSIX_LOCKS: u64 = 1 << 1;
@@ -54,16 +54,16 @@ pub(crate) mod flag {
     pub(crate) const SUBMOUNTS: u64 = 1 << 27;
     pub(crate) const HANDLE_KILLPRIV_V2: u64 = 1 << 28;
     pub(crate) const SETXATTR_EXT: u64 = 1 << 29;
-    /// Those from 32 on are there. [`agree`](super::agree) sees to it.
+    /// Indicates that flag bits 32 and above are present. [`agree`](super::agree) sets it automatically.
     pub(crate) const INIT_EXT: u64 = 1 << 30;
-    /// Means nothing, and is never agreed upon.
+    /// Reserved, and never negotiated.
     pub(crate) const INIT_RESERVED: u64 = 1 << 31;
     pub(crate) const SECURITY_CTX: u64 = 1 << 32;
     pub(crate) const HAS_INODE_DAX: u64 = 1 << 33;
     pub(crate) const CREATE_SUPP_GROUP: u64 = 1 << 34;
     pub(crate) const HAS_EXPIRE_ONLY: u64 = 1 << 35;
     pub(crate) const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
-    /// With a stack depth, and not beside [`WRITEBACK_CACHE`].
+    /// Requires a nonzero `max_stack_depth`, and cannot be combined with [`WRITEBACK_CACHE`].
     pub(crate) const PASSTHROUGH: u64 = 1 << 37;
     pub(crate) const NO_EXPORT_SUPPORT: u64 = 1 << 38;
     pub(crate) const HAS_RESEND: u64 = 1 << 39;
@@ -72,27 +72,27 @@ pub(crate) mod flag {
     pub(crate) const REQUEST_TIMEOUT: u64 = 1 << 42;
 }
 
-/// Flags that the first word has.
+/// The mask of the flags that are available without `INIT_EXT`.
 const FIRST_WORD: u64 = u32::MAX as u64;
 
 /// What the kernel offers: the body of INIT.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct InitIn {
-    /// The protocol's version.
+    /// The kernel's major protocol version.
     pub(crate) major: u32,
-    /// The minor one.
+    /// The kernel's minor protocol version.
     pub(crate) minor: u32,
-    /// Bytes it reads ahead.
+    /// The kernel's maximum readahead, in bytes.
     pub(crate) max_readahead: u32,
-    /// Some of [`flag`].
+    /// The [`flag`] bits that the kernel supports.
     pub(crate) flags: u64,
 }
 
 impl InitIn {
-    /// From the body. That of another major version is not known but for the version.
+    /// Decodes the body of INIT. For an unknown major version, only the version numbers are decoded.
     ///
     /// # Errors
-    /// When it is too short.
+    /// Fails if the body is too short.
     pub(crate) fn decode(body: &[u8]) -> Result<Self, Malformed> {
         let mut from = Cursor::new(body, "body of INIT");
         let (major, minor) = (from.u32()?, from.u32()?);
@@ -108,58 +108,59 @@ impl InitIn {
     }
 }
 
-/// What the filesystem would have. The kernel may make each number smaller.
+/// The features and limits that the filesystem requests. The kernel may lower each limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Wanted {
-    /// Some of [`flag`].
+    /// The requested [`flag`] bits.
     pub(crate) flags: u64,
-    /// Bytes of the largest write.
+    /// The maximum write size, in bytes.
     pub(crate) max_write: u32,
-    /// Bytes to read ahead.
+    /// The maximum readahead, in bytes.
     pub(crate) max_readahead: u32,
-    /// Pages of the largest request, where [`flag::MAX_PAGES`] is wanted.
+    /// Maximum pages per request. Used only with [`flag::MAX_PAGES`].
     pub(crate) max_pages: u16,
-    /// Requests in the background at once; 0 for the kernel's own. From three quarters on it reads nothing ahead.
+    /// Maximum concurrent background requests, or 0 for the kernel's default. Readahead stops at three
+    /// quarters of this limit.
     pub(crate) max_background: u16,
-    /// Nanoseconds that times are multiples of; 0 for 1.
+    /// The granularity of timestamps in nanoseconds. 0 is treated as 1.
     pub(crate) time_gran: u32,
-    /// How many filesystems lie upon each other with one below ours: 1 or 2; 0 goes without [`flag::PASSTHROUGH`].
+    /// The filesystem stacking depth for passthrough, 1 or 2. 0 disables [`flag::PASSTHROUGH`].
     pub(crate) max_stack_depth: u32,
-    /// Seconds, where [`flag::REQUEST_TIMEOUT`] is wanted.
+    /// The request timeout in seconds. Used only with [`flag::REQUEST_TIMEOUT`].
     pub(crate) request_timeout: u16,
 }
 
-/// What holds for the connection.
+/// The negotiated parameters of a FUSE connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Agreed {
-    /// The smaller of both minor versions.
+    /// The lower of the kernel's and kosfs's minor protocol versions.
     pub(crate) minor: u32,
-    /// What is offered and wanted of [`flag`].
+    /// The [`flag`] bits that were both offered and requested.
     pub(crate) flags: u64,
-    /// Bytes of the largest write.
+    /// The maximum write size, in bytes.
     pub(crate) max_write: u32,
     /// Bytes the kernel reads ahead at most.
     pub(crate) max_readahead: u32,
-    /// Pages of the largest request, where the kernel's own limit is not smaller.
+    /// Maximum pages per request. The kernel may apply a lower limit of its own.
     pub(crate) max_pages: u16,
 }
 
 impl Agreed {
-    /// As words, the first of which is not 0.
+    /// Encodes the parameters for storage in the arena. The first word is never 0.
     pub(crate) fn to_words(self) -> [u64; 8] {
         let version = u64::from(MAJOR) << u32::BITS | u64::from(self.minor);
         let sizes = [self.max_write, self.max_readahead, self.max_pages.into()].map(u64::from);
         [version, self.flags, sizes[0], sizes[1], sizes[2], 0, 0, 0]
     }
 
-    /// What was made words of. None of those of another version.
+    /// Decodes the result of `to_words`. Returns `None` for a different major version or invalid values.
     pub(crate) fn of_words(words: [u64; 8]) -> Option<Self> {
         let [version, flags, max_write, max_readahead, max_pages, ..] = words;
         if version >> u32::BITS != u64::from(MAJOR) {
             return None;
         }
         Some(Self {
-            // The lower half.
+            // The minor version is in the low 32 bits.
             minor: version as u32,
             flags,
             max_write: max_write.try_into().ok()?,
@@ -168,22 +169,23 @@ impl Agreed {
         })
     }
 
-    /// Whether one of [`flag`] is.
+    /// Whether all bits of `flag` were negotiated.
     pub(crate) const fn has(&self, flag: u64) -> bool {
         self.flags & flag == flag
     }
 
-    /// Those of [`flag`] that were wanted and are not.
+    /// Returns the [`flag`] bits that were requested but not negotiated.
     pub(crate) const fn lacks(&self, wanted: &Wanted) -> u64 {
         wanted.flags & !self.flags
     }
 
-    /// Bytes of a buffer to read requests from /dev/fuse into: the kernel takes no smaller one.
+    /// Returns the smallest buffer size that the kernel accepts for reading requests from /dev/fuse.
     pub(crate) const fn buffer_bytes(&self) -> usize {
         larger(BUFFER_BYTES_LEAST, WRITE_HEAD_BYTES + self.max_write as usize)
     }
 
-    /// Bytes of a payload's buffer of a ring. The kernel may take a smaller one, and no larger one is of use.
+    /// Returns the payload buffer size for an io_uring entry. The kernel may accept less, but never uses
+    /// more.
     pub(crate) const fn ring_payload_bytes(&self, page_bytes: usize) -> usize {
         let pages = self.max_pages as usize * page_bytes;
         larger(BUFFER_BYTES_LEAST, larger(pages, self.max_write as usize))
@@ -194,12 +196,13 @@ const fn larger(a: usize, b: usize) -> usize {
     if a > b { a } else { b }
 }
 
-/// Why there is no agreement.
+/// A protocol version mismatch in INIT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Refused {
-    /// The kernel speaks a newer major version. Answered with these bytes it sends INIT again, in ours.
+    /// The kernel has a newer major version. Replying with these bytes makes it resend INIT in the supported
+    /// version.
     Newer(Vec<u8>),
-    /// It is older than [`MINOR_LEAST`]: its major and minor version.
+    /// The kernel's major and minor version, which are older than [`MINOR_LEAST`] allows.
     Older(u32, u32),
 }
 
@@ -217,10 +220,10 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// The terms, and the body of the answer that tells the kernel.
+/// Negotiates the connection's parameters, and returns them with the body of the INIT reply.
 ///
 /// # Errors
-/// When it speaks another version.
+/// Fails if the kernel's protocol version is unsupported.
 pub(crate) fn agree(kernel: &InitIn, wanted: &Wanted) -> Result<(Agreed, Vec<u8>), Refused> {
     if kernel.major > MAJOR {
         let nothing = Agreed { minor: MINOR, ..Agreed::default() };
@@ -240,13 +243,14 @@ pub(crate) fn agree(kernel: &InitIn, wanted: &Wanted) -> Result<(Agreed, Vec<u8>
     Ok((agreed, answer(&agreed, wanted)))
 }
 
-/// Flags that both have. [`flag::INIT_EXT`] only says that the others are whole: it is there when it is offered.
+/// Returns the flags that are both offered and requested. [`flag::INIT_EXT`] is always accepted, because it
+/// only enables the upper 32 bits.
 const fn common(offered: u64, wanted: &Wanted) -> u64 {
     let mut flags = offered & (wanted.flags | flag::INIT_EXT) & !flag::INIT_RESERVED;
     if offered & flag::INIT_EXT == 0 {
         flags &= FIRST_WORD;
     }
-    // The kernel would take it for not said.
+    // The kernel would ignore PASSTHROUGH in these cases.
     if wanted.max_stack_depth == 0 || flags & flag::WRITEBACK_CACHE != 0 {
         flags &= !flag::PASSTHROUGH;
     }
@@ -258,7 +262,8 @@ fn answer(agreed: &Agreed, wanted: &Wanted) -> Vec<u8> {
     let times_out = agreed.has(flag::REQUEST_TIMEOUT);
     let mut out = Small::new();
     out.u32(MAJOR).u32(agreed.minor).u32(agreed.max_readahead).u32((agreed.flags & FIRST_WORD) as u32);
-    // Not said, congestion would stay at what is three quarters of the kernel's own number.
+    // Set the congestion threshold too. Otherwise it would stay at three quarters of the kernel's default
+    // limit.
     out.u16(wanted.max_background).u16(wanted.max_background / 4 * 3);
     out.u32(agreed.max_write).u32(wanted.time_gran.max(1));
     out.u16(agreed.max_pages).u16(0);

@@ -1,28 +1,27 @@
-//! The answers to READDIR and READDIRPLUS.
+//! Encodes the replies to READDIR and READDIRPLUS.
 
 use super::reply::{Entry, put_entry};
 use super::small::Small;
 
-/// Each name begins at such a boundary.
+/// The alignment of each directory entry, in bytes.
 const ALIGNMENT: usize = 8;
-/// The bits of a mode that are the type, and where they begin.
+/// The mask and shift of the file type bits in a mode.
 const TYPE_MASK: u32 = 0o170_000;
 const TYPE_SHIFT: u32 = 12;
 
-/// A name of a directory.
+/// A directory entry to encode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Name<'n> {
-    /// Its inode.
     pub(crate) ino: u64,
-    /// The cookie after which the next names begin.
+    /// The cookie with which a listing resumes after this entry.
     pub(crate) next: u64,
-    /// The inode's type; its permissions may be there.
+    /// The inode's mode, of which only the file type bits are used.
     pub(crate) mode: u32,
-    /// 1 to 1024 bytes: the kernel refuses a listing with any other.
+    /// The entry's name. The kernel rejects the listing unless each name has 1 to 1024 bytes.
     pub(crate) name: &'n [u8],
 }
 
-/// Names, put one after another into a buffer.
+/// Encodes directory entries into a buffer.
 #[derive(Debug)]
 pub(crate) struct Listing<'b> {
     buffer: &'b mut [u8],
@@ -30,19 +29,19 @@ pub(crate) struct Listing<'b> {
 }
 
 impl<'b> Listing<'b> {
-    /// An empty one, of at most the buffer's bytes: no more than the request's `size`.
+    /// Starts an empty listing. `buffer` must not be longer than the request's `size`.
     pub(crate) const fn new(buffer: &'b mut [u8]) -> Self {
         Self { buffer, len: 0 }
     }
 
-    /// One name more. True when it is full, and the name not in it.
+    /// Adds a READDIR entry. Returns true, without adding it, if the buffer is full.
     #[must_use]
     pub(crate) fn add(&mut self, name: &Name<'_>) -> bool {
         self.put(Small::new(), name)
     }
 
-    /// The same for READDIRPLUS, which counts as a lookup of `entry`'s inode but for "." and "..". Without an
-    /// `entry` only the name is told.
+    /// Adds a READDIRPLUS entry, or returns true if the buffer is full. The kernel counts a lookup of the
+    /// inode, except for "." and "..". Without `entry`, only the name is sent.
     #[must_use]
     pub(crate) fn add_plus(&mut self, name: &Name<'_>, entry: Option<&Entry>) -> bool {
         let mut head = Small::new();
@@ -68,17 +67,15 @@ impl<'b> Listing<'b> {
         false
     }
 
-    /// Bytes of it so far: the answer's. 0 is the end of the directory.
+    /// Returns the encoded length in bytes. An empty reply signals the end of the directory.
     pub(crate) const fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is no name in it.
     pub(crate) const fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// It.
     pub(crate) fn as_bytes(&self) -> &[u8] {
         &self.buffer[..self.len]
     }

@@ -1,9 +1,12 @@
-//! The kernel's FUSE protocol, 7.31 to 7.45, as bytes: requests are decoded and answers encoded.
-//! It does no I/O and knows no filesystem; what it is given may be any bytes.
+//! A codec for the FUSE wire protocol, versions 7.31 to 7.45. It does no I/O, knows nothing about the
+//! filesystem, and must handle arbitrary input.
 //!
-//! Integers are in the machine's byte order, as the kernel puts them. Only std is used, and nothing outside of this
-//! folder: the fuzzer builds it alone.
-#![allow(dead_code, unused_imports, reason = "it is the whole protocol, whatever a session needs of it")]
+//! `init` negotiates the connection. `request` and `decode` turn bytes into an `Operation`. `reply`,
+//! `listing` and `notify` encode messages to the kernel, and `ring` defines the io_uring layout. Integers are
+//! in native byte order.
+//!
+//! This folder may depend only on std, because the fuzzer builds it on its own.
+#![allow(dead_code, unused_imports, reason = "the backends use only part of the protocol")]
 
 mod cursor;
 mod decode;

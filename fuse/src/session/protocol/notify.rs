@@ -1,9 +1,9 @@
-//! What is told the kernel without being asked: whole messages, written to /dev/fuse as they are. It answers by
-//! the write's errno; ENOENT says that it knows no such inode or name.
+//! Encodes notifications, the unsolicited messages that a filesystem writes to /dev/fuse. The kernel reports
+//! the result as the errno of the write. ENOENT means that the inode or name is not cached.
 
 use super::reply::{OUT_HEADER_BYTES, OutHeader};
 
-/// Codes of the messages.
+/// The notification codes of linux/fuse.h.
 mod code {
     pub(super) const INVAL_INODE: i32 = 2;
     pub(super) const INVAL_ENTRY: i32 = 3;
@@ -15,16 +15,17 @@ mod code {
     pub(super) const PRUNE: i32 = 9;
 }
 
-/// A name expires, and is looked up again when it is used, instead of being dropped at once. Of
+/// Makes the kernel revalidate a name at its next use, instead of dropping it immediately. Requires
 /// [`HAS_EXPIRE_ONLY`](super::flag::HAS_EXPIRE_ONLY).
 pub(crate) const EXPIRE_ONLY: u32 = 1 << 0;
 
-/// Drop an inode's attributes, and `len` bytes of its pages from `off` on: to the end for 0, none for `off` below 0.
+/// Invalidates an inode's attributes, and `len` cached bytes from offset `off`. A `len` of 0 means to the end
+/// of the file, and a negative `off` means no pages.
 pub(crate) fn inval_inode(ino: u64, off: i64, len: i64) -> Vec<u8> {
     message(code::INVAL_INODE, &[&ino.to_ne_bytes(), &off.to_ne_bytes(), &len.to_ne_bytes()])
 }
 
-/// Drop a name; `flags` is 0 or [`EXPIRE_ONLY`].
+/// Invalidates a cached name. `flags` is 0 or [`EXPIRE_ONLY`].
 pub(crate) fn inval_entry(parent: u64, name: &[u8], flags: u32) -> Vec<u8> {
     let len = name.len() as u32;
     message(
@@ -33,7 +34,7 @@ pub(crate) fn inval_entry(parent: u64, name: &[u8], flags: u32) -> Vec<u8> {
     )
 }
 
-/// Drop a name that was removed, and whose inode was `child`.
+/// Reports that `name`, which referred to the inode `child`, was deleted.
 pub(crate) fn delete(parent: u64, child: u64, name: &[u8]) -> Vec<u8> {
     let len = name.len() as u32;
     message(
@@ -42,7 +43,8 @@ pub(crate) fn delete(parent: u64, child: u64, name: &[u8]) -> Vec<u8> {
     )
 }
 
-/// Put `len` bytes of a file at `off`, which follow the message, into its pages; a file that ended before them ends behind them.
+/// Stores `len` bytes in a file's page cache at `off`, and extends the cached size to cover them. The caller
+/// must append the data to the message.
 pub(crate) fn store(ino: u64, off: u64, len: u32) -> Vec<u8> {
     let mut bytes =
         message(code::STORE, &[&ino.to_ne_bytes(), &off.to_ne_bytes(), &len.to_ne_bytes(), &[0; 4]]);
@@ -51,8 +53,8 @@ pub(crate) fn store(ino: u64, off: u64, len: u32) -> Vec<u8> {
     bytes
 }
 
-/// Have the kernel hand over `len` bytes of what it has of a file's pages, from `off` on, by a NOTIFY_REPLY whose number is
-/// `unique`.
+/// Requests `len` cached bytes of a file from offset `off`. The kernel sends them in a NOTIFY_REPLY with the
+/// ID `unique`.
 pub(crate) fn retrieve(unique: u64, ino: u64, off: u64, len: u32) -> Vec<u8> {
     message(
         code::RETRIEVE,
@@ -60,17 +62,17 @@ pub(crate) fn retrieve(unique: u64, ino: u64, off: u64, len: u32) -> Vec<u8> {
     )
 }
 
-/// Send again what was not answered. Of [`HAS_RESEND`](super::flag::HAS_RESEND).
+/// Makes the kernel resend all unanswered requests. Requires [`HAS_RESEND`](super::flag::HAS_RESEND).
 pub(crate) fn resend() -> Vec<u8> {
     message(code::RESEND, &[])
 }
 
-/// All names and listings are to be asked for again. From 7.44 on.
+/// Invalidates all cached names and listings. Requires protocol 7.44.
 pub(crate) fn inc_epoch() -> Vec<u8> {
     message(code::INC_EPOCH, &[])
 }
 
-/// Forget inodes that nobody uses. From 7.45 on.
+/// Asks the kernel to evict the given inodes if they are unused. Requires protocol 7.45.
 pub(crate) fn prune(nodes: &[u64]) -> Vec<u8> {
     let count = nodes.len() as u32;
     let nodes: Vec<u8> = nodes.iter().flat_map(|node| node.to_ne_bytes()).collect();
@@ -80,7 +82,7 @@ pub(crate) fn prune(nodes: &[u64]) -> Vec<u8> {
 fn message(code: i32, parts: &[&[u8]]) -> Vec<u8> {
     let body: usize = parts.iter().map(|part| part.len()).sum();
     let header = OutHeader { error: code, ..OutHeader::answer(0, body) };
-    debug_assert_eq!(header.len as usize, OUT_HEADER_BYTES + body, "a message is small");
+    debug_assert_eq!(header.len as usize, OUT_HEADER_BYTES + body, "notification too long");
     let mut bytes = header.encode().to_vec();
     for part in parts {
         bytes.extend_from_slice(part);

@@ -1,17 +1,17 @@
-//! Requests, decoded. Names and data lie in the bytes that were decoded.
+//! Decoded FUSE requests. Names and data are borrowed from the request buffer.
 
-/// What the kernel asks. [`Header::node`](super::Header::node) is the inode that it asks about; for what
-/// has a `name`, the directory in which that is.
+/// A FUSE operation and its arguments. [`Header::node`](super::Header::node) is the target inode, or the
+/// parent directory for operations on a directory entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Operation<'a> {
     Lookup {
         name: &'a [u8],
     },
-    /// So many answers with this inode are forgotten. Has no answer.
+    /// Decrements the inode's lookup count by `nlookup`. Takes no reply.
     Forget {
         nlookup: u64,
     },
-    /// The same of many. Has no answer.
+    /// Decrements the lookup counts of several inodes. Takes no reply.
     BatchForget(Forgets<'a>),
     Getattr {
         fh: Option<u64>,
@@ -42,19 +42,19 @@ pub(crate) enum Operation<'a> {
     Rmdir {
         name: &'a [u8],
     },
-    /// `flags` as of renameat2(2).
+    /// `flags` holds the flags of renameat2(2).
     Rename {
         name: &'a [u8],
         new_dir: u64,
         new_name: &'a [u8],
         flags: u32,
     },
-    /// A `name` in this directory for `node`.
+    /// Creates `name` in the header's directory as a hard link to `node`.
     Link {
         node: u64,
         name: &'a [u8],
     },
-    /// `flags` as of open(2).
+    /// `flags` holds the flags of open(2).
     Open {
         flags: i32,
         kill_suidgid: bool,
@@ -66,7 +66,8 @@ pub(crate) enum Operation<'a> {
         lock_owner: Option<u64>,
         flags: i32,
     },
-    /// `cache`: from the page cache, where `fh` is a guess.
+    /// If `cache` is set, this is write-back from the page cache, and `fh` may be any writable handle of the
+    /// file.
     Write {
         fh: u64,
         off: u64,
@@ -88,19 +89,19 @@ pub(crate) enum Operation<'a> {
         fh: u64,
         datasync: bool,
     },
-    /// `flags` as of setxattr(2).
+    /// `flags` holds the flags of setxattr(2).
     Setxattr {
         name: &'a [u8],
         value: &'a [u8],
         flags: i32,
         acl_kill_sgid: bool,
     },
-    /// `size` 0 asks for the size.
+    /// A `size` of 0 requests only the value's length.
     Getxattr {
         name: &'a [u8],
         size: u32,
     },
-    /// `size` 0 asks for the size.
+    /// A `size` of 0 requests only the list's length.
     Listxattr {
         size: u32,
     },
@@ -114,7 +115,8 @@ pub(crate) enum Operation<'a> {
     Opendir {
         flags: i32,
     },
-    /// `off`: the cookie after which to begin. `plus`: with attributes, each of which counts as a lookup.
+    /// Lists the entries after the cookie `off`. With `plus`, each entry includes attributes and counts as a
+    /// lookup.
     Readdir {
         fh: u64,
         off: u64,
@@ -129,12 +131,12 @@ pub(crate) enum Operation<'a> {
         datasync: bool,
     },
     Getlk(Lock),
-    /// `wait`: until it is granted, or interrupted.
+    /// If `wait` is set, the request blocks until the lock is granted or the caller is interrupted.
     Setlk {
         lock: Lock,
         wait: bool,
     },
-    /// `mask` as of access(2).
+    /// `mask` holds the mode argument of access(2).
     Access {
         mask: u32,
     },
@@ -146,7 +148,8 @@ pub(crate) enum Operation<'a> {
         kill_suidgid: bool,
         group: Option<u32>,
     },
-    /// The request `unique` is waited for no more. Has no answer, but for EAGAIN to have it asked again.
+    /// The caller of request `unique` received a signal. Takes no reply, except EAGAIN to make the kernel
+    /// resend the interrupt.
     Interrupt {
         unique: u64,
     },
@@ -156,7 +159,7 @@ pub(crate) enum Operation<'a> {
     },
     /// The mount is gone.
     Destroy,
-    /// `data` are what the caller gave; `out_size` bytes it takes back.
+    /// `data` is the caller's input, and `out_size` the maximum length of the output.
     Ioctl {
         fh: u64,
         flags: u32,
@@ -171,12 +174,12 @@ pub(crate) enum Operation<'a> {
         flags: u32,
         events: u32,
     },
-    /// What was asked for by a notification.
+    /// The cached data that a RETRIEVE notification requested.
     NotifyReply {
         off: u64,
         data: &'a [u8],
     },
-    /// `mode` as of fallocate(2).
+    /// `mode` holds the mode argument of fallocate(2).
     Fallocate {
         fh: u64,
         off: u64,
@@ -188,7 +191,8 @@ pub(crate) enum Operation<'a> {
         off: i64,
         whence: i32,
     },
-    /// `is_64`: answered by [`copied`](super::reply::copied), else by [`write`](super::reply::write).
+    /// The reply is encoded with [`copied`](super::reply::copied) if `is_64` is set, and otherwise with
+    /// [`write`](super::reply::write).
     CopyFileRange {
         fh_in: u64,
         off_in: u64,
@@ -207,46 +211,40 @@ pub(crate) enum Operation<'a> {
         kill_suidgid: bool,
         group: Option<u32>,
     },
-    /// `sx_flags` and `mask` as of statx(2).
+    /// `sx_flags` and `mask` hold the arguments of statx(2).
     Statx {
         flags: u32,
         fh: Option<u64>,
         sx_flags: u32,
         mask: u32,
     },
-    /// Whatever is not above: its opcode.
+    /// An opcode that this codec does not decode.
     Unknown(u32),
 }
 
-/// What to change of an inode.
+/// The arguments of SETATTR. Attributes that are `None` stay unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Setattr {
-    /// Permissions, and maybe the type.
+    /// The permission bits, possibly with the file type bits.
     pub(crate) mode: Option<u32>,
-    /// The owner.
     pub(crate) uid: Option<u32>,
-    /// The group.
     pub(crate) gid: Option<u32>,
-    /// Bytes.
     pub(crate) size: Option<u64>,
-    /// When it was read last.
     pub(crate) atime: Option<TimeSet>,
-    /// When it was written last.
     pub(crate) mtime: Option<TimeSet>,
-    /// When it was changed last: seconds, nanoseconds.
+    /// The change time, as seconds and nanoseconds.
     pub(crate) ctime: Option<(i64, u32)>,
-    /// The open file by which.
+    /// The file handle, if the call was made on a descriptor.
     pub(crate) fh: Option<u64>,
-    /// Whose locks let it.
+    /// The caller's lock owner ID.
     pub(crate) lock_owner: Option<u64>,
-    /// Whether the setuid and setgid bits go.
+    /// Whether to clear the setuid and setgid bits.
     pub(crate) kill_suidgid: bool,
 }
 
 /// A time to set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TimeSet {
-    /// The current one.
     Now,
     /// Seconds since 1970, and nanoseconds, below 10^9.
     At(i64, u32),
@@ -255,26 +253,25 @@ pub(crate) enum TimeSet {
 /// A lock on a part of a file, or on the whole of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Lock {
-    /// The open file.
+    /// The file handle through which the lock is requested.
     pub(crate) fh: u64,
-    /// Whose it is.
+    /// The kernel's ID of the lock owner.
     pub(crate) owner: u64,
-    /// Its first byte.
+    /// The first byte of the locked range.
     pub(crate) start: u64,
-    /// Its last byte.
+    /// The last byte of the locked range, inclusive.
     pub(crate) end: u64,
     /// F_RDLCK, F_WRLCK or F_UNLCK.
     pub(crate) kind: i32,
-    /// The process.
     pub(crate) pid: u32,
-    /// Whether it is one of flock(2).
+    /// Whether this is a flock(2) lock rather than a POSIX lock.
     pub(crate) flock: bool,
 }
 
-/// Bytes of each of [`Forgets`].
+/// The encoded size of one item in [`Forgets`].
 pub(super) const FORGET_BYTES: usize = 16;
 
-/// Inodes, and how many answers with each are forgotten.
+/// Iterates over the `(inode, lookup count)` pairs of a BATCH_FORGET.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Forgets<'a>(pub(super) &'a [[u8; FORGET_BYTES]]);
 

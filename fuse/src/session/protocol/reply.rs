@@ -1,36 +1,35 @@
-//! The answers of a fixed size. A listing is [`Listing`](super::Listing); data, links and values of attributes
-//! are their bare bytes.
+//! Encodes fixed-size replies. Directory listings use [`Listing`](super::Listing). File data, link targets
+//! and attribute values are sent as raw bytes.
 
 use std::time::Duration;
 
 use super::small::Small;
 
-/// Bytes of an [`OutHeader`].
+/// The encoded size of an [`OutHeader`].
 pub(crate) const OUT_HEADER_BYTES: usize = 16;
 
-/// What an answer begins with.
+/// The header of every reply and notification (`struct fuse_out_header`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OutHeader {
-    /// Bytes of the answer, with this header.
+    /// The message length, including this header.
     pub(crate) len: u32,
-    /// 0, or an errno negated, with which nothing follows. Of a notification: its code.
+    /// 0, or a negated errno, in which case no body follows. In a notification, the notification code.
     pub(crate) error: i32,
-    /// As the request had it. Of a notification: 0.
+    /// The ID of the request, or 0 in a notification.
     pub(crate) unique: u64,
 }
 
 impl OutHeader {
-    /// For an answer of `body` bytes.
+    /// Returns the header of a successful reply with `body` bytes.
     pub(crate) const fn answer(unique: u64, body: usize) -> Self {
         Self { len: (OUT_HEADER_BYTES + body) as u32, error: 0, unique }
     }
 
-    /// For an answer that is an errno.
+    /// Returns the header of an error reply. `errno` must be positive.
     pub(crate) const fn error(unique: u64, errno: i32) -> Self {
         Self { len: OUT_HEADER_BYTES as u32, error: -errno, unique }
     }
 
-    /// Its bytes.
     pub(crate) fn encode(&self) -> [u8; OUT_HEADER_BYTES] {
         let mut bytes = [0; OUT_HEADER_BYTES];
         bytes[..4].copy_from_slice(&self.len.to_ne_bytes());
@@ -41,7 +40,7 @@ impl OutHeader {
 }
 
 pub(crate) mod fopen {
-    //! What the kernel may do with an open file, named as in linux/fuse.h.
+    //! The flags of an OPEN reply, named as in linux/fuse.h without the prefix `FOPEN_`.
 
     pub(crate) const DIRECT_IO: u32 = 1 << 0;
     pub(crate) const KEEP_CACHE: u32 = 1 << 1;
@@ -50,66 +49,59 @@ pub(crate) mod fopen {
     pub(crate) const STREAM: u32 = 1 << 4;
     pub(crate) const NOFLUSH: u32 = 1 << 5;
     pub(crate) const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
-    /// With a `backing_id`.
+    /// Requires a `backing_id` in the reply.
     pub(crate) const PASSTHROUGH: u32 = 1 << 7;
 }
 
 /// Attributes of an inode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Attr {
-    /// Its number, by which the kernel names it.
+    /// The inode number, which is also the FUSE node ID.
     pub(crate) ino: u64,
-    /// Bytes.
     pub(crate) size: u64,
-    /// Units of 512 bytes that it takes.
+    /// The allocated space, in units of 512 bytes.
     pub(crate) blocks: u64,
-    /// When it was read last: seconds since 1970, nanoseconds.
+    /// The access time. All times are seconds since 1970 and nanoseconds.
     pub(crate) atime: (i64, u32),
-    /// When it was written last.
     pub(crate) mtime: (i64, u32),
-    /// When it was changed last.
     pub(crate) ctime: (i64, u32),
     /// Type and permissions.
     pub(crate) mode: u32,
-    /// Names.
     pub(crate) nlink: u32,
-    /// The owner.
     pub(crate) uid: u32,
-    /// The group.
     pub(crate) gid: u32,
-    /// The device, as the kernel's 32 bits.
+    /// The device number, in the kernel's 32-bit encoding.
     pub(crate) rdev: u32,
-    /// Bytes that are good to read and write at once.
+    /// The preferred I/O size, in bytes.
     pub(crate) blksize: u32,
 }
 
-/// An inode that the kernel learns of by a name.
+/// The result of resolving or creating a name (`struct fuse_entry_out`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// Its attributes.
     pub(crate) attr: Attr,
     /// Differs between inodes that had the same number.
     pub(crate) generation: u64,
-    /// How long the name is known.
+    /// How long the kernel may cache the name.
     pub(crate) entry_ttl: Duration,
-    /// How long the attributes are.
+    /// How long the kernel may cache the attributes.
     pub(crate) attr_ttl: Duration,
 }
 
-/// To LOOKUP, MKNOD, MKDIR, SYMLINK and LINK.
+/// Encodes the reply to LOOKUP, MKNOD, MKDIR, SYMLINK or LINK.
 pub(crate) fn entry(entry: &Entry) -> Small {
     let mut out = Small::new();
     put_entry(&mut out, entry);
     out
 }
 
-/// To LOOKUP: there is no such name, and will not be for `entry_ttl`.
+/// Encodes a negative LOOKUP reply, which the kernel may cache for `entry_ttl`.
 pub(crate) fn no_entry(entry_ttl: Duration) -> Small {
     let (attr, attr_ttl) = (Attr::default(), Duration::ZERO);
     entry(&Entry { attr, generation: 0, entry_ttl, attr_ttl })
 }
 
-/// To GETATTR and SETATTR.
+/// Encodes the reply to GETATTR or SETATTR.
 pub(crate) fn attr(attr: &Attr, ttl: Duration) -> Small {
     let mut out = Small::new();
     out.u64(ttl.as_secs()).u32(ttl.subsec_nanos()).zeros::<4>();
@@ -117,14 +109,14 @@ pub(crate) fn attr(attr: &Attr, ttl: Duration) -> Small {
     out
 }
 
-/// To OPEN and OPENDIR; `flags` of [`fopen`].
+/// Encodes the reply to OPEN or OPENDIR. `flags` holds [`fopen`] bits.
 pub(crate) fn open(fh: u64, flags: u32, backing_id: i32) -> Small {
     let mut out = Small::new();
     put_open(&mut out, fh, flags, backing_id);
     out
 }
 
-/// To CREATE and TMPFILE.
+/// Encodes the reply to CREATE or TMPFILE.
 pub(crate) fn create(entry: &Entry, fh: u64, flags: u32, backing_id: i32) -> Small {
     let mut out = Small::new();
     put_entry(&mut out, entry);
@@ -132,87 +124,85 @@ pub(crate) fn create(entry: &Entry, fh: u64, flags: u32, backing_id: i32) -> Sma
     out
 }
 
-/// To WRITE, and to COPY_FILE_RANGE: bytes that are done.
+/// Encodes the byte count that answers WRITE or COPY_FILE_RANGE.
 pub(crate) fn write(len: u32) -> Small {
     with_padding(len)
 }
 
-/// To COPY_FILE_RANGE_64.
+/// Encodes the byte count that answers COPY_FILE_RANGE_64.
 pub(crate) fn copied(len: u64) -> Small {
     one(len)
 }
 
-/// To GETXATTR and LISTXATTR that ask for the size.
+/// Encodes the reply to a GETXATTR or LISTXATTR that requests only the length.
 pub(crate) fn xattr_size(len: u32) -> Small {
     with_padding(len)
 }
 
-/// To LSEEK.
 pub(crate) fn lseek(off: u64) -> Small {
     one(off)
 }
 
-/// To BMAP.
 pub(crate) fn bmap(block: u64) -> Small {
     one(block)
 }
 
-/// To POLL: the events that are there.
+/// Encodes the reply to POLL, with the events that are ready.
 pub(crate) fn poll(events: u32) -> Small {
     with_padding(events)
 }
 
-/// To IOCTL: what it returns. The data for the caller follow.
+/// Encodes an ioctl's return value. Any output data must follow it.
 pub(crate) fn ioctl(result: i32) -> Small {
     let mut out = Small::new();
     out.i32(result).zeros::<12>();
     out
 }
 
-/// To IOCTL for the flags of chattr(1).
+/// Encodes the reply to the ioctl `FS_IOC_GETFLAGS`, which lsattr(1) and chattr(1) use.
 pub(crate) fn flags(flags: u32) -> Small {
     let mut out = ioctl(0);
     out.u32(flags);
     out
 }
 
-/// The same as XFS has them: `struct fsxattr` with nothing else in it.
+/// Encodes inode flags as the XFS-style `struct fsxattr`, with all other fields zero.
 pub(crate) fn xflags(flags: u32) -> Small {
     let mut out = ioctl(0);
-    // Its bits for immutable and append-only are half of the others.
+    // The XFS bits for immutable and append-only are one position lower than those of `FS_IOC_GETFLAGS`.
     out.u32(flags >> 1).zeros::<24>();
     out
 }
 
-/// To GETLK: a lock from its first byte to its last; F_UNLCK when nothing is in the way.
+/// Encodes the reply to GETLK: the conflicting lock with an inclusive `end`, or the kind F_UNLCK if there is
+/// none.
 pub(crate) fn lock(start: u64, end: u64, kind: i32, pid: u32) -> Small {
     let mut out = Small::new();
     out.u64(start).u64(end).i32(kind).u32(pid);
     out
 }
 
-/// How full a filesystem is.
+/// The capacity and usage of a filesystem, as reported by statfs(2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Statfs {
-    /// Units of `frsize`.
+    /// The total capacity, in units of `frsize`.
     pub(crate) blocks: u64,
-    /// Free ones.
+    /// Free blocks.
     pub(crate) bfree: u64,
-    /// Free ones for users.
+    /// Free blocks available to unprivileged users.
     pub(crate) bavail: u64,
-    /// Inodes.
+    /// The total number of inodes.
     pub(crate) files: u64,
-    /// Free ones.
+    /// Free inodes.
     pub(crate) ffree: u64,
-    /// Bytes that are good to read and write at once.
+    /// The preferred I/O size, in bytes.
     pub(crate) bsize: u32,
-    /// Bytes of the longest name.
+    /// The maximum length of a name, in bytes.
     pub(crate) namelen: u32,
-    /// Bytes of a unit.
+    /// The unit of the block counts, in bytes.
     pub(crate) frsize: u32,
 }
 
-/// To STATFS.
 pub(crate) fn statfs(fs: &Statfs) -> Small {
     let mut out = Small::new();
     out.u64(fs.blocks).u64(fs.bfree).u64(fs.bavail).u64(fs.files).u64(fs.ffree);
@@ -220,11 +210,12 @@ pub(crate) fn statfs(fs: &Statfs) -> Small {
     out
 }
 
-/// All that stat(2) has, and what only statx(2) has.
+/// The statx(2) mask of the fields that stat(2) also returns.
 const STATX_BASIC_STATS: u32 = 0x7ff;
 const STATX_BTIME: u32 = 0x800;
 
-/// To STATX: attributes for `ttl`, and when the inode was made.
+/// Encodes the reply to STATX, with the creation time if it is known. The kernel may cache the attributes for
+/// `ttl`.
 pub(crate) fn statx(attr: &Attr, btime: Option<(i64, u32)>, ttl: Duration) -> Small {
     let mask = STATX_BASIC_STATS | if btime.is_some() { STATX_BTIME } else { 0 };
     let mut out = Small::new();
@@ -265,7 +256,7 @@ fn put_attr(out: &mut Small, attr: &Attr) {
     out.i64(attr.atime.0).i64(attr.mtime.0).i64(attr.ctime.0);
     out.u32(attr.atime.1).u32(attr.mtime.1).u32(attr.ctime.1);
     out.u32(attr.mode).u32(attr.nlink).u32(attr.uid).u32(attr.gid).u32(attr.rdev).u32(attr.blksize);
-    // Neither a mount below, nor DAX.
+    // The attribute flags: the inode is not a submount and does not use DAX.
     out.u32(0);
 }
 

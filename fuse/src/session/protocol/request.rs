@@ -1,41 +1,41 @@
-//! What every request begins with, and where its parts are.
+//! The request header, the opcodes, and the split of a request into fixed arguments and payload.
 
 use super::cursor::{Cursor, Fault, Malformed};
 use super::init::{Agreed, flag};
 
-/// Bytes of a [`Header`].
+/// The encoded size of a [`Header`].
 pub(crate) const HEADER_BYTES: usize = 40;
-/// In [`Header::unique`]: it was sent before, and may have been done.
+/// The bit in [`Header::unique`] that marks a resent request, which may already have been executed.
 pub(crate) const UNIQUE_RESEND: u64 = 1 << 63;
-/// Extensions are counted in these.
+/// The unit, in bytes, in which the header gives the length of the extensions.
 const EXTENSION_UNIT: u32 = 8;
 
-/// What a request begins with.
+/// The header of every request (`struct fuse_in_header`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// Bytes of the request, with this header.
+    /// The request's length, including this header.
     pub(crate) len: u32,
-    /// One of [`opcode`].
+    /// A constant from [`opcode`].
     pub(crate) opcode: u32,
-    /// Names the request in its answer. May have [`UNIQUE_RESEND`], and the answer the same then.
+    /// The request ID, which the reply must repeat, including any [`UNIQUE_RESEND`] bit.
     pub(crate) unique: u64,
-    /// The inode that is asked about.
+    /// The inode that the request targets.
     pub(crate) node: u64,
-    /// Who asks: the user of the process.
+    /// The caller's user ID.
     pub(crate) uid: u32,
-    /// The group of the process.
+    /// The caller's group ID.
     pub(crate) gid: u32,
-    /// The process; 0 for one of another namespace, or the kernel itself.
+    /// The calling thread's ID. 0 for the kernel itself, or for a thread outside the mount's PID namespace.
     pub(crate) pid: u32,
-    /// Bytes at the payload's end that are extensions.
+    /// The length in bytes of the extensions at the end of the payload.
     pub(crate) extensions: u32,
 }
 
 impl Header {
-    /// From the beginning of `bytes`.
+    /// Decodes the header at the start of `bytes`.
     ///
     /// # Errors
-    /// When they are fewer than [`HEADER_BYTES`], or say that the request has fewer.
+    /// Fails if `bytes`, or the length in the header, is shorter than [`HEADER_BYTES`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut from = Cursor::new(bytes, "header");
         let header = Self {
@@ -56,7 +56,8 @@ impl Header {
     }
 }
 
-/// Bytes of the fixed structure of a request, its args. None for INIT, which is apart, and for what is unknown.
+/// Returns the size of an opcode's fixed arguments. It is 0 for unknown opcodes and for INIT, which is
+/// decoded separately.
 pub(crate) const fn args_bytes(op: u32, agreed: &Agreed) -> usize {
     match op {
         opcode::FORGET
@@ -97,20 +98,20 @@ pub(crate) const fn args_bytes(op: u32, agreed: &Agreed) -> usize {
     }
 }
 
-/// The args and the payload of what was read from /dev/fuse, behind its header.
+/// Splits the body of a request from /dev/fuse into fixed arguments and payload.
 ///
 /// # Errors
-/// When there are fewer bytes than args.
+/// Fails if the body is shorter than the arguments.
 pub(crate) fn split<'a>(op: u32, body: &'a [u8], agreed: &Agreed) -> Result<(&'a [u8], &'a [u8]), Malformed> {
     let parts = body.split_at_checked(args_bytes(op, agreed));
     parts.ok_or(Malformed::new("arguments", Fault::Short))
 }
 
 pub(crate) mod opcode {
-    //! What is asked, named as in linux/fuse.h, without FUSE_.
+    //! The request opcodes, named as in linux/fuse.h without the prefix `FUSE_`.
 
     pub(crate) const LOOKUP: u32 = 1;
-    /// Has no answer.
+    /// Takes no reply.
     pub(crate) const FORGET: u32 = 2;
     pub(crate) const GETATTR: u32 = 3;
     pub(crate) const SETATTR: u32 = 4;
@@ -149,7 +150,7 @@ pub(crate) mod opcode {
     pub(crate) const IOCTL: u32 = 39;
     pub(crate) const POLL: u32 = 40;
     pub(crate) const NOTIFY_REPLY: u32 = 41;
-    /// Has no answer.
+    /// Takes no reply.
     pub(crate) const BATCH_FORGET: u32 = 42;
     pub(crate) const FALLOCATE: u32 = 43;
     pub(crate) const READDIRPLUS: u32 = 44;

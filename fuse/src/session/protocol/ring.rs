@@ -1,45 +1,47 @@
-//! The protocol's form in an io_uring (7.42). Each entry of a queue has two buffers of ours: one for headers,
-//! laid out as here, and one for the payload. FORGET, BATCH_FORGET, INTERRUPT and INIT still come by /dev/fuse,
-//! and notifications go there.
+//! The layout of FUSE over io_uring (protocol 7.42). Each queue entry has a header buffer, described here,
+//! and a payload buffer. FORGET, BATCH_FORGET, INTERRUPT, INIT and notifications still use /dev/fuse.
 
 use super::cursor::{Cursor, Malformed};
 
-/// Bytes of the buffer for headers.
+/// The size of an entry's header buffer.
 pub(crate) const HEADERS_BYTES: usize = 288;
-/// In it: the request's [`Header`](super::Header), which the answer's [`OutHeader`](super::OutHeader) replaces.
+/// Offset in the header buffer of the request's [`Header`](super::Header), which the reply's
+/// [`OutHeader`](super::OutHeader) overwrites.
 pub(crate) const IN_OUT_AT: usize = 0;
-/// In it: the request's args. An answer has nothing here: all of its body is payload.
+/// Offset in the header buffer of the request's fixed arguments. A reply puts its whole body in the payload
+/// instead.
 pub(crate) const OP_IN_AT: usize = 128;
-/// Bytes for each of those two.
+/// The size of each of the areas at `IN_OUT_AT` and `OP_IN_AT`.
 pub(crate) const PART_BYTES: usize = 128;
-/// In it: the [`Entry`].
+/// Offset of the [`Entry`] in the header buffer.
 pub(crate) const ENTRY_AT: usize = 256;
-/// Bytes of an [`Entry`].
+/// The encoded size of an [`Entry`].
 pub(crate) const ENTRY_BYTES: usize = 32;
 
-/// The command's number of an SQE that gives an entry its buffers: `addr` is of two iovecs, `len` is 2.
+/// The io_uring command that registers an entry's buffers. The SQE's `addr` points to two iovecs, and its
+/// `len` is 2.
 pub(crate) const REGISTER: u32 = 1;
-/// The one that answers an entry's request and waits for its next one.
+/// The io_uring command that sends an entry's reply and fetches the next request.
 pub(crate) const COMMIT_AND_FETCH: u32 = 2;
-/// Bytes of [`command`], at the beginning of the 80 that an SQE of 128 has for its command.
+/// The encoded size of a [`command`], which starts the 80-byte command area of a 128-byte SQE.
 pub(crate) const COMMAND_BYTES: usize = 24;
 
-/// What an entry holds.
+/// Describes the request or reply that a queue entry holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// None are known.
+    /// No flags are defined yet.
     pub(crate) flags: u64,
-    /// What a [`COMMIT_AND_FETCH`] of it has to say.
+    /// The ID that [`COMMIT_AND_FETCH`] must pass with the reply.
     pub(crate) commit_id: u64,
-    /// Bytes of its payload: of the request, then of the answer.
+    /// The payload length of the request, and later of the reply.
     pub(crate) payload_bytes: u32,
 }
 
 impl Entry {
-    /// Of a request, from [`ENTRY_AT`].
+    /// Decodes the bytes at [`ENTRY_AT`] in a request's header buffer.
     ///
     /// # Errors
-    /// When there are fewer than [`ENTRY_BYTES`].
+    /// Fails if there are fewer than [`ENTRY_BYTES`] bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut from = Cursor::new(bytes, "entry of the ring");
         let entry = Self { flags: from.u64()?, commit_id: from.u64()?, payload_bytes: from.u32()? };
@@ -47,7 +49,6 @@ impl Entry {
         Ok(entry)
     }
 
-    /// Of an answer.
     pub(crate) fn encode(&self) -> [u8; ENTRY_BYTES] {
         let mut bytes = [0; ENTRY_BYTES];
         bytes[..8].copy_from_slice(&self.flags.to_ne_bytes());
@@ -57,7 +58,7 @@ impl Entry {
     }
 }
 
-/// What an SQE says of an entry: the queue it is of, and what it commits (0 for [`REGISTER`]).
+/// Encodes the command data of an SQE: the queue number, and the commit ID, which is 0 for [`REGISTER`].
 pub(crate) fn command(commit_id: u64, queue: u16) -> [u8; COMMAND_BYTES] {
     let mut bytes = [0; COMMAND_BYTES];
     bytes[8..16].copy_from_slice(&commit_id.to_ne_bytes());

@@ -1,11 +1,11 @@
-//! Writing what has a fixed size.
+//! A stack buffer for encoding fixed-size replies.
 
 use std::fmt;
 
-/// Room for the largest: the answer to STATX.
+/// The size of the largest fixed-size reply, which is that of STATX.
 const SMALL_BYTES: usize = 288;
 
-/// The bytes of a small answer, without its [`OutHeader`](super::OutHeader).
+/// The body of a fixed-size reply, without its [`OutHeader`](super::OutHeader).
 #[derive(Clone, Copy)]
 pub(crate) struct Small {
     bytes: [u8; SMALL_BYTES],
@@ -17,7 +17,6 @@ impl Small {
         Self { bytes: [0; SMALL_BYTES], len: 0 }
     }
 
-    /// All of them.
     pub(crate) fn as_bytes(&self) -> &[u8] {
         &self.bytes[..self.len]
     }

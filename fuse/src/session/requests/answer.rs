@@ -1,4 +1,4 @@
-//! Answers to requests, before a session encodes them for the kernel.
+//! The results of requests, and the traits through which a FUSE backend sends them to the kernel.
 
 use std::fs::File;
 use std::io;
@@ -12,30 +12,30 @@ use crate::jobs::names_ttl;
 use crate::kernel_cache::{Backing, Caching};
 use crate::leases::Tell;
 
-/// The answer, or the errno.
+/// The result of a request, with an errno as the error.
 pub(crate) type Answer<T> = Result<T, i32>;
 
-/// Gives one answer to the kernel.
+/// A callback that sends a request's reply to the kernel.
 pub(crate) trait Reply<T>: FnOnce(Answer<T>) + Send + 'static {}
 impl<T, R: FnOnce(Answer<T>) + Send + 'static> Reply<T> for R {}
 
-/// The same for bytes, which are put where the kernel takes them from.
+/// The reply to a read. The backend supplies the buffer, so that the data need not be copied again.
 pub(crate) trait Fill: Send + 'static {
-    /// Have up to `len` bytes filled in, and answer with what that has read.
+    /// Calls `fill` with a buffer of `len` bytes, and replies with the data that it read.
     fn fill(self, len: usize, fill: impl FnOnce(&mut [u8]) -> Answer<Read>);
 }
 
-/// The same for an open, which may be of a copy that is registered with the kernel first.
+/// The reply to an open, which can first register a passthrough backing file.
 pub(crate) trait Open: Send + 'static {
     fn register(&self, copy: &File) -> io::Result<Backing>;
     fn opened(self, answer: Answer<(u64, Caching)>);
 }
 
-/// The same for entries of a directory.
+/// The reply to a directory listing.
 pub(crate) trait Listing: Send + 'static {
     /// Whether the kernel gets attributes with each entry, and counts it as a lookup.
     const LOOKS_UP: bool;
-    /// True when there was no room for it.
+    /// Adds an entry. Returns true, without adding it, if the reply is full.
     fn add(&mut self, entry: &Dirent, ttl: Duration) -> bool;
     fn done(self, answer: Answer<()>);
 }
@@ -44,9 +44,10 @@ pub(crate) trait Listing: Send + 'static {
 pub(crate) struct Found {
     pub(crate) attr: Attr,
     pub(crate) ttl: Duration,
-    /// The same of the name, if it asked by one.
+    /// How long the kernel may cache the name, for requests that resolve or create one.
     pub(crate) name_ttl: Duration,
-    /// The kernel surely takes the size over.
+    /// Whether the kernel will accept the file size. If not, its cached size must be extended before the
+    /// reply.
     pub(crate) sure: bool,
 }
 
@@ -59,7 +60,7 @@ impl Found {
 
 /// What getxattr and listxattr are answered with.
 pub(crate) enum Value {
-    /// How many bytes there are, for who asks with no room.
+    /// The length of the value, for a caller that passed a buffer size of 0.
     Size(u32),
     Bytes(Vec<u8>),
 }
@@ -76,7 +77,7 @@ impl Space {
     pub(crate) const BLOCK_BYTES: u32 = 4096;
 }
 
-/// What mknod(2) may make.
+/// Returns the file type in `mode`, if mknod(2) can create that type.
 pub(crate) const fn kind_of_mode(mode: u32) -> Option<FileKind> {
     match mode & libc::S_IFMT {
         libc::S_IFREG => Some(FileKind::File),
@@ -99,7 +100,7 @@ pub(super) fn plain<T>(result: Result<T, Error>) -> Answer<T> {
     result.map_err(|e| errno(&e))
 }
 
-/// Answer with an entry of `parent`, which the kernel counts as a lookup.
+/// Builds the reply for an entry of `parent`, and increments the inode's lookup count.
 pub(super) fn entry<F: Fabric>(fs: &Fs<F>, parent: Ino, result: Result<Attr, Error>) -> Answer<Found> {
     let attr = plain(result)?;
     fs.looked_up(attr.ino);
@@ -113,7 +114,8 @@ pub(super) fn attributes<F: Fabric>(fs: &Fs<F>, result: Result<Attr, Error>) -> 
     Ok(Found::new(fs, attr, ttl))
 }
 
-/// Answer a thread that asks for attributes, under their lease. It may be about to walk through a directory.
+/// Replies to a GETATTR whose lease is held. For a directory, the reply waits until its stale names are
+/// invalidated, because the request may be part of a path walk.
 pub(super) fn asked<F: Fabric>(
     fs: &Fs<F>,
     thread: u32,
@@ -134,9 +136,9 @@ pub(super) fn asked<F: Fabric>(
     }
 }
 
-/// Answer a program that asks for a size. Where pages of the file were invalidated meanwhile, the kernel passes the
-/// size on and ignores it itself, so that a mapping would end too early. Then the kernel is made to take the size
-/// first.
+/// Sends a reply with attributes, after forcing the kernel's cached size up if necessary. After a concurrent
+/// invalidation, the kernel returns the new size to the program but keeps the old one, so a memory mapping
+/// would end too early.
 pub(super) fn sized<F: Fabric>(fs: &Fs<F>, found: Answer<Found>, reply: impl Reply<Found>) {
     match found {
         Ok(found) if !found.sure => {
@@ -147,10 +149,11 @@ pub(super) fn sized<F: Fabric>(fs: &Fs<F>, found: Answer<Found>, reply: impl Rep
     }
 }
 
-/// The size protocol of getxattr and listxattr.
+/// Builds a getxattr or listxattr reply: the length if `size` is 0, ERANGE if `size` is too small, and
+/// otherwise the data.
 pub(super) fn value(size: u32, result: Result<Vec<u8>, Error>) -> Answer<Value> {
     match plain(result)? {
-        // At most 64 KiB, or 1024 names of 256 bytes.
+        // The length fits in a `u32`: a value has at most 64 KiB, and a list at most 1024 names of 256 bytes.
         bytes if size == 0 => Ok(Value::Size(bytes.len() as u32)),
         bytes if bytes.len() > size as usize => Err(libc::ERANGE),
         bytes => Ok(Value::Bytes(bytes)),
@@ -166,8 +169,8 @@ pub(super) fn locked(answer: Result<LockAnswer, Error>) -> Answer<()> {
     }
 }
 
-/// List a directory. The attributes of files need leases: a file that is not in `leased` ends this answer, unless it is
-/// the first.
+/// Lists a directory. File attributes need leases, so if `leased` is given, the reply ends before a file that
+/// is not in it. The first entry is always included.
 pub(super) fn listing<F: Fabric, L: Listing>(
     fs: &Fs<F>,
     mut reply: L,
@@ -180,7 +183,7 @@ pub(super) fn listing<F: Fabric, L: Listing>(
     let result = fs.list(dir, after, L::LOOKS_UP, |entry| {
         let file = L::LOOKS_UP && entry.attr.kind == FileKind::File;
         if file {
-            // Who sees the size asks for it again.
+            // The size need not be forced here, because a program that uses it requests the attributes again.
             fs.kernel_inodes.sized(entry.attr.ino, entry.attr.size);
         }
         if file && !first && leased.as_ref().is_some_and(|leased| !leased.contains(&entry.attr.ino)) {
@@ -188,7 +191,7 @@ pub(super) fn listing<F: Fabric, L: Listing>(
         }
         first = false;
         let full = reply.add(entry, names_ttl(dir, fs.ttl(&entry.attr)));
-        // The kernel counts each entry as a lookup, but for these two.
+        // The kernel counts each entry as a lookup, except `.` and `..`.
         if L::LOOKS_UP && !full && entry.name != b"." && entry.name != b".." {
             fs.tells_name((dir, &entry.name), &entry.attr);
             told.push(entry.attr.ino);

@@ -1,5 +1,9 @@
-//! Requests, independent of the session that they came by: each becomes calls of [`Fs`] under the leases that it needs,
-//! and is answered at once or later by another thread.
+//! The request handlers that all FUSE backends share.
+//!
+//! A handler acquires the leases that its request needs, calls [`Fs`], and passes the result to a reply
+//! callback (`answer`). If a lease is not available, the request is parked and another thread replies later,
+//! so that serving threads do not block. `names` handles namespace requests and `writing` handles writes and
+//! fsync. `retrying` repeats changes that a fence interrupted, and `overdue` times out requests that hang.
 
 mod answer;
 mod names;
@@ -32,25 +36,25 @@ use crate::kernel_cache::Caching;
 use crate::leases::{Tell, Touched, may_change, whole};
 use crate::waiting::Requester;
 
-/// The requests of one mount.
+/// Handles the FUSE requests of one mount.
 pub(crate) struct Requests<F> {
     pub(crate) fs: Arc<Fs<F>>,
     overdue: Overdue,
 }
 
-/// Flags of linux/fs.h, ours for them, and chattr(1)'s letters.
+/// The supported inode flags: the bit in linux/fs.h, kosfs's mode bit, and the chattr(1) letter.
 const FLAGS: [(u32, u32, u8); 2] = [(0x10, IMMUTABLE, b'i'), (0x20, APPEND_ONLY, b'a')];
 
-/// Whose request it is.
+/// The ID and caller of a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct From {
-    /// The kernel's number of it.
+    /// The kernel's request ID.
     pub(crate) unique: u64,
     pub(crate) caller: Caller,
 }
 
 impl From {
-    /// The calling thread starts to serve this request.
+    /// Creates the context, and records `pid` as the caller that the current thread is serving.
     pub(crate) fn begin(unique: u64, (uid, gid, pid): (u32, u32, u32)) -> Self {
         kos_types::caller::set(pid);
         Self { unique, caller: Caller { cred: Cred { uid, gid }, pid } }
@@ -65,7 +69,7 @@ impl From {
     }
 }
 
-/// A write as it was asked for.
+/// The arguments of a WRITE request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Write<'a> {
     pub(crate) handle: u64,
@@ -73,23 +77,23 @@ pub(crate) struct Write<'a> {
     pub(crate) data: &'a [u8],
     /// The descriptor's flags as they are now, after any fcntl(2).
     pub(crate) flags: i32,
-    /// It is pages of a mapping. They come through any descriptor that may write, and are never appended.
+    /// Whether this is write-back of mapped pages, which may use any writable handle and never appends.
     pub(crate) mapped: bool,
-    /// setuid and setgid go.
+    /// Whether to clear the setuid and setgid bits.
     pub(crate) kill: bool,
 }
 
-/// A lock as it was asked for.
+/// The arguments of a lock request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Lock {
     pub(crate) owner: u64,
     pub(crate) start: u64,
-    /// The last byte.
+    /// The last byte of the range, inclusive.
     pub(crate) last: u64,
-    /// fcntl(2)'s `F_RDLCK` and others.
+    /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
     pub(crate) kind: i32,
     pub(crate) pid: u32,
-    /// One of flock(2).
+    /// Whether this is a flock(2) lock rather than a POSIX lock.
     pub(crate) flock: bool,
 }
 
@@ -107,8 +111,8 @@ impl Lock {
 }
 
 impl<F: Fabric + 'static> Requests<F> {
-    /// `give_up` answers a request `ETIMEDOUT`, or fails with `NotFound` where it has an answer. `look` is called each
-    /// second.
+    /// Creates the handler. `give_up` must fail a request with `ETIMEDOUT`, or return `NotFound` if it was
+    /// already answered. `look` is called once a second.
     pub(crate) fn new(
         fs: Arc<Fs<F>>,
         give_up: impl Fn(u64) -> io::Result<()> + Send + 'static,
@@ -117,30 +121,31 @@ impl<F: Fabric + 'static> Requests<F> {
         Self { overdue: Overdue::new(fs.files.patience(), give_up, look), fs }
     }
 
-    /// A disk may block this request.
+    /// Puts a request that a hung disk could block under a timeout, until the returned guard is dropped.
     fn watch(&self, from: From) -> Watched {
         self.overdue.watch(from.unique)
     }
 
-    /// What this request does is not done again if this process is killed and the next one serves it.
+    /// Tracks a request, so that a replay after a crash does not apply it twice.
     fn exactly_once(&self, from: From) -> exactly_once::Request {
         self.fs.exactly_once(from.unique)
     }
 
-    /// The same for a request that opens a file. A handle that an earlier process made for it, and did not answer with,
-    /// is closed.
+    /// Tracks a request that opens a file for replay. If this is the replay, first closes the handle that the
+    /// previous process opened but never returned.
     fn opens(&self, from: From) -> exactly_once::Request {
         self.fs.forget_opened(from.unique);
         self.exactly_once(from)
     }
 
-    /// Whether the caller may change attributes of an inode, as far as its job is confined.
+    /// Checks that neither a lost lock nor job confinement forbids the caller to change the inode's
+    /// attributes.
     fn may_change(&self, node: Ino, from: From) -> Result<(), Error> {
         self.fs.locks.check_process(from.caller.pid)?;
         self.fs.confined.check(&*self.fs.fabric, node, from.caller.pid)
     }
 
-    /// The caller of a request has a signal pending, and does not wait for others any more.
+    /// Handles an INTERRUPT by ending the request's wait for a lock or a job.
     pub(crate) fn interrupt(&self, request: u64) {
         self.fs.signals.tell(request);
         self.fs.locks.interrupt(&*self.fs.fabric, request);
@@ -166,14 +171,15 @@ impl<F: Fabric + 'static> Requests<F> {
         let want = || vec![whole(node, Mode::Shared)];
         self.fs.under(want, move |fs, leased| {
             match leased.and_then(|()| fs.attr(node)) {
-                // It may have begun before the leader was away.
+                // The leader may have become unreachable during the request, so try the fallback for
+                // passthrough files again.
                 Err(e) => sized(fs, attributes(fs, fs.attr_unasked(node).ok_or(e)), reply),
                 found => asked(fs, thread, found, reply),
             }
         });
     }
 
-    /// `set` says whether setuid and setgid go, `is_open` whether it is by a descriptor.
+    /// Handles SETATTR. `is_open` says whether the call was made on a descriptor, as with ftruncate(2).
     pub(crate) fn setattr(
         &self,
         node: Ino,
@@ -193,12 +199,13 @@ impl<F: Fabric + 'static> Requests<F> {
             return self.getattr(node, from, reply);
         }
         let held_up = self.watch(from);
-        // What was stored into a mapping by now must not come later, with a time of its own. While it sets a size the kernel
-        // writes nothing back.
+        // Write back mapped pages first, or their later write-back would overwrite the new mtime. This is
+        // impossible during a size change, when the kernel suspends write-back.
         if set.mtime.is_some() && set.size.is_none() && self.fs.leases.may_have_stores(node) {
             let fs = Arc::clone(&self.fs);
             let change = move || set_attributes(&fs, (node, from.caller.pid), set, held_up, reply);
-            // A disk may take long, and others wait to be told. Without a thread nobody answers: EIO.
+            // Use a new thread, so that a slow disk cannot block the notification thread. If the spawn fails,
+            // the dropped reply sends EIO.
             let then = || drop(thread::Builder::new().name("setattr".into()).spawn(change));
             return self.fs.leases.after(node, Tell::Drop, Box::new(then));
         }
@@ -209,14 +216,15 @@ impl<F: Fabric + 'static> Requests<F> {
         plain(self.fs.readlink(node))
     }
 
-    /// `flags` are open(2)'s.
+    /// Handles OPEN with the given open(2) flags.
     pub(crate) fn open(&self, node: Ino, flags: i32, from: From, reply: impl Open) {
         let once = self.opens(from);
         let consistency = match self.fs.consistency_of(node) {
             Ok(consistency) => consistency,
             Err(e) => return reply.opened(Err(errno(&e))),
         };
-        // From now on a mapping may change its pages, and nobody is asked.
+        // Opening for writing needs an exclusive lease, because a mapping can then modify cached pages
+        // without a request.
         let asks = may_change(flags) && consistency == Consistency::Strong;
         let wants = asks.then(|| whole(node, Mode::Exclusive)).into_iter().collect();
         let begins = may_change(flags) && flags & libc::O_APPEND == 0;
@@ -234,7 +242,7 @@ impl<F: Fabric + 'static> Requests<F> {
             }
             if appends && let Ok((handle, caching)) = &mut opened {
                 fs.outputs.add(*handle);
-                // The kernel would keep the bytes where it takes them to be.
+                // Bypass the page cache, where the kernel would store the appended data at the wrong offset.
                 *caching = Caching::Direct;
             }
             unless_fenced(opened, reply, |reply, opened| match plain(opened) {
@@ -244,7 +252,8 @@ impl<F: Fabric + 'static> Requests<F> {
         });
     }
 
-    /// `pages`: the kernel fills pages of its cache with the bytes, and holds them until the answer.
+    /// Handles READ. `pages` says that the read fills the page cache, whose pages stay locked until the
+    /// reply.
     pub(crate) fn read(
         &self,
         (node, handle): (Ino, u64),
@@ -269,7 +278,7 @@ impl<F: Fabric + 'static> Requests<F> {
                 let wanted = out.len();
                 let read = plain(leased.and_then(|()| fs.read(node, handle, off, out)))?;
                 if read.len() < wanted {
-                    // The kernel takes that for the file's end.
+                    // The kernel treats a short read as the end of the file.
                     fs.kernel_inodes.sized(node, off + read.len() as u64);
                 }
                 Ok(read)
@@ -282,7 +291,7 @@ impl<F: Fabric + 'static> Requests<F> {
         self.fs.read_under(node, touched, move |fs, leased| answer(fs, leased));
     }
 
-    /// Answers the bytes written: all of them.
+    /// Handles WRITE, and replies with the byte count. A successful write is never short.
     pub(crate) fn write(&self, node: Ino, write: Write<'_>, from: From, reply: impl Reply<u32>) {
         let offset = (write.flags & libc::O_APPEND == 0).then_some(write.off);
         if control::owns(node)
@@ -299,7 +308,7 @@ impl<F: Fabric + 'static> Requests<F> {
         self.write_there(node, write, from, reply);
     }
 
-    /// The same, at its offset or the end as its flags say.
+    /// Performs a write at its offset, or at the end of the file if its flags include `O_APPEND`.
     fn write_there(&self, node: Ino, write: Write<'_>, from: From, reply: impl Reply<u32>) {
         let held_up = self.watch(from);
         let Write { handle, off, data, flags, mapped, kill } = write;
@@ -319,7 +328,8 @@ impl<F: Fabric + 'static> Requests<F> {
             );
         }
         if mapped {
-            // Pages are dirty only under an exclusive lease, which is given back after this.
+            // No lease is requested: pages are dirty only under an exclusive lease, which is not returned
+            // until they are written back.
             return reply(plain(self.fs.store(node, off, data, kill)).map(|_| len));
         }
         let (data, thread) = (data.to_vec(), from.caller.pid);
@@ -339,7 +349,7 @@ impl<F: Fabric + 'static> Requests<F> {
         plain(closed.and(unlocked))
     }
 
-    /// Answers who holds it; nobody by `F_UNLCK`.
+    /// Returns a lock that conflicts with `lock`, or the kind `F_UNLCK` if there is none.
     pub(crate) fn getlk(&self, node: Ino, lock: Lock) -> Answer<Lock> {
         let wanted = lock.wanted().ok_or(libc::EINVAL)?;
         let held = plain(self.fs.fabric.test_lock(node, &wanted))?;
@@ -353,7 +363,7 @@ impl<F: Fabric + 'static> Requests<F> {
         }))
     }
 
-    /// `sleep`: it is waited for.
+    /// Acquires or releases a lock. With `sleep`, the request waits until the lock is available.
     pub(crate) fn setlk(
         &self,
         (node, handle): (Ino, u64),
@@ -367,7 +377,7 @@ impl<F: Fabric + 'static> Requests<F> {
             if let Err(e) = self.fs.locks.check(handle) {
                 return reply(Err(errno(&e)));
             }
-            // A read lock may replace a write lock.
+            // Commit first, because the read lock may downgrade a write lock.
             if wanted.kind == Some(LockKind::Read) && self.fs.locks.locked_through(handle).is_some() {
                 self.fs.commit_before_unlock(node);
             }
@@ -406,7 +416,7 @@ impl<F: Fabric + 'static> Requests<F> {
         let held_up = self.watch(from);
         if !Place::of(node).is_stored() {
             let fs = Arc::clone(&self.fs);
-            // Without a thread nobody answers: EIO.
+            // Flushing all mounts needs its own thread. If the spawn fails, the dropped reply sends EIO.
             let flush = move || {
                 let _held_up = held_up;
                 reply(plain(fs.fsync_dir(node)));
@@ -417,7 +427,7 @@ impl<F: Fabric + 'static> Requests<F> {
         reply(plain(self.fs.fsync_dir(node)));
     }
 
-    /// Entries behind position `after`.
+    /// Lists the entries after the cookie `after`.
     pub(crate) fn readdir<L: Listing>(&self, dir: Ino, after: u64, reply: L) {
         let alone = self.fs.alone();
         if alone.is_some() || !L::LOOKS_UP {
@@ -443,7 +453,7 @@ impl<F: Fabric + 'static> Requests<F> {
         Ok(Space { blocks, blocks_free: free, files: usage.inodes_used + free, files_free: free })
     }
 
-    /// `flags` are setxattr(2)'s.
+    /// Handles SETXATTR with the given setxattr(2) flags.
     pub(crate) fn setxattr(
         &self,
         node: Ino,
@@ -471,8 +481,8 @@ impl<F: Fabric + 'static> Requests<F> {
         };
         let (held_up, once) = (self.watch(from), self.exactly_once(from));
         let (name, value) = (name.to_vec(), value.to_vec());
-        // It may be a directory, whose mode an access list changes. What is sealed is also what was written through
-        // other mounts.
+        // Take the names lease, because an ACL can change a directory's mode. Sealing also needs the data
+        // lease, so that it covers other mounts' buffered writes.
         let mut want = vec![Want::names(node, Mode::Exclusive)];
         want.extend((name == xattr::SEAL).then(|| whole(node, Mode::Exclusive)));
         let limits = xattr::is_quota(&name);
@@ -486,8 +496,9 @@ impl<F: Fabric + 'static> Requests<F> {
         if !limits {
             return run(&self.fs);
         }
-        // A new limit counts what write(2) took before, in any mount, and has no fsync(2) refuse it. What fails is told to its
-        // file. Without a thread nobody answers: EIO.
+        // Flush all mounts before setting a quota, so that it counts earlier writes and cannot fail their
+        // fsync(2). Flush errors are recorded for their files. If the spawn fails, the dropped reply sends
+        // EIO.
         let fs = Arc::clone(&self.fs);
         let set = move || {
             drop(fs.flush_everywhere());
@@ -496,13 +507,13 @@ impl<F: Fabric + 'static> Requests<F> {
         drop(thread::Builder::new().name("quota".into()).spawn(set));
     }
 
-    /// What lsattr(1) shows.
+    /// Returns the inode flags that lsattr(1) shows.
     pub(crate) fn flags(&self, node: Ino) -> Answer<u32> {
         let mode = plain(self.fs.attr(node))?.mode;
         Ok(FLAGS.iter().filter(|(_, bit, _)| mode & bit != 0).map(|(flag, ..)| flag).sum())
     }
 
-    /// What chattr(1) sets; the kernel has seen who may.
+    /// Sets inode flags for chattr(1). The kernel has already checked the caller's permission.
     pub(crate) fn set_flags(&self, node: Ino, flags: u32, from: From, reply: impl Reply<()>) {
         let letters = FLAGS.iter().filter(|(flag, ..)| flags & flag != 0).map(|&(.., letter)| letter);
         if flags & !FLAGS.iter().map(|(flag, ..)| flag).sum::<u32>() != 0 {
@@ -511,7 +522,7 @@ impl<F: Fabric + 'static> Requests<F> {
         self.setxattr(node, (xattr::FLAGS, &letters.collect::<Vec<_>>()), 0, from, reply);
     }
 
-    /// `size` is the room for it.
+    /// Handles GETXATTR. `size` is the caller's buffer size, or 0 to request only the length.
     pub(crate) fn getxattr(&self, node: Ino, name: &[u8], size: u32) -> Answer<Value> {
         value(size, self.fs.xattr(node, name))
     }
@@ -539,7 +550,7 @@ impl<F: Fabric + 'static> Requests<F> {
         );
     }
 
-    /// `mode` is fallocate(2)'s.
+    /// Handles FALLOCATE with the given fallocate(2) mode.
     pub(crate) fn fallocate(
         &self,
         node: Ino,
@@ -567,7 +578,7 @@ impl<F: Fabric + 'static> Requests<F> {
         });
     }
 
-    /// `whence` is lseek(2)'s, of data or holes.
+    /// Handles LSEEK. `whence` must be `SEEK_DATA` or `SEEK_HOLE`.
     pub(crate) fn lseek(&self, node: Ino, off: i64, whence: i32, reply: impl Reply<i64>) {
         let Ok(off) = u64::try_from(off) else { return reply(Err(libc::ENXIO)) };
         let data = match whence {
@@ -578,12 +589,12 @@ impl<F: Fabric + 'static> Requests<F> {
         let want = || vec![whole(node, Mode::Shared)];
         self.fs.under(want, move |fs, leased| {
             let found = plain(leased.and_then(|()| fs.seek(node, off, data)));
-            // Files end at i64::MAX.
+            // The cast is safe, because file sizes never exceed `i64::MAX`.
             reply(found.and_then(|found| found.map(u64::cast_signed).ok_or(libc::ENXIO)));
         });
     }
 
-    /// Answers the bytes copied.
+    /// Handles COPY_FILE_RANGE, and replies with the number of bytes copied.
     pub(crate) fn copy(
         &self,
         source: (Ino, u64),
@@ -604,7 +615,7 @@ impl<F: Fabric + 'static> Requests<F> {
     }
 }
 
-/// Change attributes under the lease that it needs.
+/// Changes an inode's attributes under the necessary leases.
 fn set_attributes<F: Fabric + 'static>(
     fs: &Arc<Fs<F>>,
     (node, thread): (Ino, u32),
@@ -628,11 +639,11 @@ fn under_attribute_leases<F: Fabric + 'static>(fs: &Arc<Fs<F>>, node: Ino, resiz
     }
     let mut wants = vec![whole(node, Mode::Exclusive)];
     let holds = if resizes {
-        // The kernel writes no page back until it has its answer. Two mounts that both set a size, each with changed pages
-        // that the other one wants, would wait for each other; the errno has programs try again.
+        // The kernel suspends write-back during a size change. Two mounts that both have dirty pages and
+        // resize the file would deadlock, so one request may fail with EINTR, which programs retry.
         Holds::Several(Span::ALL)
     } else {
-        // It may be a directory.
+        // The inode may be a directory, whose attributes are cached under its names lease.
         wants.push(Want::names(node, Mode::Exclusive));
         Holds::Nothing
     };

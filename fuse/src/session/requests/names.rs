@@ -1,4 +1,4 @@
-//! Requests that look names up and change them, under leases.
+//! Handles lookups and namespace changes under the leases that they need.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::fs::{self, Fs, Name, Place};
 use crate::kernel_cache::{Caching, no_copy};
 use crate::leases::{may_change, whole};
 
-/// A name that may get a time, and the thread that looks it up.
+/// A name that may be granted a TTL, and the thread that is looking it up.
 type Asked = (Vec<u8>, u32);
 
-/// A file that was made and opened.
+/// The reply to a request that creates and opens a file.
 pub(crate) struct Created {
     pub(crate) found: Found,
     pub(crate) handle: u64,
@@ -65,7 +65,7 @@ impl<F: Fabric + 'static> Requests<F> {
         });
     }
 
-    /// `bits` are mode, umask and device.
+    /// Handles MKNOD, MKDIR and SYMLINK. `bits` holds the mode, umask and device number.
     pub(crate) fn make(
         &self,
         (dir, name): Name<'_>,
@@ -108,7 +108,7 @@ impl<F: Fabric + 'static> Requests<F> {
         });
     }
 
-    /// `flags` are renameat2(2)'s.
+    /// Handles RENAME with the given renameat2(2) flags.
     pub(crate) fn rename(
         &self,
         from_name: Name<'_>,
@@ -145,7 +145,7 @@ impl<F: Fabric + 'static> Requests<F> {
         retrying(&self.fs, lease, reply, move |fs, leased, reply| {
             let (_held_up, _doing) = (&held_up, once.doing());
             let linked = leased.and_then(|()| fs.link(node, (dir, &name), from.caller));
-            // Until the answer.
+            // Keep tracking the request for replay until the reply is sent, which may wait for another lease.
             let once = once.clone();
             unless_fenced(linked, reply, |reply, linked| {
                 leased_entry(fs, dir, linked, move |found| {
@@ -156,7 +156,7 @@ impl<F: Fabric + 'static> Requests<F> {
         });
     }
 
-    /// `bits` are mode and umask, `flags` open(2)'s.
+    /// Handles CREATE, which creates a file and opens it with the given open(2) flags.
     pub(crate) fn create(
         &self,
         (dir, name): Name<'_>,
@@ -167,7 +167,7 @@ impl<F: Fabric + 'static> Requests<F> {
     ) {
         let (held_up, once) = (self.watch(from), self.opens(from));
         let (name, bits) = (name.to_vec(), (mode & 0o7777, umask, 0));
-        // Nothing of the file is kept yet, so it needs no lease of its own.
+        // Nothing is cached for the new file yet, so only the directory needs a lease.
         let lease = name_leases((vec![dir], from.caller.pid), Vec::new());
         // If a fence comes between creating and opening the file, only the open is repeated.
         let made = Cell::new(None);
@@ -190,7 +190,7 @@ impl<F: Fabric + 'static> Requests<F> {
         });
     }
 
-    /// A file without a name. `bits` are mode and umask, `flags` open(2)'s.
+    /// Handles TMPFILE, which creates an unnamed file and opens it with the given open(2) flags.
     pub(crate) fn tmpfile(
         &self,
         dir: Ino,
@@ -211,7 +211,7 @@ impl<F: Fabric + 'static> Requests<F> {
             return reply(unnamed(&self.fs, dir, flags, &made, Ok(())));
         }
         drop(doing);
-        // It is about to be written.
+        // Take an exclusive lease, because the file is about to be written.
         self.fs.ask(vec![whole(made.ino, Mode::Exclusive)], move |fs, leased| {
             let (_held_up, _doing) = (held_up, once.doing());
             reply(unnamed(fs, dir, flags, &made, leased));
@@ -219,7 +219,8 @@ impl<F: Fabric + 'static> Requests<F> {
     }
 }
 
-/// Open a file that was just made without a name. It is dropped when the kernel forgets it, and at once if this fails.
+/// Opens a newly created unnamed file. The file is freed when the kernel forgets it, or immediately if the
+/// open fails.
 fn unnamed<F: Fabric>(
     fs: &Fs<F>,
     dir: Ino,
@@ -251,7 +252,7 @@ fn open_created<F: Fabric>(
     if is_open && consistency.is_err() {
         fs.fabric.close(made.ino, access(flags));
     }
-    // Nothing of it is buffered yet, so the fabric's attributes are complete.
+    // The new file has no buffered writes, so the node's attributes are current.
     fs.open_stored((made.ino, is_open.then_some(made)), (flags, consistency?), &no_copy)
 }
 
@@ -265,13 +266,14 @@ fn created<F: Fabric>(fs: &Fs<F>, dir: Ino, flags: i32, opened: Result<Opened, E
                 Created { found: Found { name_ttl: kept.unwrap_or(found.ttl), ..found }, handle, caching }
             })
         }
-        // Another mount has made it since the kernel looked: the kernel looks again, and checks who may open it.
+        // Another mount created the name after the kernel's lookup. ESTALE makes the kernel repeat the lookup
+        // and check the existing file's permissions.
         Err(e) if e.kind() == Kind::Exists && flags & libc::O_EXCL == 0 => Err(libc::ESTALE),
         Err(e) => Err(errno(&e)),
     }
 }
 
-/// Answer with a name, and with its inode's attributes under a lease.
+/// Replies with a directory entry. For a regular file, the attributes are fetched again under a lease.
 fn leased_entry<F: Fabric + 'static>(
     fs: &Arc<Fs<F>>,
     dir: Ino,
@@ -285,7 +287,7 @@ fn leased_entry<F: Fabric + 'static>(
     found_entry(fs, dir, None, whole(file, Mode::Shared), reply);
 }
 
-/// Answer with an inode's attributes under a lease.
+/// Acquires the lease `want`, and replies with a directory entry for its inode.
 fn found_entry<F: Fabric + 'static>(
     fs: &Arc<Fs<F>>,
     dir: Ino,
@@ -298,7 +300,7 @@ fn found_entry<F: Fabric + 'static>(
     });
 }
 
-/// The answer to a lookup beside other mounts.
+/// Builds a LOOKUP reply while other mounts exist, with a TTL for the name if one can be granted.
 fn named<F: Fabric>(
     fs: &Fs<F>,
     dir: Ino,

@@ -1,6 +1,6 @@
-//! Requests that take longer than any time limit. Only an append to the metadata's log on a hung disk does: its thread
-//! cannot be taken out of the system call. Such a request is answered `ETIMEDOUT` by another thread, so that its
-//! program goes on. The kernel ignores what its own thread answers later.
+//! A last-resort timeout for requests. An append to the metadata log on a hung disk cannot be interrupted,
+//! and so outlasts every other timeout. A separate thread fails such a request with `ETIMEDOUT`, so that the
+//! program can continue. The kernel ignores the blocked thread's later reply.
 
 use std::io;
 use std::sync::{Arc, Mutex, Weak};
@@ -9,23 +9,23 @@ use std::time::{Duration, Instant};
 
 use kos_types::{lock, patience};
 
-/// A request may take this much longer than it may wait for others: the time of one flush.
+/// The time allowed for one flush, which is added to a request's normal timeout.
 const FLUSH: Duration = Duration::from_mins(1);
-/// Between two looks.
+/// The interval between checks for overdue requests.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Requests in progress that a disk may block, by the kernel's numbers, and since when.
+/// The ID and start time of each running request that a disk could block.
 type Requests = Mutex<Vec<(u64, Instant)>>;
 
-/// The requests of one mount.
+/// Times out the hung requests of one mount.
 pub(super) struct Overdue(Arc<Requests>);
 
-/// A request in progress; dropped at its end.
+/// Keeps a request under the timeout until this guard is dropped.
 pub(super) struct Watched(Arc<Requests>, u64);
 
 impl Overdue {
-    /// `answer` answers the kernel, or fails with `NotFound` where the request has an answer. Without the thread that
-    /// looks no request is answered in another's place. `look_too` is called at each look.
+    /// Starts the timeout thread, without which requests do not time out. `answer` must fail a request, or
+    /// return `NotFound` if it was already answered. `look_too` is called after each check.
     pub(super) fn new(
         wait: Duration,
         answer: impl Fn(u64) -> io::Result<()> + Send + 'static,
@@ -46,7 +46,7 @@ impl Overdue {
         Self(requests)
     }
 
-    /// A request begins; it ends when the returned value is dropped.
+    /// Starts the timeout for a request. Dropping the returned guard cancels it.
     pub(super) fn watch(&self, request: u64) -> Watched {
         lock(&self.0).push((request, Instant::now()));
         Watched(Arc::clone(&self.0), request)
@@ -62,7 +62,8 @@ impl Drop for Watched {
     }
 }
 
-/// Answer requests that take longer than `limit`, then wait. None when the mount is gone.
+/// Fails the requests that are older than `limit`, and then sleeps for one period. Returns `None` once the
+/// mount is gone.
 fn look(requests: &Weak<Requests>, limit: Duration, answer: impl Fn(u64) -> io::Result<()>) -> Option<()> {
     let late: Vec<u64> = lock(&*requests.upgrade()?)
         .extract_if(.., |(_, since)| since.elapsed() > limit)
@@ -73,7 +74,7 @@ fn look(requests: &Weak<Requests>, limit: Duration, answer: impl Fn(u64) -> io::
             Ok(()) => {
                 kos_types::log!("kos-fuse: request {request} timed out and was answered with ETIMEDOUT")
             }
-            // It has just been answered by its own thread.
+            // The serving thread replied just in time.
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             Err(e) => kos_types::log!("kos-fuse: request {request} timed out, and the reply failed: {e}"),
         }

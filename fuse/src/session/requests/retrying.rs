@@ -16,12 +16,12 @@ pub(super) type Leased<F> = Box<dyn FnOnce(&Arc<Fs<F>>, Result<()>) + Send>;
 pub(super) trait Lease<F>: FnOnce(&Arc<Fs<F>>, Leased<F>) + Clone + Send + 'static {}
 impl<F, L: FnOnce(&Arc<Fs<F>>, Leased<F>) + Clone + Send + 'static> Lease<F> for L {}
 
-/// These leases.
+/// Returns a function that runs a change under the leases in `wants`.
 pub(super) fn leases<F: Fabric + 'static>(wants: Vec<Want>) -> impl Lease<F> {
     move |fs: &Arc<Fs<F>>, run: Leased<F>| fs.under(|| wants, run)
 }
 
-/// The leases for a thread's change of directories, as [`Fs::under_names`] takes them.
+/// Returns a function that runs a namespace change under the leases that [`Fs::under_names`] acquires.
 pub(super) fn name_leases<F: Fabric + 'static>(
     dirs: (Vec<Ino>, u32),
     names: Vec<OwnedName>,

@@ -46,7 +46,7 @@ impl LeasedWrite {
             let len = self.data.len() as u32;
             let synced = written.and_then(|_| fs.write_through(node, self.handle, self.flags));
             if should_retry(&synced, attempts) {
-                // The bytes are buffered, and must not be written twice.
+                // Retry only the sync. The data is already buffered and must not be written twice.
                 drop(doing);
                 let reply = move |synced: Result<(), i32>| reply(synced.map(|()| len));
                 fsync(fs, (node, self.handle), self._held_up, ATTEMPTS_MAX, reply);

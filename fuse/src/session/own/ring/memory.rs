@@ -1,8 +1,8 @@
-//! The memory that an entry of a queue shares with the kernel.
+//! The memory that a queue entry shares with the kernel.
 //!
-//! It belongs to the kernel or to us, by turns: to the kernel from the SQE that registers the entry or commits its
-//! answer until that SQE's CQE; to us from there until the next commit. The kernel touches it only in the thread that
-//! submitted the SQE, while that thread is in `io_uring_enter`: it copies to and from the caller's addresses.
+//! Ownership alternates. The kernel owns an entry from the SQE that registers it or commits its reply until
+//! the matching CQE, and this process owns it from then until the next commit. The kernel accesses the memory
+//! only while the submitting thread is in `io_uring_enter`, by copying to and from that thread's addresses.
 
 use std::io;
 use std::slice;
@@ -12,14 +12,16 @@ use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
 use crate::session::protocol::ring::{ENTRY_AT, Entry, HEADERS_BYTES, IN_OUT_AT, OP_IN_AT, PART_BYTES};
 use crate::session::protocol::{HEADER_BYTES, OUT_HEADER_BYTES, OutHeader};
 
-/// Where the two `iovec` lie that tell the kernel of the rest.
+/// Offset of the two `iovec`s that describe the header and payload buffers to the kernel.
 const IOVECS_AT: usize = 320;
-/// How many they are.
+/// Number of `iovec`s per entry: one for the headers and one for the payload.
 pub(super) const IOVECS: u32 = 2;
 const PAGE_BYTES: usize = 4096;
-/// Headers and iovecs have a page of their own. The payload begins in the middle of the next one: programs' memory begins
-/// with a page, or a few bytes behind as malloc's does, and a processor copies at half its speed to where the address is
-/// slightly higher, modulo a page, than where it copies from. In the middle neither direction meets that.
+/// Offset of the payload, in the middle of the page after the headers.
+///
+/// A CPU copies at half speed if the destination is slightly above the source, modulo the page size.
+/// Application buffers start at or just after a page boundary, so a mid-page payload avoids this in both
+/// directions.
 const PAYLOAD_AT: usize = PAGE_BYTES + PAGE_BYTES / 2;
 
 /// One entry's memory: headers, and the payload of a request, then of its answer.
@@ -29,35 +31,35 @@ pub(super) struct Buffers {
     payload_bytes: usize,
 }
 
-/// A request as the kernel left it.
+/// A request, borrowed from the entry into which the kernel wrote it.
 pub(super) struct Request<'a> {
     pub(super) header: &'a [u8; HEADER_BYTES],
-    /// The operation's structure, and behind it what the requests before left there.
+    /// The operation's fixed structure, followed by leftover bytes from earlier requests.
     pub(super) args: &'a [u8],
     pub(super) payload: &'a [u8],
-    /// What the answer's commit has to name.
+    /// The ID under which the reply must be committed.
     pub(super) commit_id: u64,
 }
 
 impl Request<'_> {
-    /// The inode it is about.
+    /// Returns the inode number from the request's header.
     pub(super) fn node(&self) -> u64 {
         let mut node = [0; 8];
         node.copy_from_slice(&self.header[16..24]);
         u64::from_ne_bytes(node)
     }
 
-    /// READ or WRITE, which only regular files have.
+    /// Whether this is a READ or WRITE, which implies that the inode is a regular file.
     pub(super) fn is_of_file(&self) -> bool {
         [15u32, 16].iter().any(|opcode| self.header[4..8] == opcode.to_ne_bytes())
     }
 }
 
 impl Buffers {
-    /// For payloads of up to `payload_bytes`. Pages are there once they are touched.
+    /// Maps an entry for payloads of up to `payload_bytes`. Pages are allocated on first use.
     ///
     /// # Errors
-    /// When there is no room in the address space.
+    /// Fails if the memory cannot be mapped.
     pub(super) fn new(payload_bytes: usize) -> io::Result<Self> {
         let map = MmapRaw::from(MmapOptions::new().len(PAYLOAD_AT + payload_bytes).map_anon()?);
         let buffers = Self { map, payload_bytes };
@@ -66,8 +68,8 @@ impl Buffers {
             libc::iovec { iov_base: base.cast(), iov_len: HEADERS_BYTES },
             libc::iovec { iov_base: base.wrapping_add(PAYLOAD_AT).cast(), iov_len: payload_bytes },
         ];
-        #[expect(unsafe_code, reason = "the kernel reads them by their address")]
-        // SAFETY: the first page of the map, which nobody else knows yet, has room for them there, aligned.
+        #[expect(unsafe_code, reason = "writes the iovecs into the raw mapping")]
+        // SAFETY: The offset is aligned, the iovecs fit in the first page, and the mapping is not shared yet.
         unsafe {
             base.add(IOVECS_AT).cast::<[libc::iovec; IOVECS as usize]>().write(iovecs);
         }
@@ -78,24 +80,25 @@ impl Buffers {
         self.payload_bytes
     }
 
-    /// Where the kernel finds the two iovecs. They stay as they are.
+    /// Returns the address of the two iovecs, which never change.
     pub(super) fn iovecs(&self) -> u64 {
         self.map.as_ptr().wrapping_add(IOVECS_AT) as u64
     }
 
-    /// The request that came last.
+    /// Returns the request that the entry currently holds.
     ///
     /// # Safety
-    /// The entry is ours, and no answer is written into it while the request lives: not even into the payload, unless
-    /// the request has none.
-    #[expect(unsafe_code, reason = "whose the memory is, the caller knows")]
+    /// This process must own the entry. No reply may be written to it while the result is alive, except into
+    /// the payload buffer if the request has no payload.
+    #[expect(unsafe_code, reason = "only the caller knows who owns the entry")]
     pub(super) unsafe fn request(&self) -> Request<'_> {
-        // SAFETY: inside of the map, which lives as long as `self`, and bytes of any value are fine. That nobody writes
-        // meanwhile is the caller's promise.
+        // SAFETY: The slice is inside the mapping, which lives as long as `self`, and any byte value is
+        // valid. The caller guarantees that there are no concurrent writes.
         let headers = unsafe { slice::from_raw_parts(self.map.as_ptr(), HEADERS_BYTES) };
         let entry = Entry::decode(&headers[ENTRY_AT..]).expect("the headers end with an entry");
         let payload_len = (entry.payload_bytes as usize).min(self.payload_bytes);
-        // SAFETY: the same, and not a byte where there is no payload: an answer may be written there then.
+        // SAFETY: As above. Without a payload the slice is empty, so a reply may be written to the payload
+        // buffer.
         let payload = unsafe { slice::from_raw_parts(self.map.as_ptr().add(PAYLOAD_AT), payload_len) };
         let (header, _) = headers.split_first_chunk().expect("288 bytes begin with 40");
         Request {
@@ -106,25 +109,28 @@ impl Buffers {
         }
     }
 
-    /// Write the answer's payload in place.
+    /// Calls `write` with the first `len` bytes of the payload buffer, to build a reply in place.
     ///
     /// # Safety
-    /// The entry is ours, nobody else writes an answer, and the payload is borrowed by nobody: the request had none, or
-    /// is done with.
-    #[expect(unsafe_code, reason = "whose the memory is, the caller knows")]
+    /// This process must own the entry, no other thread may be writing a reply, and the request's payload
+    /// must be empty or no longer borrowed.
+    #[expect(unsafe_code, reason = "only the caller knows who owns the entry")]
     pub(super) unsafe fn with_payload<R>(&self, len: usize, write: impl FnOnce(&mut [u8]) -> R) -> R {
-        assert!(len <= self.payload_bytes, "an answer longer than the payload's memory");
-        // SAFETY: inside of the map by the assertion; the caller promises that it is ours alone.
+        assert!(len <= self.payload_bytes, "the reply exceeds the payload buffer");
+        // SAFETY: The assertion keeps the slice inside the mapping, and the caller guarantees exclusive
+        // access.
         write(unsafe { slice::from_raw_parts_mut(self.map.as_mut_ptr().add(PAYLOAD_AT), len) })
     }
 
-    /// Write the answer's headers: `error` is 0 or a negative errno, `payload_len` bytes of payload are written.
+    /// Writes the reply's headers. `error` is 0 or a negated errno, and `payload_len` is the length of the
+    /// reply's payload.
     ///
     /// # Safety
-    /// The entry is ours, nobody else writes an answer, and the request is done with.
-    #[expect(unsafe_code, reason = "whose the memory is, the caller knows")]
+    /// This process must own the entry, no other thread may be writing a reply, and the request must no
+    /// longer be borrowed.
+    #[expect(unsafe_code, reason = "only the caller knows who owns the entry")]
     pub(super) unsafe fn answer(&self, unique: u64, error: i32, payload_len: u32) {
-        // SAFETY: inside of the map; the caller promises that it is ours alone.
+        // SAFETY: The slice is inside the mapping, and the caller guarantees exclusive access.
         let headers = unsafe { slice::from_raw_parts_mut(self.map.as_mut_ptr(), HEADERS_BYTES) };
         let header = OutHeader { error, ..OutHeader::answer(unique, payload_len as usize) };
         headers[IN_OUT_AT..IN_OUT_AT + OUT_HEADER_BYTES].copy_from_slice(&header.encode());
@@ -132,16 +138,17 @@ impl Buffers {
         headers[ENTRY_AT..].copy_from_slice(&entry.encode());
     }
 
-    /// Give back the payload's whole pages. They are zeros when they are touched again.
+    /// Releases the whole pages of the payload buffer, which read as zeros afterwards.
     ///
     /// # Safety
-    /// The entry is the kernel's, no CQE of it waits to be seen, and its own thread calls: then nothing is in there
-    /// that anybody wants, and nobody writes meanwhile.
-    #[expect(unsafe_code, reason = "whose the memory is, the caller knows")]
+    /// The kernel must own the entry, no CQE for it may be pending, and the caller must be the queue's
+    /// thread. The buffer then holds no live data and cannot be written concurrently.
+    #[expect(unsafe_code, reason = "only the caller knows who owns the entry")]
     pub(super) unsafe fn drop_payload(&self) -> io::Result<()> {
         let begin = PAYLOAD_AT.next_multiple_of(PAGE_BYTES);
         let len = self.map.len().saturating_sub(begin) / PAGE_BYTES * PAGE_BYTES;
-        // SAFETY: whole pages inside of the map, and nobody has a reference to them, as the caller promises.
+        // SAFETY: The range consists of whole pages inside the mapping, and the caller guarantees that they
+        // are not borrowed.
         unsafe { self.map.unchecked_advise_range(UncheckedAdvice::DontNeed, begin, len) }
     }
 }

@@ -1,4 +1,4 @@
-//! One queue: the thread that takes its requests, and its entries.
+//! The event loop and entries of one CPU's io_uring queue.
 
 use std::io;
 use std::mem;
@@ -12,58 +12,59 @@ use super::reply::{Mailbox, Slot};
 use super::submission::{self, Event, Submission, Waited};
 use super::{Handler, Shape};
 
-/// Entries that wait in the kernel while requests are kept for later: with none, requests queue up behind those that are
-/// kept, and the kept ones may wait for just them (a lease that is called back waits for pages to be written).
+/// Free entries to maintain while requests are parked. Without free entries, the requests that parked ones
+/// depend on could not arrive. For example, a lease recall waits for the write-back of pages.
 const KEPT_FREE: usize = 16;
-/// So many entries are left to others when a queue has as many as it may.
+/// Entries that parked requests may not occupy, so that a queue at its maximum size can still serve other
+/// requests.
 const RESERVE: usize = 2;
-/// Inodes that a [nudge](Queue::nudge) is tried with.
+/// Number of parked requests whose inodes [`Queue::nudge`] tries for its dummy request.
 const TRIES: usize = 8;
-/// An entry's payload with more bytes than this is worth giving back.
+/// A payload buffer is released when idle only if more than this many bytes of it were used.
 const TOUCHED_BYTES: usize = 64 << 10;
-/// Memory of entries beyond the first ones is given back after so long without any request.
+/// The idle time after which the memory of entries beyond the initial ones is released.
 const IDLE: Duration = Duration::from_secs(1);
 
 pub(super) struct Queue<H> {
     shape: Shape,
     handler: Arc<H>,
     mailbox: Arc<Mailbox>,
-    // Before the entries: closed before their memory goes.
+    // Declared before `entries`, so that the ring is closed before their memory is unmapped.
     submission: Submission,
     entries: Vec<Entry>,
-    /// How many the kernel has, for requests to come.
+    /// Number of entries that the kernel holds for new requests.
     free: usize,
-    /// How many of these show that nothing is queued in the kernel: an entry takes what is queued when it is committed,
-    /// but not when it is registered.
+    /// Number of free entries that prove that no request is queued in the kernel. An entry fetches a queued
+    /// request when it is committed, but not when it is registered.
     sure: usize,
-    /// How often the queue was [nudged](Self::nudge), and whether the last one is under way, with nothing parked since.
+    /// Number of dummy requests triggered by [`Self::nudge`]. `nudged` is set until the next request arrives.
     nudges: u64,
     nudged: bool,
-    /// A file that was read or written here.
+    /// A regular file that was recently read or written, as a fallback target for dummy requests.
     file: Option<u64>,
-    /// How many have requests that are answered later.
+    /// Number of entries whose request will be answered later.
     parked: usize,
-    /// How many there may be: fewer than the shape says once the kernel refused one.
+    /// The current limit on entries, which is lowered if adding an entry fails.
     entries_max: usize,
-    /// Payloads worth giving back, among the entries beyond the first ones.
+    /// Number of additional entries whose payload memory should be released when the queue is idle.
     touched: usize,
-    // Empty between rounds; kept for their memory.
+    // Scratch vectors, which are reused to avoid allocations.
     events: Vec<Event>,
     answered: Vec<u32>,
     /// The connection is gone.
     gone: bool,
-    /// Held while the ring uses it.
+    /// Keeps the FUSE descriptor open while the ring uses it.
     device: Option<Arc<OwnedFd>>,
 }
 
 struct Entry {
     slot: Arc<Slot>,
     holder: Holder,
-    /// Of the request that came last. None came yet with 0.
+    /// The commit ID of the entry's latest request, or 0 before the first.
     commit_id: u64,
-    /// And its inode.
+    /// The inode of the entry's latest request.
     node: u64,
-    /// Counted in [`Queue::sure`], if the kernel has it.
+    /// Whether this entry is counted in [`Queue::sure`].
     sure: bool,
     touched: bool,
 }
@@ -72,15 +73,15 @@ struct Entry {
 enum Holder {
     Kernel,
     Us,
-    /// The kernel refused it.
+    /// The kernel rejected the entry, which is no longer used.
     Nobody,
 }
 
 impl<H: Handler> Queue<H> {
-    /// With a ring of the calling thread, and memory for the first entries.
+    /// Creates a ring for the calling thread, and allocates the initial entries.
     ///
     /// # Errors
-    /// When the system gives no ring, or no memory.
+    /// Fails if the ring or the memory cannot be allocated.
     pub(super) fn new(number: u16, shape: Shape, handler: Arc<H>, mailbox: Arc<Mailbox>) -> io::Result<Self> {
         let submission = Submission::new(number, shape.entries_max)?;
         let mut queue = Self {
@@ -108,19 +109,20 @@ impl<H: Handler> Queue<H> {
         Ok(queue)
     }
 
-    /// Register the first entry.
+    /// Registers the queue's first entry with the kernel.
     ///
     /// # Errors
-    /// The kernel's, which then has no entry of this queue.
+    /// The kernel's error, in which case no entry of this queue is registered.
     pub(super) fn register(&mut self, device: Arc<OwnedFd>) -> io::Result<()> {
         self.submission.open(&device, self.mailbox.bell())?;
         self.device = Some(device);
-        // Nothing can be queued yet.
+        // The kernel cannot have queued any request yet.
         self.entries[0].sure = true;
         self.sure += 1;
         self.give(0)?;
         self.submission.submit()?;
-        // A refusal is here by now. A request may be, too: then all queues are registered.
+        // A rejection completes immediately. A request may also have arrived, if all other queues are
+        // registered.
         self.submission.events(&mut self.events)?;
         let refused = self.events.iter().find_map(|event| match event {
             Event::Entry { result, .. } if *result < 0 => Some(-result),
@@ -129,20 +131,21 @@ impl<H: Handler> Queue<H> {
         refused.map_or(Ok(()), |errno| Err(io::Error::from_raw_os_error(errno)))
     }
 
-    /// Tell the kernel that there will be no queues, so that it sends requests by /dev/fuse. False when it did not hear.
+    /// Makes the kernel abandon io_uring and send requests through /dev/fuse. Returns false if that fails.
     pub(super) fn refuse(&mut self, device: &OwnedFd) -> bool {
         match self.submission.register_nothing(device) {
-            // It was to take requests by queues, and failed to; or was not to.
+            // EINVAL is the intended failure, and EOPNOTSUPP means that the connection already does not use
+            // io_uring.
             Ok(errno) => matches!(errno, libc::EINVAL | libc::EOPNOTSUPP),
             Err(_) => false,
         }
     }
 
-    /// Serve until the connection is gone.
+    /// Serves requests until the connection ends.
     ///
     /// # Errors
-    /// When the ring breaks, or the kernel takes no entry any more. Requests of this queue hang then until somebody ends
-    /// the connection.
+    /// Fails if the ring breaks or the kernel has rejected all entries. This queue's requests then hang until
+    /// the connection is ended.
     pub(super) fn serve(mut self) -> io::Result<()> {
         for index in 1..self.entries.len() {
             self.give(index)?;
@@ -159,7 +162,8 @@ impl<H: Handler> Queue<H> {
         }
     }
 
-    /// One enter, for everything that was answered. It waits unless something is in the mailbox.
+    /// Submits all pending replies in one `io_uring_enter`, and waits for events unless the mailbox already
+    /// has work.
     fn wait(&mut self) -> io::Result<()> {
         if self.mailbox.sleep() {
             let waited = self.submission.wait((self.touched > 0).then_some(IDLE));
@@ -184,14 +188,15 @@ impl<H: Handler> Queue<H> {
                 self.entry_came(index, result)?;
             }
         }
-        // What came meanwhile, because there was no room for submissions, is taken after the next enter.
+        // Completions caused by an early submit of a full submission queue are collected after the next
+        // `io_uring_enter`.
         self.events = events;
         Ok(())
     }
 
     fn entry_came(&mut self, index: usize, result: i32) -> io::Result<()> {
         let entry = &mut self.entries[index];
-        assert!(entry.holder == Holder::Kernel, "a CQE of an entry that the kernel does not have");
+        assert!(entry.holder == Holder::Kernel, "CQE for an entry that the kernel does not own");
         entry.holder = Holder::Us;
         self.free -= 1;
         self.sure -= usize::from(mem::take(&mut entry.sure));
@@ -205,7 +210,7 @@ impl<H: Handler> Queue<H> {
                 entry.holder = Holder::Nobody;
                 let e = io::Error::from_raw_os_error(errno);
                 if entry.commit_id == 0 {
-                    // It goes on with those there are.
+                    // Registering a new entry failed. Continue with the existing entries.
                     kos_types::log!("kos-fuse: the kernel accepts no more io_uring entries: {e}");
                     self.entries_max = self.entries.len();
                 } else {
@@ -220,8 +225,9 @@ impl<H: Handler> Queue<H> {
         let kept_at_most = self.entries_max.saturating_sub(RESERVE);
         let slot = Arc::clone(&self.entries[index].slot);
         #[expect(unsafe_code, reason = "the request is in memory that the kernel wrote")]
-        // SAFETY: the CQE gave us the entry. An answer is written by `commit`, after the loan; or to the payload by the
-        // reply, when that is empty.
+        // SAFETY: The CQE transferred the entry to this process. `commit` writes the reply only after this
+        // borrow has ended, and the handler writes to the payload buffer only if the request's payload is
+        // empty.
         let request = unsafe { slot.buffers.request() };
         let (commit_id, payload_len) = (request.commit_id, request.payload.len());
         self.entries[index].commit_id = commit_id;
@@ -235,7 +241,7 @@ impl<H: Handler> Queue<H> {
             return self.commit(index);
         }
         let reply = slot.begin(payload_len > 0, self.parked < kept_at_most);
-        // A reply that a panic drops answers EIO. The panic's hook tells of it.
+        // If the handler panics, the dropped reply sends EIO and the panic hook logs the error.
         let handled = catch_unwind(AssertUnwindSafe(|| {
             self.handler.handle(request.header, request.args, request.payload, reply);
         }));
@@ -259,13 +265,14 @@ impl<H: Handler> Queue<H> {
         Ok(())
     }
 
-    /// The answer of an entry of ours goes with the next enter.
+    /// Queues an entry's reply for the next `io_uring_enter`, which returns the entry to the kernel.
     fn commit(&mut self, index: usize) -> io::Result<()> {
         let entry = &mut self.entries[index];
-        assert!(entry.holder == Holder::Us, "an answer of an entry that the kernel has");
+        assert!(entry.holder == Holder::Us, "commit of an entry that the kernel owns");
         let commit_id = entry.commit_id;
         #[expect(unsafe_code, reason = "the answer goes into memory that the kernel reads")]
-        // SAFETY: it is ours, and no reply lives: the handler returned, and it or the mailbox says that it is answered.
+        // SAFETY: This process owns the entry, the handler has returned, and the request's `RingReply` has
+        // been consumed.
         let len = unsafe { entry.slot.deliver(commit_id) };
         entry.holder = Holder::Kernel;
         self.free += 1;
@@ -275,7 +282,7 @@ impl<H: Handler> Queue<H> {
         self.submission.commit(index, commit_id)
     }
 
-    /// Add entries while too many requests are kept.
+    /// Adds entries, up to the limit, if too few are free.
     fn keep_free(&mut self) -> io::Result<()> {
         let wanted = if self.parked == 0 { 1 } else { KEPT_FREE };
         while self.free < wanted && self.entries.len() < self.entries_max {
@@ -290,20 +297,21 @@ impl<H: Handler> Queue<H> {
         Ok(())
     }
 
-    /// Have the kernel send what may be queued, once everything that came is parked. Requests are queued when they find
-    /// no entry, and leave when an answer is committed: an entry that is registered meanwhile lies beside them unused. So
-    /// a request is caused that is answered here, and what its commit brings is handled, and so on, until nothing comes.
+    /// Makes the kernel deliver queued requests when all received requests are parked.
+    ///
+    /// The kernel delivers a queued request only when a reply is committed, and not when an entry is
+    /// registered. This function therefore triggers a dummy request, whose reply restarts the delivery.
     fn nudge(&mut self) -> io::Result<()> {
         let Some(device) = self.device.as_ref().filter(|_| self.sure == 0 && self.free > 0 && !self.nudged)
         else {
             return Ok(());
         };
-        // The entries that it needs.
+        // Submit pending registrations, so that the dummy request finds a free entry.
         self.submission.submit()?;
         self.nudges += 1;
         self.nudged = true;
-        // The kernel takes a file that it knows. Rather a kept request's, for somebody has that open: this thread must
-        // not be the one that ends an inode.
+        // The dummy request needs a file that the kernel has cached. Prefer that of a parked request, which
+        // is held open, because this thread must not drop the last reference to an inode.
         let parked = self.entries.iter().filter(|entry| entry.holder == Holder::Us).map(|entry| entry.node);
         let mut nodes = parked.take(TRIES).chain(self.file);
         if !nodes.any(|node| submission::nudge(device, self.nudges, node)) {
@@ -327,7 +335,7 @@ impl<H: Handler> Queue<H> {
         Ok(index)
     }
 
-    /// The kernel gets the entry with the next enter.
+    /// Queues an entry's registration for the next `io_uring_enter`.
     fn give(&mut self, index: usize) -> io::Result<()> {
         let entry = &mut self.entries[index];
         entry.holder = Holder::Kernel;
@@ -344,13 +352,14 @@ impl<H: Handler> Queue<H> {
         }
     }
 
-    /// Give back the memory of entries that only a crowd needed.
+    /// Releases the payload memory of free entries that were added during a burst.
     fn give_back(&mut self) {
         for entry in self.entries.iter_mut().filter(|entry| entry.touched && entry.holder == Holder::Kernel) {
-            #[expect(unsafe_code, reason = "the memory is the kernel's to write")]
-            // SAFETY: the kernel has it, this is its thread, and it just saw that there is no event.
+            #[expect(unsafe_code, reason = "releases memory that is shared with the kernel")]
+            // SAFETY: The kernel owns the entry, this is the queue's thread, and the caller has just found no
+            // pending CQE.
             let given = unsafe { entry.slot.buffers.drop_payload() };
-            // What was not given back stays as it is.
+            // A failure only leaves the memory allocated.
             drop(given);
             entry.touched = false;
             self.touched -= 1;

@@ -1,4 +1,5 @@
-//! Answers: from any thread, once, into the entry's slot; the queue's thread takes them to the kernel.
+//! Replies to io_uring requests. Any thread can store the reply in the entry's slot, once, and the queue's
+//! thread then commits it to the kernel.
 
 use std::fmt;
 use std::mem;
@@ -11,14 +12,16 @@ use rustix::event::{EventfdFlags, eventfd};
 
 use super::memory::Buffers;
 
-/// Answers up to here are kept in the slot: the longest of fixed length, STATX's, has 288.
+/// Replies up to this size are stored without allocating. The largest fixed-size reply, to STATX, has 288
+/// bytes.
 const SMALL_BYTES: usize = 352;
 
-/// The handler has the request, and did not return yet.
+/// Slot state: the handler is still running.
 const HANDLED: u8 = 0;
-/// It returned without an answer: whoever answers tells the queue.
+/// Slot state: the handler returned without replying, so the thread that replies must notify the queue.
 const PARKED: u8 = 1;
-/// The answer is there. Where the handler did not return yet, the queue will look.
+/// Slot state: the reply is stored. If the handler is still running, the queue finds the reply when it
+/// returns.
 const ANSWERED: u8 = 2;
 
 /// One entry of a queue, and its answer.
@@ -39,12 +42,12 @@ struct Answer {
 
 #[derive(Debug)]
 enum Kind {
-    /// Positive.
+    /// An error reply, with a positive errno.
     Errno(i32),
-    /// So many bytes of `small`.
+    /// The reply is this many bytes at the start of `small`.
     Small(usize),
     Owned(Vec<u8>),
-    /// So many bytes are in the payload already.
+    /// The reply, of this many bytes, is already in the payload buffer.
     Filled(usize),
 }
 
@@ -54,26 +57,29 @@ impl Slot {
         Arc::new(Self { index, buffers, mailbox, state: AtomicU8::new(HANDLED), answer })
     }
 
-    /// For a request that just came. `has_payload` says whether its payload is borrowed by the handler.
+    /// Creates the reply handle for a new request. `has_payload` says whether the handler borrows the payload
+    /// buffer.
     pub(super) fn begin(self: &Arc<Self>, has_payload: bool, may_wait: bool) -> RingReply {
         self.state.store(HANDLED, Ordering::Relaxed);
         RingReply { slot: Some(Arc::clone(self)), has_payload, may_wait }
     }
 
-    /// The handler returned. True when no answer is there yet: then the mailbox will have it.
+    /// Called after the handler returns. Returns true if there is no reply yet, in which case the mailbox
+    /// will announce it.
     pub(super) fn park(&self) -> bool {
         self.state.compare_exchange(HANDLED, PARKED, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
-    /// Write the answer to where the kernel looks for it. Gives the bytes of its payload.
+    /// Writes the stored reply into the memory shared with the kernel, and returns the payload's length.
     ///
     /// # Safety
-    /// The entry is ours, an answer is there, and the handler returned.
-    #[expect(unsafe_code, reason = "whose the memory is, the caller knows")]
+    /// This process must own the entry, a reply must be stored, and the handler must have returned.
+    #[expect(unsafe_code, reason = "only the caller knows who owns the entry")]
     pub(super) unsafe fn deliver(&self, unique: u64) -> usize {
         let mut answer = lock(&self.answer);
         let kind = mem::replace(&mut answer.kind, Kind::Errno(libc::EIO));
-        // SAFETY: the handler returned, and with it the loan of the payload; the one reply of this request is used up.
+        // SAFETY: The handler has returned, so the payload is no longer borrowed, and the request's only
+        // `RingReply` has been consumed.
         let copy = |bytes: &[u8]| unsafe {
             self.buffers.with_payload(bytes.len(), |to| to.copy_from_slice(bytes));
             (0, bytes.len())
@@ -97,30 +103,31 @@ impl Slot {
     }
 }
 
-/// What a request is answered by, once and from any thread. Dropped without an answer it answers EIO. It may outlive
-/// the connection: then it answers nobody.
+/// The handle for replying to a request once, from any thread. Dropping it unused replies with EIO. If the
+/// connection has ended, the reply is discarded.
 pub(in super::super) struct RingReply {
-    /// None when answered.
+    /// `None` once the reply has been stored.
     slot: Option<Arc<Slot>>,
     has_payload: bool,
     may_wait: bool,
 }
 
 impl RingReply {
-    /// Whether the request may be kept for later. Where not, nearly all entries that the queue may have are kept, and
-    /// it has to be answered by [`Handler::handle`](super::Handler::handle): with one more kept, the queue could stand
-    /// still, and what the kept ones wait for with it.
+    /// Whether the request may be parked. If not, the queue is almost out of entries, and
+    /// [`Handler::handle`](super::Handler::handle) must reply before it returns. Parking another request
+    /// could deadlock the queue.
     pub(in super::super) fn may_wait(&self) -> bool {
         self.may_wait
     }
 
-    /// A positive errno, which the kernel knows (below 512).
+    /// Replies with an error. The kernel requires `errno` to be in `1..512`.
     pub(in super::super) fn error(mut self, errno: i32) {
         debug_assert!((1..512).contains(&errno), "errno {errno}");
         self.give(|answer| answer.kind = Kind::Errno(errno));
     }
 
-    /// A short body: copied here, and to the payload later, which may still be borrowed. More than fits becomes a `Vec`.
+    /// Replies with a copy of `bytes`. The copy is staged in the slot, or in a `Vec` if it is large, because
+    /// the payload buffer may still be borrowed.
     pub(in super::super) fn bytes(mut self, bytes: &[u8]) {
         if bytes.len() > SMALL_BYTES {
             return self.owned(bytes.to_vec());
@@ -131,15 +138,17 @@ impl RingReply {
         });
     }
 
-    /// A longer body. EIO when it does not fit into a payload.
+    /// Replies with `bytes`, or with EIO if they exceed the payload buffer.
     pub(in super::super) fn owned(mut self, bytes: Vec<u8>) {
         let fits = self.slot.as_ref().is_some_and(|slot| bytes.len() <= slot.buffers.payload_bytes());
         self.give(|answer| answer.kind = if fits { Kind::Owned(bytes) } else { Kind::Errno(libc::EIO) });
     }
 
-    /// A body of up to `len` bytes that `fill` writes to where the kernel takes it from, without a copy; it says how many
-    /// it wrote, or an errno. What stands there before is of earlier requests. Where the request has a payload of its own, the
-    /// bytes go by a `Vec`. EIO when `len` does not fit into a payload, or `fill` says more than `len` or panics.
+    /// Replies with up to `len` bytes that `fill` writes directly into the payload buffer, which still holds
+    /// data of earlier requests. `fill` returns the length or an errno. A temporary `Vec` is used if the
+    /// request has its own payload.
+    ///
+    /// The reply is EIO if `len` exceeds the buffer, or if `fill` panics or returns more than `len`.
     pub(in super::super) fn fill(mut self, len: usize, fill: impl FnOnce(&mut [u8]) -> Result<usize, i32>) {
         let Some(slot) = &self.slot else { return };
         if len > slot.buffers.payload_bytes() {
@@ -156,9 +165,9 @@ impl RingReply {
                 Err(errno) => self.error(errno),
             };
         }
-        #[expect(unsafe_code, reason = "the kernel takes it from there")]
-        // SAFETY: the entry is ours until this reply is used up, and there is one for a request; nobody borrows the
-        // payload, for the request has none.
+        #[expect(unsafe_code, reason = "writes into memory that is shared with the kernel")]
+        // SAFETY: This process owns the entry until this reply, the only one for the request, is consumed.
+        // The payload buffer is not borrowed, because the request has no payload.
         let filled = unsafe { slot.buffers.with_payload(len, fill) };
         self.give(|answer| {
             answer.kind = match filled {
@@ -188,11 +197,12 @@ impl fmt::Debug for RingReply {
     }
 }
 
-/// Answers that came after the handler returned, for the queue's thread to take. Never more than the queue has entries.
+/// Tells a queue's thread which parked requests have been answered. The number of queue entries bounds its
+/// size.
 #[derive(Debug)]
 pub(super) struct Mailbox {
     answered: Mutex<Vec<u32>>,
-    /// Something was put in since the last look.
+    /// Whether anything was posted since the queue's thread last checked.
     any: AtomicBool,
     /// The queue's thread waits for the kernel, or is about to.
     asleep: AtomicBool,
@@ -202,14 +212,15 @@ pub(super) struct Mailbox {
 
 impl Mailbox {
     /// # Errors
-    /// When there is no descriptor left.
+    /// Fails if the eventfd cannot be created.
     pub(super) fn new() -> std::io::Result<Self> {
         let bell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let no = || AtomicBool::new(false);
         Ok(Self { answered: Mutex::default(), any: no(), asleep: no(), ended: no(), bell })
     }
 
-    /// Becomes readable, and is never read, when the queue's thread is to wake up: its ring is told of each time.
+    /// Returns the eventfd that wakes the queue's thread. It is never read, because the ring's multishot poll
+    /// fires on every write.
     pub(super) fn bell(&self) -> &OwnedFd {
         &self.bell
     }
@@ -219,7 +230,7 @@ impl Mailbox {
         self.wake();
     }
 
-    /// The queue's thread is to end.
+    /// Tells the queue's thread to exit.
     pub(super) fn end(&self) {
         self.ended.store(true, Ordering::SeqCst);
         self.wake();
@@ -231,16 +242,18 @@ impl Mailbox {
 
     fn wake(&self) {
         self.any.store(true, Ordering::SeqCst);
-        // The first of many wakes it up.
+        // Only the first of several posts needs to wake the thread.
         if self.asleep.swap(false, Ordering::SeqCst) {
-            // It fails only when it has been rung 2^64 times.
+            // The write fails only if the eventfd's 64-bit counter would overflow.
             let _ = rustix::io::write(&self.bell, &1u64.to_ne_bytes());
         }
     }
 
-    /// The queue's thread is going to wait. False when it must not: something is here, or the end.
+    /// Announces that the queue's thread is about to sleep. Returns false if it must not, because a reply or
+    /// a shutdown is pending.
     pub(super) fn sleep(&self) -> bool {
-        // Either this sees what a post has put in, or that post sees that the bell is wanted.
+        // Store before loading, so that either this thread sees a concurrent post or the poster sees
+        // `asleep`.
         self.asleep.store(true, Ordering::SeqCst);
         !self.any.load(Ordering::SeqCst)
     }
@@ -249,7 +262,7 @@ impl Mailbox {
         self.asleep.store(false, Ordering::SeqCst);
     }
 
-    /// Exchange `empty` for the entries answered so far.
+    /// Swaps `empty` with the indices of the entries answered so far.
     pub(super) fn take(&self, empty: &mut Vec<u32>) {
         if self.any.swap(false, Ordering::SeqCst) {
             mem::swap(&mut *lock(&self.answered), empty);

@@ -1,4 +1,4 @@
-//! The commands of FUSE for an io_uring, and the ring of one thread that takes them.
+//! Wraps one thread's io_uring, and builds the FUSE commands that are submitted to it.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
@@ -12,23 +12,23 @@ use super::memory::{Buffers, IOVECS};
 use crate::session::protocol::notify;
 use crate::session::protocol::ring::{COMMAND_BYTES, COMMIT_AND_FETCH, REGISTER, command};
 
-/// SQEs that wait for an enter. When they are more, they are submitted earlier.
+/// The size of the submission queue. A full queue is submitted early.
 const SUBMISSIONS: u32 = 64;
-/// `user_data` of the mailbox's bell; others are indices of entries.
+/// The `user_data` of the poll on the wake-up eventfd. Entries use their index as `user_data`.
 const BELL: u64 = u64::MAX;
-/// And of what is no entry.
+/// The `user_data` of the deliberately invalid registration.
 const NOTHING: u64 = u64::MAX - 1;
 
-/// In the number of requests that are caused here. The kernel counts its own up from 2 by 2, and no mount lives to see
-/// them come here.
+/// Marks the IDs of dummy requests. The kernel's own IDs count up in steps of 2 and never reach this bit in
+/// practice.
 const NUDGE: u64 = 1 << 62;
 
-/// What a CQE says.
+/// A decoded completion (CQE).
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Event {
-    /// The mailbox has something, or had.
+    /// The mailbox's eventfd was signalled. Its replies may have been collected already.
     Bell,
-    /// The entry is ours: with a request if the result is 0.
+    /// The kernel returned an entry, which holds a request if `result` is 0.
     Entry { index: usize, result: i32 },
 }
 
@@ -36,11 +36,11 @@ pub(super) enum Event {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Waited {
     Woken,
-    /// Nothing came in the time given.
+    /// The timeout passed without an event.
     Idle,
 }
 
-/// The ring of the thread that made it: no other may submit.
+/// An io_uring to which only the creating thread may submit.
 pub(super) struct Submission {
     ring: IoUring<Entry128, cqueue::Entry>,
     queue: u16,
@@ -48,10 +48,10 @@ pub(super) struct Submission {
 }
 
 impl Submission {
-    /// For the queue of this number, with up to `entries` entries.
+    /// Creates the ring for queue number `queue`, sized for up to `entries` entries.
     ///
     /// # Errors
-    /// When the kernel allows no ring: ENOSYS, EPERM, ENOMEM.
+    /// ENOSYS, EPERM or ENOMEM if the kernel cannot create a ring.
     pub(super) fn new(queue: u16, entries: usize) -> io::Result<Self> {
         let completions =
             u32::try_from(entries).map_err(|_| io::ErrorKind::InvalidInput)?.saturating_add(SUBMISSIONS);
@@ -65,24 +65,25 @@ impl Submission {
         Ok(Self { ring, queue, bell: None })
     }
 
-    /// Take commands for this connection, and have `bell` wake this thread.
+    /// Registers the FUSE descriptor with the ring, and starts polling the wake-up eventfd.
     ///
     /// # Errors
-    /// When the kernel cannot.
+    /// Fails if the kernel rejects the registration.
     pub(super) fn open(&mut self, device: &OwnedFd, bell: &OwnedFd) -> io::Result<()> {
         self.ring.submitter().register_files(&[device.as_raw_fd()])?;
         self.bell = Some(bell.as_raw_fd());
         self.watch()
     }
 
-    /// Be told of each ring of the bell. The poll is for good: an eventfd says so at each write, read or not.
+    /// Arms a multishot poll on the wake-up eventfd, which fires on every write even if the eventfd is never
+    /// read.
     fn watch(&mut self) -> io::Result<()> {
         let Some(bell) = self.bell else { return Ok(()) };
         let poll = opcode::PollAdd::new(Fd(bell), libc::POLLIN as u32).multi(true).build().user_data(BELL);
         self.push(poll.into())
     }
 
-    /// Give the kernel an entry, at the next enter.
+    /// Queues the registration of an entry for the next submit.
     ///
     /// # Errors
     /// As [`Self::submit`].
@@ -91,7 +92,7 @@ impl Submission {
         self.push(with_len(sqe.cmd(self.command(0)).build().user_data(index as u64), IOVECS))
     }
 
-    /// Have the kernel take the answer that is in the entry's memory, at the next enter.
+    /// Queues the commit of the reply in an entry's memory for the next submit.
     ///
     /// # Errors
     /// As [`Self::submit`].
@@ -100,10 +101,11 @@ impl Submission {
         self.push(sqe.build().user_data(index as u64))
     }
 
-    /// Register nothing, which fails: the kernel has no other way to be told that there will be no queues. Gives the errno.
+    /// Submits an invalid registration and returns its errno. This is the only way to make the kernel fall
+    /// back to /dev/fuse.
     ///
     /// # Errors
-    /// When the ring is broken.
+    /// Fails if the ring is broken.
     pub(super) fn register_nothing(&mut self, device: &OwnedFd) -> io::Result<i32> {
         let sqe = opcode::UringCmd80::new(Fd(device.as_raw_fd()), REGISTER).cmd(self.command(0));
         self.push(sqe.build().user_data(NOTHING))?;
@@ -124,17 +126,19 @@ impl Submission {
         if self.ring.submission().is_full() {
             self.submit()?;
         }
-        #[expect(unsafe_code, reason = "what an SQE points to has to be there")]
-        // SAFETY: SQEs are made above only. A poll points to nothing. A command names the memory of an entry, which
-        // the kernel touches in this thread's enters only: the queue that calls them keeps its entries meanwhile.
+        #[expect(unsafe_code, reason = "memory that an SQE refers to must stay valid")]
+        // SAFETY: All SQEs are built in this file. A poll refers to no memory. A command refers to an entry's
+        // memory, which the kernel accesses only during this thread's `io_uring_enter` calls, while the queue
+        // keeps its entries alive.
         let pushed = unsafe { self.ring.submission().push(&sqe) };
         pushed.map_err(|_| io::Error::other("the io_uring submission queue accepts no entries"))
     }
 
-    /// Submit what is pushed, and don't wait. What the kernel completes at once is in [`Self::events`] afterwards.
+    /// Submits the queued SQEs without waiting. Immediate completions are then available from
+    /// [`Self::events`].
     ///
     /// # Errors
-    /// When the ring is broken.
+    /// Fails if the ring is broken.
     pub(super) fn submit(&mut self) -> io::Result<()> {
         while !self.ring.submission().is_empty() {
             match self.ring.submit() {
@@ -145,10 +149,10 @@ impl Submission {
         Ok(())
     }
 
-    /// Submit what is pushed, and wait for an event, or for so long if a time is given.
+    /// Submits the queued SQEs and waits for a completion, for at most `time` if that is given.
     ///
     /// # Errors
-    /// When the ring is broken.
+    /// Fails if the ring is broken.
     pub(super) fn wait(&mut self, time: Option<Duration>) -> io::Result<Waited> {
         let waited = match time {
             None => self.ring.submit_and_wait(1),
@@ -164,10 +168,10 @@ impl Submission {
         }
     }
 
-    /// Put all events that are there behind those in `into`.
+    /// Appends all available completions to `into`.
     ///
     /// # Errors
-    /// When the ring is broken.
+    /// Fails if the ring is broken.
     pub(super) fn events(&mut self, into: &mut Vec<Event>) -> io::Result<()> {
         let mut watch = false;
         for cqe in self.ring.completion() {
@@ -183,29 +187,32 @@ impl Submission {
     }
 }
 
-/// Cause a request to the queue of this thread's processor, at once and without waiting for it: the kernel is asked for 0
-/// bytes of its cache of a file, and NOTIFY_REPLY brings them. `number` is another one each time. False when the kernel
-/// did not: it knows no such inode, or it is no regular file, or the connection is gone.
+/// Triggers a dummy request on the current CPU's queue without waiting for it. A zero-length RETRIEVE makes
+/// the kernel send a NOTIFY_REPLY request. `number` must differ for each call.
+///
+/// Returns false if `node` is not a cached regular file or the connection has ended.
 pub(super) fn nudge(device: &OwnedFd, number: u64, node: u64) -> bool {
     rustix::io::write(device, &notify::retrieve(NUDGE | number << 1, node, 0, 0)).is_ok()
 }
 
-/// Whether the request of this number is one of [`nudge`]'s.
+/// Whether `commit_id` belongs to a dummy request triggered by [`nudge`].
 pub(super) fn is_nudge(commit_id: u64) -> bool {
     commit_id & NUDGE != 0
 }
 
-/// Interrupted, or short of memory for the moment: the next enter goes on with what is left.
+/// Whether an error is transient, such as an interruption or a memory shortage. The next submit continues
+/// with the remaining SQEs.
 fn passes(e: &io::Error) -> bool {
     matches!(e.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::EBUSY))
 }
 
-/// The builder of commands leaves out `len`, which REGISTER needs.
+/// Sets the SQE's `len` field, which REGISTER needs but the builder does not expose.
 fn with_len(mut sqe: Entry128, len: u32) -> Entry128 {
     const LEN_AT: usize = 24;
     const { assert!(size_of::<Entry128>() == 128 && align_of::<Entry128>() >= align_of::<u32>()) };
-    #[expect(unsafe_code, reason = "its fields are private")]
-    // SAFETY: it is `struct io_uring_sqe` with 64 bytes behind it, in C's layout, whose `len` is a u32 at 24.
+    #[expect(unsafe_code, reason = "the fields of an SQE are private")]
+    // SAFETY: `Entry128` has the C layout of `struct io_uring_sqe` followed by 64 bytes, and `len` is a `u32`
+    // at offset 24.
     unsafe {
         (&raw mut sqe).cast::<u8>().add(LEN_AT).cast::<u32>().write(len);
     }

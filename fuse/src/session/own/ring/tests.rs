@@ -1,4 +1,5 @@
-//! Real mounts over a handler of the tests, with programs' requests from chosen processors.
+//! Tests the io_uring transport on real mounts. `files` is a minimal filesystem, and `mounted` mounts it and
+//! issues system calls from chosen CPUs, so that a test controls which queue receives them.
 
 mod files;
 mod mounted;
@@ -18,7 +19,7 @@ use super::{Ring, Shape, possible};
 const PAYLOAD_BYTES: usize = 1 << 20;
 const SHAPE: Shape = Shape { payload_bytes: PAYLOAD_BYTES, depth: 4, entries_max: 512 };
 
-/// Other bytes for other seeds.
+/// Returns test data that differs for each seed.
 fn pattern(seed: usize, len: usize) -> Vec<u8> {
     (0..len).map(|at| (at * 31 + at / 4096 + seed * 7) as u8).collect()
 }
@@ -72,7 +73,7 @@ fn attributes_have_payloads_both_ways() {
     let mounted = Mounted::ring(SHAPE);
     let path = mounted.path("f1");
     let run = on(processors()[0], move || {
-        // By `owned`, by `fill` beside a payload, and one that is longer than what is kept in a slot.
+        // Cover both `owned` and `fill` for a request with a payload, each with a short and a long reply.
         for (name, len) in
             [("user.owned", 300), ("user.fill", 300), ("user.owned", 60_000), ("user.fill", 60_000)]
         {
@@ -105,7 +106,7 @@ fn an_unanswered_request_is_an_error() {
         let run = on(processors()[0], move || fs::read(path).map_err(|e| e.raw_os_error()));
         assert_eq!(run.recv_timeout(DEADLINE).expect("in time"), Err(Some(libc::EIO)), "{name}");
     }
-    // The queue goes on.
+    // The queue must still serve requests.
     let path = mounted.path("f0");
     on(processors()[0], move || fs::write(path, b"on"))
         .recv_timeout(DEADLINE)
@@ -114,7 +115,7 @@ fn an_unanswered_request_is_an_error() {
     mounted.end();
 }
 
-/// More requests of one processor wait than its queue began with, and all else goes on.
+/// Parks more requests on one CPU than its queue initially has entries. Other requests must still be served.
 #[test]
 fn kept_requests_do_not_hold_up_others() {
     if !offered() {
@@ -156,14 +157,14 @@ fn kept_requests_do_not_hold_up_others() {
             assert!(i % 2 == 1 || read == vec![i as u8; 4096], "read {i}");
         }
         if round == 0 {
-            // Memory that the crowd needed is given back meanwhile.
+            // Stay idle long enough for the queue to release the memory of the added entries.
             thread::sleep(Duration::from_millis(1500));
         }
     }
     mounted.end();
 }
 
-/// Answers from another thread, as soon as it can, cross the queue on its way to sleep.
+/// Replies from another thread race with the queue's thread going to sleep.
 #[test]
 fn no_answer_is_missed() {
     if !offered() {
@@ -207,12 +208,12 @@ fn an_unmount_ends_kept_requests() {
     for waiting in waiting {
         assert_eq!(waiting.recv_timeout(DEADLINE).expect("in time"), Err(Some(libc::ECONNABORTED)));
     }
-    // The queues and their threads are gone, and the memory is not.
+    // Replying must be safe after the queues and their threads are gone.
     assert_eq!(files.kept(), 10);
     files.answer_kept();
 }
 
-/// A queue as large as it may be tells its handler, and where that does not listen, the end comes all the same.
+/// A full queue tells the handler not to park requests. Shutdown must work even if the handler ignores that.
 #[test]
 fn a_full_queue_says_so_and_ends() {
     if !offered() {
@@ -231,13 +232,13 @@ fn a_full_queue_says_so_and_ends() {
     read("f0", processor).recv_timeout(DEADLINE).expect("in time").expect("another is served");
 
     let hogs: Vec<_> = (0..6).flat_map(|_| processors()).map(|processor| read("hogs", processor)).collect();
-    // Four of each processor, of which the first has two already.
+    // Each CPU's queue has four entries. On the first CPU, two already hold parked requests.
     let kept = processors().len() * 4;
     wait_for("all entries are taken", || mounted.files.kept() == kept);
     mounted.end();
     for waiting in polite.into_iter().chain(hogs) {
         let error = waiting.recv_timeout(DEADLINE).expect("in time").expect_err("no answer");
-        // Some had not even opened their file.
+        // Some threads had not opened their file yet when the mount ended.
         let expected = [libc::EAGAIN, libc::ECONNABORTED, libc::ENOTCONN, libc::ENOENT].map(Some);
         assert!(expected.contains(&error), "{error:?}");
     }
@@ -256,7 +257,7 @@ fn what_the_kernel_refuses_comes_by_the_device() {
     served_by_device(mounted);
 }
 
-/// All other queues are registered by then.
+/// The last queue fails while all other queues register successfully.
 #[test]
 fn a_queue_that_fails_takes_all_back() {
     if !offered() {

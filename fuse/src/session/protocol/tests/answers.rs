@@ -1,4 +1,4 @@
-//! Answers have the layout of linux/fuse.h.
+//! Checks that encoded replies match the layouts in linux/fuse.h.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ fn numbers() {
     same(&statfs(&fs), &new().u64(1).u64(2).u64(3).u64(4).u64(5).u32(6).u32(7).u32(8).raw(&[0; 28]), 80);
 }
 
-/// statx(2)'s structure is at 32; where its fields are is from linux/stat.h.
+/// `struct statx` starts at offset 32 of the reply. The field offsets are from linux/stat.h.
 #[test]
 fn statx_is_that_of_statx() {
     let answer = statx(&ATTR, Some((4, 104)), Duration::new(5, 6));

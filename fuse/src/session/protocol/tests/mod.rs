@@ -1,4 +1,6 @@
-//! Every request is encoded here, and only here.
+//! Tests of the FUSE codec against bytes that are assembled field by field. The codec never encodes requests,
+//! so `samples` builds one of each kind. `requests` tests decoding, `answers` tests replies, and `terms`
+//! tests INIT, notifications and the io_uring layout.
 
 mod answers;
 mod requests;
@@ -7,7 +9,7 @@ mod terms;
 
 use super::{Agreed, Header, flag};
 
-/// Fields of a structure, one after another.
+/// Builds the bytes of a structure field by field.
 #[derive(Clone, Default)]
 pub(super) struct Bytes(pub(super) Vec<u8>);
 
@@ -33,7 +35,7 @@ impl Bytes {
     }
 }
 
-/// A kernel with all that there is.
+/// Connection parameters for the newest supported protocol version.
 pub(super) const NEWEST: Agreed = Agreed {
     minor: 45,
     flags: flag::SETXATTR_EXT,
@@ -41,14 +43,14 @@ pub(super) const NEWEST: Agreed = Agreed {
     max_readahead: 1 << 20,
     max_pages: 256,
 };
-/// One of the oldest kind.
+/// Connection parameters for the oldest supported protocol version.
 pub(super) const OLDEST: Agreed = Agreed { minor: 31, flags: 0, ..NEWEST };
 
 pub(super) fn header(opcode: u32, extensions: u32) -> Header {
     Header { len: 40, opcode, unique: 6, node: 1, uid: 1000, gid: 100, pid: 77, extensions }
 }
 
-/// 32 bits, or 64, at a place in bytes.
+/// Reads a native-endian `u32` at byte offset `at`.
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_ne_bytes(*bytes[at..].first_chunk().expect("within"))
 }

@@ -1,4 +1,4 @@
-//! Requests decode to what was encoded, and nothing less does.
+//! Checks that valid requests decode correctly and that malformed ones are rejected.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::super::{
 use super::samples::{Sample, all};
 use super::{Bytes, NEWEST, OLDEST, header};
 
-/// As /dev/fuse has it: args and payload are one.
+/// Decodes a body as it comes from /dev/fuse, with the arguments and payload in one buffer.
 fn whole<'a>(sample: &Sample, body: &'a [u8]) -> Result<Operation<'a>, Malformed> {
     let (args, payload) = split(sample.opcode, body, &sample.agreed)?;
     decode(&header(sample.opcode, sample.extensions), args, payload, &sample.agreed)
@@ -27,7 +27,7 @@ fn decodes_to_what_was_encoded() {
 #[test]
 fn has_a_sample_of_each() {
     let sampled: BTreeSet<u32> = all().iter().map(|sample| sample.opcode).collect();
-    // 7 and 19 were never given.
+    // Opcodes 7 and 19 are unassigned.
     let known = (opcode::LOOKUP..=opcode::COPY_FILE_RANGE_64).filter(|op| ![7, 19].contains(op));
     let missing: Vec<u32> = known.filter(|op| !sampled.contains(op)).collect();
     assert_eq!(missing, []);
@@ -36,7 +36,7 @@ fn has_a_sample_of_each() {
 #[test]
 fn takes_what_a_ring_has_behind_the_args() {
     for sample in all() {
-        // What an earlier request left is not cleared.
+        // The kernel does not clear leftover bytes from earlier requests.
         let mut op_in = vec![0xa5; 128];
         op_in[..sample.args.len()].copy_from_slice(&sample.args);
         let header = header(sample.opcode, sample.extensions);
@@ -73,7 +73,7 @@ fn survives_every_changed_byte() {
         for (at, value) in (0..body.len()).flat_map(|at| [0, 1, 0x7f, 0x80, 0xff].map(|value| (at, value))) {
             let mut changed = body.clone();
             changed[at] = value;
-            // Either way is right: that it comes back is what is looked at.
+            // Any result is acceptable, as long as decoding does not panic.
             let _ = whole(&sample, &changed);
         }
     }
@@ -135,7 +135,7 @@ fn times_are_below_a_second() {
         assert!(setattr(valid, 999_999_999).is_ok());
         assert_eq!(setattr(valid, 1_000_000_000).map_err(|e| e.fault), Err(Fault::Range), "{valid:#x}");
     }
-    // Nobody looks at the number where it is not meant.
+    // The nanoseconds are ignored unless an explicit time is being set.
     assert!(setattr(0, u32::MAX).is_ok());
     assert_eq!(setattr(1 << 4 | 1 << 7, u32::MAX).map(|set| set.atime), Ok(Some(TimeSet::Now)));
 }
@@ -158,9 +158,9 @@ fn extensions_are_cut_off() {
     assert_eq!(with(new()), Ok(None));
     assert_eq!(with(new().u32(16).u32(32).u32(1).u32(7)), Ok(Some(7)));
     assert_eq!(with(new().u32(16).u32(32).u32(0).u32(7)), Ok(None));
-    // Of another kind.
+    // An unknown extension type is ignored.
     assert_eq!(with(new().u32(16).u32(33).u32(1).u32(7)), Ok(None));
-    // A group that is not there, and sizes that cannot be.
+    // A truncated group list and invalid sizes are rejected.
     assert_eq!(with(new().u32(16).u32(32).u32(2).u32(7)), Err(Fault::Short));
     assert_eq!(with(new().u32(8).u32(32)), Err(Fault::Short));
     assert_eq!(with(new().u32(24).u32(32).u32(1).u32(7)), Err(Fault::Short));

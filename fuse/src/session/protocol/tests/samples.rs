@@ -1,4 +1,4 @@
-//! One request of each kind, in which every field differs.
+//! A sample request for each opcode. The fields have distinct values, so that swapped fields are detected.
 
 use super::super::{Agreed, Forgets, Lock, Operation, Setattr, TimeSet, flag, opcode};
 use super::{Bytes, NEWEST, OLDEST};
@@ -8,7 +8,7 @@ pub(super) struct Sample {
     pub(super) agreed: Agreed,
     pub(super) args: Vec<u8>,
     pub(super) payload: Vec<u8>,
-    /// Bytes of the payload.
+    /// The length in bytes of the extensions at the end of the payload.
     pub(super) extensions: u32,
     pub(super) is: Operation<'static>,
 }
@@ -21,7 +21,7 @@ fn none() -> Bytes {
     Bytes::default()
 }
 
-/// A security context, and the group 4242.
+/// Appends two extensions to a sample: a security context and the supplementary group 4242.
 fn extended(mut sample: Sample) -> Sample {
     let context = none().u32(24).u32(1).u32(3).u32(0).raw(b"s.x\0abc\0");
     let group = context.u32(16).u32(32).u32(1).u32(4242).0;

@@ -1,4 +1,4 @@
-//! INIT, notifications and the ring.
+//! Tests INIT negotiation, notifications and the io_uring layout.
 
 use super::super::init::{MINOR, MINOR_LEAST};
 use super::super::notify::{
@@ -41,7 +41,7 @@ fn init_is_decoded() {
     for len in 0..20 {
         assert_eq!(InitIn::decode(&new.0[..len]).map_err(|e| e.fault), Err(Fault::Short), "{len}");
     }
-    // The second word is none where nothing says so.
+    // Without INIT_EXT, the second flags word is ignored.
     let unsaid = Bytes::default().u32(7).u32(35).u32(4096).u32(1).u32(0x200);
     assert_eq!(InitIn::decode(&unsaid.0).map(|init| init.flags), Ok(flag::ASYNC_READ));
     let other = InitIn { major: 8, minor: 3, ..InitIn::default() };
@@ -71,7 +71,7 @@ fn a_newer_minor_is_spoken_to_as_the_newest_known() {
 
 #[test]
 fn the_oldest_gives_what_it_has() {
-    // Flags of the second word cannot be there.
+    // Without INIT_EXT, flags above bit 31 cannot be negotiated.
     let (terms, answer) = agreed(MINOR_LEAST, EVERY & !flag::INIT_EXT, &WANTED);
     assert_eq!(terms.minor, 31);
     assert_eq!(terms.flags, flag::MAX_PAGES | flag::SETXATTR_EXT);
@@ -91,7 +91,7 @@ fn what_the_kernel_would_ignore_is_not_agreed_upon() {
     assert_eq!(agreed(45, EVERY, &cached).0.lacks(&cached), flag::PASSTHROUGH);
     let reserved = Wanted { flags: flag::INIT_RESERVED, ..WANTED };
     assert_eq!(agreed(45, u64::MAX, &reserved).0.flags, flag::INIT_EXT);
-    // Less than a page is a page.
+    // `max_write` is raised to at least one page.
     let small = Wanted { max_write: 0, ..WANTED };
     assert_eq!(agreed(45, EVERY, &small).0.max_write, 4096);
 }

@@ -1,4 +1,4 @@
-//! A few files in memory, as far as FUSE's protocol has to be known for them.
+//! A minimal in-memory FUSE filesystem for testing the io_uring transport.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,22 +8,23 @@ use std::thread;
 
 use super::super::{Handler, RingReply};
 
-/// Files f0 to f7, from inode 2 on; then those that are special.
+/// Number of ordinary files, named f0 to f7 and numbered from inode 2. The special files follow them.
 const FILES: u64 = 8;
 const FIRST: u64 = 2;
-/// Each read and write is a request, and writes do not wait for each other: FOPEN_DIRECT_IO, FOPEN_PARALLEL_DIRECT_WRITES.
+/// FOPEN_DIRECT_IO and FOPEN_PARALLEL_DIRECT_WRITES, so that each read and write is a request and writes run
+/// concurrently.
 const DIRECT: u32 = 1 | 1 << 6;
 const FILE_BYTES_MAX: usize = 8 << 20;
 
-/// Of an inode, its name.
+/// The key of an extended attribute: inode and name.
 type Attribute = (u64, Vec<u8>);
 
-/// What reads of a file come to.
+/// How a special file responds to reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Special {
-    /// Kept until the test says so, and writes too; refused where too many are.
+    /// Parks reads and writes until the test answers them. Fails with EAGAIN if the queue is full.
     Waits,
-    /// Kept also then.
+    /// Parks reads even if the queue is full.
     Hogs,
     /// Answered by another thread, at once.
     Later,
@@ -59,7 +60,7 @@ pub(super) struct Files {
 }
 
 pub(super) enum Kept {
-    /// Of pages that have their number in each byte.
+    /// A read, whose reply repeats the page number in every byte.
     Read {
         off: u64,
         len: usize,
@@ -69,10 +70,10 @@ pub(super) enum Kept {
     },
 }
 
-/// What a request is answered by, on either transport.
+/// A reply that can be sent through either io_uring or /dev/fuse.
 pub(super) enum Out {
     Error(i32),
-    /// So many bytes of it.
+    /// A short reply and its length.
     Small([u8; 160], usize),
     /// An attribute's value.
     Long {
@@ -109,7 +110,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Bytes of the operation's structure, for those that come here.
+/// Returns the size of an opcode's fixed arguments, for the opcodes that the tests use.
 pub(super) fn args_bytes(opcode: u32) -> usize {
     match opcode {
         4 => 88,
@@ -266,7 +267,7 @@ impl Files {
         }
     }
 
-    /// The bytes of [`Out::Read`].
+    /// Copies the file data for an [`Out::Read`] reply into `to`.
     pub(super) fn copy(&self, file: usize, off: usize, to: &mut [u8]) {
         let data = self.data[file].read().unwrap_or_else(PoisonError::into_inner);
         to.copy_from_slice(&data[off..off + to.len()]);
@@ -280,7 +281,7 @@ impl Files {
             }
             Special::Waits | Special::Hogs => locked(&self.kept).push((kept, reply)),
             Special::Later => {
-                let Kept::Read { off, len } = kept else { unreachable!("it is only read") };
+                let Kept::Read { off, len } = kept else { unreachable!("this file is only read") };
                 self.later.send((off, len, reply)).expect("the thread lives");
             }
             Special::Panics => panic!("a request that panics, for a test"),

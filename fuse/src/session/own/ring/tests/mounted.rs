@@ -1,4 +1,4 @@
-//! A mount of [`Files`] by rings, and programs that use it.
+//! Mounts [`Files`] over io_uring, and runs test threads against the mount.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -20,7 +20,7 @@ use super::PAYLOAD_BYTES;
 use super::files::{Files, Out, args_bytes};
 use crate::session::protocol::{Wanted, flag};
 
-/// Far more than anything takes on a busy machine.
+/// A timeout that is generous even on a busy machine.
 pub(super) const DEADLINE: Duration = Duration::from_secs(60);
 const FLAGS: u64 = flag::ASYNC_READ
     | flag::BIG_WRITES
@@ -30,7 +30,7 @@ const FLAGS: u64 = flag::ASYNC_READ
     | flag::INIT_EXT
     | flag::OVER_IO_URING;
 
-/// Gone when dropped, whoever still waits for an answer.
+/// A test mount. Dropping it forces an unmount, even if requests are pending.
 pub(super) struct Mounted {
     pub(super) files: Arc<Files>,
     pub(super) refused: Option<Refused>,
@@ -38,22 +38,22 @@ pub(super) struct Mounted {
     ender: Option<Box<dyn Fn() + Send + Sync>>,
     ring: Option<Ring>,
     device: Option<thread::JoinHandle<()>>,
-    /// Disconnected to end the watch.
+    /// Dropping this sender stops the watchdog thread.
     watched: Option<Sender<()>>,
 }
 
-/// Whether the kernel has this, now. If not, the test has to end: without a kernel for it there is nothing to test.
+/// Tries to enable FUSE over io_uring. If this returns false, the test must be skipped.
 pub(super) fn offered() -> bool {
     switch_on().inspect_err(|e| eprintln!("not tested: no FUSE over io_uring: {e}")).is_ok()
 }
 
-/// Those that this process may run on.
+/// Returns the CPUs on which this process may run.
 pub(super) fn processors() -> Vec<usize> {
     let allowed = sched_getaffinity(None).expect("affinity");
     (0..CpuSet::MAX_CPU).filter(|processor| allowed.is_set(*processor)).collect()
 }
 
-/// What a program on this processor comes to.
+/// Runs `run` on a thread pinned to `processor`, and returns a channel for its result.
 pub(super) fn on<T: Send + 'static>(
     processor: usize,
     run: impl FnOnce() -> T + Send + 'static,
@@ -130,7 +130,7 @@ impl Mounted {
         self.dir.path().join(name)
     }
 
-    /// Unmount, whatever waits for answers, and wait for everything to end.
+    /// Forces an unmount, even if requests are pending, and waits for all threads to exit.
     pub(super) fn end(mut self) {
         unmount(self.dir.path(), UnmountFlags::FORCE | UnmountFlags::DETACH).expect("unmount");
         let (done, ended) = mpsc::channel();
@@ -149,12 +149,13 @@ impl Mounted {
 impl Drop for Mounted {
     fn drop(&mut self) {
         drop(self.watched.take());
-        // Only where the test did not come to its end.
+        // This has an effect only if the test failed before it unmounted.
         let _ = unmount(self.dir.path(), UnmountFlags::FORCE | UnmountFlags::DETACH);
     }
 }
 
-/// Whoever waits for an answer cannot be killed, and keeps this process. So a mount that lasts too long is cut off.
+/// Starts a watchdog that forces an unmount if the test takes too long. A thread that waits for a FUSE reply
+/// cannot be killed, and would keep this process alive.
 fn watch(dir: PathBuf) -> Sender<()> {
     let (watched, end) = mpsc::channel();
     thread::spawn(move || {
@@ -169,11 +170,11 @@ fn watch(dir: PathBuf) -> Sender<()> {
 fn reply(device: &OwnedFd, unique: &[u8], error: i32, body: &[u8]) {
     let len = (16 + body.len()) as u32;
     let head = [&len.to_ne_bytes()[..], &error.to_ne_bytes(), unique].concat();
-    // Whoever asked may be gone, and the connection too.
+    // The write fails if the caller or the connection is gone.
     let _ = rustix::io::writev(device, &[IoSlice::new(&head), IoSlice::new(body)]);
 }
 
-/// Until the connection ends.
+/// Serves requests from /dev/fuse until the connection ends.
 fn serve_device(device: &OwnedFd, files: &Files) {
     let mut request = vec![0; PAYLOAD_BYTES + 8192];
     let mut body = vec![0; PAYLOAD_BYTES];
