@@ -1,143 +1,144 @@
-//! What a node tells of itself.
+//! The status report that the daemon publishes as JSON, in `sys/status` and `status.json`.
 
 use serde::Serialize;
 
 use crate::jobs::workers::WorkerStatus;
 
-/// `kos status --json`.
+/// The status of the cluster or standalone node, as `kos status --json` prints it.
 #[derive(Debug, Serialize)]
 pub struct Status {
-    /// `ok`, `degraded` or `down`.
+    /// The overall health: `ok`, `degraded` or `down`.
     pub health: &'static str,
-    /// Mounts of this node.
+    /// The connected mounts.
     pub mounts: Vec<MountStatus>,
-    /// Those on other machines that did not answer and have not come back.
+    /// Mounts on other machines that stopped responding and have not reconnected.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub silent_mounts: Vec<MountStatus>,
     /// What mount(8) shows as the source.
     pub mount_source: String,
     /// Nodes of the cluster.
     pub nodes: Vec<NodeStatus>,
-    /// How many are up.
+    /// The number of nodes that are up.
     pub nodes_up: usize,
-    /// How many of those beside the leader may fail now before data is lost; absent where it is alone.
+    /// How many more storage nodes can fail without data loss. Absent on a standalone node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nodes_may_fail: Option<usize>,
-    /// Whether the leader is one of those; absent where it is not alike the others.
+    /// Whether the cluster would survive the failure of its leader. Absent unless the leader is elected
+    /// through Raft.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leader_may_fail: Option<bool>,
-    /// While machines may go back to a program from before the cluster's record.
+    /// The state of an upgrade that is not finalized, during which a downgrade is still possible.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<Upgrade>,
-    /// The state directories of the leading node, where it is not alike the others.
+    /// The node's data directories. Empty in a Raft cluster, where each machine reports its own.
     pub disks: Vec<DiskStatus>,
-    /// Who runs jobs.
+    /// The workers that run jobs.
     pub workers: Vec<WorkerStatus>,
-    /// The leading node.
+    /// The leader's node ID.
     pub leader: u64,
-    /// Its process.
+    /// The process ID of the leader's daemon.
     pub leader_pid: u32,
-    /// Stripes with fewer good shards than their geometry says, as far as is known.
+    /// The number of stripes that are known to have missing or damaged shards.
     pub under_replicated_stripes: u64,
-    /// Of these, stripes that cannot be read now.
+    /// The number of under-replicated stripes that currently have too few shards to be read.
     pub lost_stripes: u64,
-    /// Stripes with more shards on one place than an even spread puts there.
+    /// The number of stripes with more shards on one disk or machine than an even spread would put there.
     pub under_spread_stripes: u64,
-    /// What the pool holds; absent while its disks do not say.
+    /// The pool's capacity and usage. Absent if they cannot be determined.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage: Option<Space>,
-    /// What a healthy node has its users know.
+    /// Messages for the administrator, about both problems and ongoing work such as a drain.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub remarks: Vec<String>,
 }
 
-/// An upgrade that is not finished.
+/// The state of an upgrade that is not finalized yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Upgrade {
-    /// Nodes that have an older program.
+    /// Nodes that still run an older version.
     pub older: Vec<u16>,
-    /// Those that do not say which they have.
+    /// Nodes whose version is unknown because they are unreachable.
     pub silent: Vec<u16>,
-    /// Seconds until it is finished without being told to.
+    /// Seconds until the upgrade is finalized automatically.
     pub seconds_left: Option<u64>,
-    /// It is being finished.
+    /// True while the upgrade is being finalized.
     pub finishes: bool,
 }
 
-/// Of a node that does not answer.
+/// Details of a node that is down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Away {
-    /// When the leader missed it first, in seconds since 1970.
+    /// When the leader first failed to reach the node, in seconds since 1970.
     pub since: u64,
-    /// What comes of asking it.
+    /// The error that contacting the node produces.
     pub why: String,
 }
 
-/// Bytes, as `sys/usage` has them.
+/// The pool's capacity and usage, as also shown in `sys/usage`.
 #[derive(Debug, Serialize)]
 pub struct Space {
-    /// Of files that there is room for on disks, in all.
+    /// The total disk capacity, in bytes of file data.
     pub bytes_total: u64,
-    /// Of these now.
+    /// The free disk capacity, in bytes of file data.
     pub bytes_free: u64,
-    /// Of the memory tier.
+    /// The total size of the memory tiers in bytes.
     pub ram_bytes_total: u64,
-    /// Of these taken.
+    /// The bytes in use in the memory tiers.
     pub ram_bytes_used: u64,
 }
 
-/// One state directory.
+/// The status of one data directory.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct DiskStatus {
-    /// Its path.
+    /// The path of the data directory.
     pub dir: String,
-    /// `up`, `draining` while what it has goes to others, `silent` or `failed`.
+    /// `up`, `draining` (its data is moving to other disks), `silent` (its disk is stalled) or `failed`.
     pub state: &'static str,
-    /// Bytes of the shards there.
+    /// The bytes of shards stored in the directory.
     pub bytes_shards: u64,
-    /// Why it takes no shards, or does not go.
+    /// Why the directory accepts no shards, or why its drain cannot finish.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
 }
 
-/// One mount.
+/// The status of one mount.
 #[derive(Debug, Serialize)]
 pub struct MountStatus {
-    /// Its directory.
+    /// The mount point.
     pub dir: String,
-    /// Its source.
+    /// The source that mount(8) shows.
     pub source: String,
-    /// The process that serves it, on this machine.
+    /// The ID of the process that serves the mount, if it runs on this machine.
     pub pid: Option<u32>,
-    /// The address of its machine, where that is another one.
+    /// The IP address of the mount's machine, if it is remote.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// `mounted`, or `silent`.
+    /// `mounted`, or `silent` if the mount does not respond.
     pub state: &'static str,
 }
 
-/// One node.
+/// The status of one node.
 #[derive(Debug, Serialize)]
 pub struct NodeStatus {
-    /// Its number.
+    /// The node's ID.
     pub id: u64,
-    /// Where it listens; empty without a network.
+    /// The address on which the node listens. Empty for a standalone node.
     pub addr: String,
-    /// What its machine is called; empty while that is not known.
+    /// The host name of the node's machine. Empty if it is not known yet.
     pub host: String,
-    /// The rack that it is in, if somebody has said.
+    /// The node's rack, if one is configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rack: Option<String>,
-    /// Its process.
+    /// The process ID of the node's daemon.
     pub pid: u32,
     /// `up`, `suspect`, `down` or `draining`.
     pub state: &'static str,
-    /// Nothing is lost without it now.
+    /// True if no data would be lost without this node.
     pub spare: bool,
-    /// Its copy of the metadata: `in sync` or `behind`; absent where it has none.
+    /// The state of the node's metadata replica: `in sync` or `behind`. Absent if it has no replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copy: Option<&'static str>,
-    /// Absent while it answers.
+    /// Since when and why the node is down. Absent while it is up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub away: Option<Away>,
 }

@@ -340,7 +340,7 @@ fn run(inner: &Weak<Inner>, news: &Receiver<News>) {
 
 impl Inner {
     pub(crate) fn raft(&self) -> &Raft {
-        self.raft.get().expect("it is there from the start on")
+        self.raft.get().expect("Raft is set at startup")
     }
 
     pub(crate) fn tables(&self) -> Result<Arc<Tables>> {

@@ -318,7 +318,7 @@ mod tests {
         let made = dirs[2].path().join("made");
         tables.copy_to(&made).expect("makes a copy");
         let third = Tables::open(&made, &options()).expect("opens");
-        assert_eq!(third.last(), 400, "numbers go with the files");
+        assert_eq!(third.last(), 400, "a checkpoint keeps sequence numbers");
         for number in 0..200 {
             assert_eq!(other.db.get([number]).expect("reads"), third.db.get([number]).expect("reads"));
         }

@@ -67,7 +67,7 @@ impl Machine {
     fn start(&mut self, switch: &Arc<Switch>) {
         let mut started = None;
         // A request to the previous instance may still be running and holding the database open.
-        wait("its tables to be free", || {
+        wait("the database to be closed", || {
             let config = Config {
                 own: self.node,
                 dir: self.dir.path().into(),
@@ -176,14 +176,14 @@ fn cluster(count: u16, switch: &Arc<Switch>) -> Vec<Machine> {
 /// Waits until `count` replicas are in sync and all machines have the same keys.
 fn in_sync(machines: &mut [Machine], count: usize) {
     let leader = leader(machines, None);
-    let took = wait("copies in sync", || {
+    let took = wait("replicas in sync", || {
         machines.iter_mut().for_each(Machine::look);
         let record = machines[leader].member().record().expect("a record");
         let votes = |machine: &Machine| count < 3 || machine.member().voters() == record.copies;
         record.in_sync.len() == count && record.in_sync == record.copies && machines.iter().all(votes)
     });
-    eprintln!("{count} copies were in sync after {took:?}");
-    wait("equal copies", || {
+    eprintln!("{count} replicas were in sync after {took:?}");
+    wait("equal replicas", || {
         let first = machines[0].keys();
         first.is_some() && machines.iter().all(|machine| machine.keys() == first)
     });
@@ -217,10 +217,10 @@ fn what_was_answered_is_there_whoever_ends() {
         let next = change(&mut machines, Some(first), key);
         answered.insert(key);
         key += 1;
-        eprintln!("round {round}: another one answered after {:?}", began.elapsed());
+        eprintln!("round {round}: a new leader answered after {:?}", began.elapsed());
         if round % 3 == 0 {
             // The partitioned machine still believes that it is the leader.
-            assert!(machines[first].change(key).is_err(), "nobody else has it");
+            assert!(machines[first].change(key).is_err(), "no follower has the change");
             key += 1;
         }
         lock(&switch.cut_off).clear();
@@ -256,7 +256,7 @@ fn a_synced_change_outlives_all_and_two_machines_follow_each_other() {
     let member = machines[0].member.take().expect("it runs");
     member.part(Duration::from_secs(5));
     leader(&mut machines, Some(0));
-    machines[1].change(8888).expect("it goes on alone");
+    machines[1].change(8888).expect("the new leader works alone");
     drop(member);
     machines[1].end();
     for machine in &mut machines {
@@ -266,7 +266,7 @@ fn a_synced_change_outlives_all_and_two_machines_follow_each_other() {
     let keys = machines[0].keys().expect("tables");
     assert!(keys.contains(&7777) && keys.contains(&8888));
     let gone = Entry::State { node: machines[0].node, state: State::Drained, now: 1 };
-    assert_eq!(machines[0].member().propose(&gone, LIMIT), Ok(None), "as any of them may say");
+    assert_eq!(machines[0].member().propose(&gone, LIMIT), Ok(None), "any machine may propose");
 }
 
 #[test]
@@ -298,7 +298,7 @@ fn the_leader_knows_who_has_rebooted() {
         in_sync(&mut machines, 3);
     }
     let [rebooted, restarted] = [rebooted, restarted].map(|nth| machines[nth].node);
-    wait("somebody to know", || machines.iter().any(|machine| machine.member().has_rebooted(rebooted)));
+    wait("reboot detection", || machines.iter().any(|machine| machine.member().has_rebooted(rebooted)));
     assert!(machines.iter().all(|machine| !machine.member().has_rebooted(restarted)));
 }
 

@@ -118,7 +118,7 @@ impl Raft {
     }
 
     fn runtime(&self) -> &Runtime {
-        self.runtime.as_ref().expect("it is there until the end")
+        self.runtime.as_ref().expect("the runtime exists until drop")
     }
 
     /// Returns the latest cluster state that this machine has applied, if any.

@@ -156,10 +156,10 @@ fn each_machine_may_be_cut_off_and_the_others_go_on() {
         let began = Instant::now();
         let next = leader(&mut machines, Some(first));
         assert!(machines[next].leads > machines[first].leads);
-        eprintln!("another one led after {:?}", began.elapsed());
+        eprintln!("failover took {:?}", began.elapsed());
         assert_eq!(token(&machines[next], &format!("round {round}")), Ok(None));
         lock(&switch.cut_off).clear();
-        wait("it to make way", || {
+        wait("the old leader to step down", || {
             machines[first].look();
             machines[first].leads.is_none()
         });
@@ -226,7 +226,7 @@ fn one_that_is_named_leads_next() {
             machines.iter_mut().for_each(Machine::look);
             machines.iter().any(|machine| machine.leads > term)
         };
-        eprintln!("led anew after {:?}", wait("another term", again));
+        eprintln!("a new term began after {:?}", wait("another term", again));
         assert_eq!(token(&machines[first], "after"), Ok(None));
         let gone = Entry::State { node: machines[0].node, state: State::Drained, now: 1 };
         assert_eq!(machines[first].raft().propose(&gone, LIMIT), Ok(None));

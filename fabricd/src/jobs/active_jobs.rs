@@ -121,7 +121,7 @@ impl ActiveJobs {
         open.iter().filter_map(parts).collect()
     }
 
-    /// Returns the jobs that their own specification says must end now, and that are not cancelled yet.
+    /// Returns the jobs that have exceeded a job-wide deadline or failure limit, and are not cancelled yet.
     pub(super) fn over(&self, now: Time) -> Vec<JobId> {
         let is_one = |entry: &&Entry| !entry.job.cancel && over(&entry.spec, &entry.job, now).is_some();
         self.jobs.values().filter(is_one).map(|entry| entry.job.id).collect()

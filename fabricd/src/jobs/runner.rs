@@ -276,7 +276,7 @@ impl Work {
         self.cancel(replaced)
     }
 
-    /// Cancels the jobs that their own specification says must end now.
+    /// Cancels the jobs that have exceeded a job-wide deadline or failure limit.
     fn end_late(&mut self) -> Result<()> {
         self.cancel(self.active.over(crate::committer::now()))
     }

@@ -97,14 +97,14 @@ mod tests {
         assert_eq!(chosen(&[None, copy(&[1], Some(5))]), Some(Some(1)), "the first directory is lost");
         assert_eq!(chosen(&[copy(&[1], Some(4)), copy(&[1], Some(5))]), Some(Some(1)));
         assert_eq!(chosen(&[copy(&[1], Some(5)), copy(&[1], Some(5))]), Some(Some(0)));
-        assert_eq!(chosen(&[copy(&[1], Some(9)), copy(&[1, 2], Some(5))]), Some(Some(1)), "it stayed behind");
+        assert_eq!(chosen(&[copy(&[1], Some(9)), copy(&[1, 2], Some(5))]), Some(Some(1)), "a stale mirror");
         assert_eq!(chosen(&[copy(&[1], None), copy(&[1], Some(5))]), Some(Some(1)), "one is damaged");
     }
 
     #[test]
     fn what_was_synced_is_not_given_up_unasked() {
         let two = [copy(&[1, 2], Some(5)), copy(&[1, 3], Some(5))];
-        let refused = newest(&two, true).expect_err("each went on alone");
+        let refused = newest(&two, true).expect_err("the mirrors diverged");
         assert!(refused.step().contains("/Ok(5) and /Ok(5) were used separately"), "{refused}");
         let behind = [copy(&[1, 2], None), copy(&[1], Some(5))];
         let refused = newest(&behind, false).expect_err("the other one is older");

@@ -357,7 +357,7 @@ mod tests {
         let refused = make_room(dir.path(), &epochs(&[1, 2])).expect_err("it has changes of its own");
         assert!(refused.step().contains("was not overwritten"), "{refused}");
         assert_eq!(Epochs::read(dir.path()), Ok(Some(epochs(&[1, 3]))));
-        make_room(dir.path(), &epochs(&[1, 3, 4])).expect("it stayed behind");
+        make_room(dir.path(), &epochs(&[1, 3, 4])).expect("a stale mirror");
         assert!(Epochs::read(dir.path()).is_ok_and(|made| made.is_some_and(|made| made.unfinished)));
     }
 }

@@ -1,7 +1,12 @@
-//! RocksDB as the tables of the state machine, and as the index of the shards on this node.
+//! The metadata store: a RocksDB database that holds the filesystem's metadata and this node's shard index.
 //!
-//! What it has in memory it answers on the caller's thread. What needs the disk is asked in threads of its own, and waited
-//! for only so long, as it may hang.
+//! Writes are atomic batches, made one at a time. They are forwarded to the mirrors of a standalone node, or
+//! replicated to the followers of a cluster. A write survives a process crash immediately, and a power cut
+//! after `Db::sync`.
+//!
+//! A disk can hang, so disk I/O normally runs on dedicated threads and callers wait with a timeout. A write
+//! that timed out may still take effect later. Reads (`read`) that can be served from memory run on the
+//! caller's thread.
 
 mod read;
 
@@ -37,83 +42,87 @@ use crate::metadata::extent_cache::ExtentCache;
 use crate::sync::timed_lock::{Held, TimedLock};
 use read::in_memory;
 
-/// Where RocksDB has them.
+/// The subdirectory in which RocksDB archives old write-ahead logs.
 const OLD_LOGS: &str = "archive";
-/// With less room than this the disk may refuse the log's next append: others fill it, and tables and the log take some
-/// 70 MiB at once.
+/// With less free space than this, the next log append may fail: other writers share the disk, and RocksDB
+/// allocates about 70 MiB at a time.
 const NEARLY_FULL_BYTES: u64 = 256 << 20;
-/// Entries copied while nothing is changed.
+/// The number of records copied to a new mirror in one step, during which writes are blocked.
 const COPIED_AT_ONCE: usize = 512;
-/// What RocksDB says of a full disk, after which it goes on by itself once there is room.
+/// The text in RocksDB's error for a full disk. RocksDB recovers from this error by itself once space is
+/// available.
 pub(super) const DISK_FULL: &str = "No space left";
-/// For other machines to come back, without which nobody is answered.
+/// How long a request waits for enough replicas to become reachable again.
 const OTHERS_LIMIT: Duration = Duration::from_secs(40);
-/// Between looks whether they are.
+/// The polling interval while waiting for a quorum of replicas.
 const LOOK: Duration = Duration::from_millis(20);
-/// What is written to find out whether the disk takes anything.
+/// The size of the test file that checks whether the disk accepts writes.
 const TRIAL_BYTES: usize = 1 << 20;
 
-/// A sync that may begin.
+/// Permission to start a sync. If the disk is nearly full, it also blocks writes until it is dropped.
 pub(crate) struct Syncing {
     _quiet: Option<Held>,
 }
 
-/// Whose thread appends a change to the log, which may hang with the disk.
+/// Selects the thread that appends a change to the log. The append blocks if the disk hangs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum By {
-    /// The caller's while the disk is quick: another thread would cost a small change more than the append.
+    /// The calling thread, unless the disk has been slow. For a small change, switching threads costs more
+    /// than the append.
     Caller,
-    /// One of the disk's, so that the caller waits for it only so long.
+    /// A thread of the disk's queue, so that the caller can time out.
     DiskQueue,
 }
 
-/// The database of one node.
+/// A node's metadata store: RocksDB with its caches, its mirrors or replication, and timeouts for disk I/O.
 pub(crate) struct Db {
     own: Arc<Own>,
     dir: PathBuf,
     dir_file: File,
-    /// Held while a change is written.
+    /// Serializes writes to the database.
     changing: TimedLock,
     queues: DiskQueues,
-    /// To disks of new copies.
+    /// The I/O queue for creating new mirrors, whose disks may hang independently of this one.
     copying: DiskQueues,
-    /// To read what is in memory.
+    /// Read options that fail instead of accessing the disk.
     in_memory: ReadOptions,
-    /// Copies that stayed behind, and why: until somebody tells of them.
+    /// The mirrors that were dropped, with the errors, until they are reported as events.
     left: Mutex<Vec<(PathBuf, Error)>>,
 }
 
-/// What a question to the disk refers to.
+/// The part of the store that is shared with disk operations, which can outlive a caller that has timed out.
 struct Own {
     db: Log,
-    /// This machine leads several that have copies.
+    /// The replication handle, if this machine is the leader of a cluster.
     lead: Option<Lead>,
-    /// The same tables in other directories.
+    /// The mirrors of the database in other data directories.
     copies: Copies,
-    /// What was asked of it lately.
+    /// A cache of recently read and written records.
     recent: Recent,
     maps: ExtentCache,
     rewritten: Rewritten,
-    /// The last change was refused, or may have been, or the next one may be. Taken back by whoever has the held.
+    /// Set if a write has failed or the next may fail. Cleared, under the write lock, when a test write
+    /// succeeds.
     refused: AtomicBool,
-    /// Something in the tables cannot be read.
+    /// Set once a read has found corruption.
     damaged: AtomicBool,
-    /// Errors of flushes and compactions that were seen.
+    /// RocksDB's count of failed flushes and compactions at the last check.
     errors: AtomicU64,
-    /// A sync has failed that nobody waited for any more.
+    /// Set once a sync has failed, even if its caller had already timed out.
     lost: AtomicBool,
-    /// The last change that is known to be stable here and in the copies.
+    /// The last sequence number that is known to be durable locally and in the mirrors or replicas.
     stable: AtomicU64,
-    /// Another machine has gone on with a copy.
+    /// Set once another machine has taken over as the leader.
     is_over: AtomicBool,
-    /// Called when a change is in force that was given up.
+    /// Called when a write completes after its caller has timed out.
     late: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
-/// RocksDB, and how far its log was synced.
+/// The underlying RocksDB database: either opened by this store, with its sync marker, or shared with
+/// replication.
 enum Log {
     Own(DB, SyncedNote),
-    /// Other machines have copies, which are changed in the same steps.
+    /// The database of the local replica, on the leader of a cluster.
     Led(Arc<kos_copies::Tables>),
 }
 
@@ -129,7 +138,7 @@ impl Deref for Log {
 }
 
 impl Log {
-    /// All changes up to this one are stable.
+    /// Records that all changes up to `upto` are durable. A replicated database records this itself.
     fn reached(&self, upto: u64) {
         if let Self::Own(_, note) = self {
             note.reached(upto);
@@ -141,7 +150,7 @@ impl Own {
     fn append(&self, changes: Vec<Change>) -> Result<()> {
         let (mut batch, mut files) = (WriteBatch::default(), Vec::new());
         for (key, value) in &changes {
-            // The changes of one file follow each other.
+            // The keys of one file are adjacent, so comparing with the previous inode removes duplicates.
             files.extend(keys::mapped(key).filter(|ino| files.last() != Some(ino)));
             match value {
                 Some(value) => batch.put(key, value),
@@ -171,7 +180,7 @@ impl Own {
         appended
     }
 
-    /// The same error, where something is damaged noted for good.
+    /// Converts a RocksDB error, and marks the store as damaged if the error reports corruption.
     fn seen(&self, step: &'static str, e: &rocksdb::Error) -> Error {
         if let Log::Led(tables) = &self.db {
             tables.note_error(e);
@@ -181,7 +190,7 @@ impl Own {
     }
 }
 
-/// What is told of a change that was given up, and of those behind it.
+/// Converts a disk timeout into an I/O error which warns that the request may still take effect.
 pub(crate) fn unanswered(e: Error) -> Error {
     let what = "metadata: the disk does not answer; the request may still take effect";
     if e.kind() == Kind::TimedOut { Error::new(Kind::Io, what) } else { e }
@@ -189,7 +198,7 @@ pub(crate) fn unanswered(e: Error) -> Error {
 
 pub(super) fn io(step: &'static str) -> impl Fn(rocksdb::Error) -> Error {
     move |e| {
-        // RocksDB tells a full disk, and a quota of the machine's own, only in words.
+        // RocksDB reports a full disk, or an exceeded quota of the host filesystem, only in the error text.
         let text = e.to_string();
         let is_full = [DISK_FULL, "quota exceeded"].iter().any(|words| text.contains(words));
         Error::new(if is_full { Kind::NoSpace } else { Kind::Io }, format!("{step}: {text}"))
@@ -197,9 +206,9 @@ pub(super) fn io(step: &'static str) -> impl Fn(rocksdb::Error) -> Error {
 }
 
 impl Db {
-    /// Open or make the database in `dir`, which has these copies.
+    /// Opens or creates the primary database in `dir`, with `copies` as its mirrors.
     pub(super) fn open(dir: &Path, copies: Copies) -> Result<Self> {
-        // What it kept as a copy.
+        // Delete the logs that this database archived while it was a mirror.
         match std::fs::remove_dir_all(dir.join(OLD_LOGS)) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
                 return Err(Error::io("metadata: old logs", &e));
@@ -208,15 +217,15 @@ impl Db {
         }
         let db = DB::open(&options(), dir).map_err(io("metadata: open"))?;
         let dir_file = File::open(dir).map_err(|e| Error::io("metadata: directory", &e))?;
-        // What was replayed went to a table of its own, and is stable.
+        // On opening, RocksDB flushes the replayed log to a table file, so all changes are durable.
         let note = SyncedNote::begin(dir, db.latest_sequence_number())?;
         Ok(Self::of(dir, dir_file, Log::Own(db, note), copies, None))
     }
 
-    /// The tables of a machine that leads others, which have copies.
+    /// Creates the store of a cluster's leader on top of the local replica.
     ///
     /// # Errors
-    /// `Busy` while they are made anew; `Io`.
+    /// `Busy` while a resync replaces the replica, or `Io`.
     pub(crate) fn lead(lead: Lead) -> Result<Self> {
         let tables = lead.tables()?;
         let dir = tables.dir().to_owned();
@@ -253,13 +262,15 @@ impl Db {
         }
     }
 
-    /// What was looked up lately.
+    /// Returns the cache of recently used extent maps.
     pub(crate) fn maps(&self) -> &ExtentCache {
         &self.own.maps
     }
 
+    /// Checks that the store can accept requests.
+    ///
     /// # Errors
-    /// `TimedOut` while the disk does not answer; `Io` once another machine has gone on.
+    /// `TimedOut` while the disk is stalled, or `Io` once another machine has become the leader.
     pub(crate) fn check(&self) -> Result<()> {
         if self.is_over() {
             return Err(Error::new(Kind::Io, "metadata: another machine has become the leader"));
@@ -267,35 +278,40 @@ impl Db {
         self.queues.check()
     }
 
-    /// How the disk is. Asked from time to time: it is here that a change on its caller's thread is found to take too long.
+    /// Returns the health of the metadata disk. Must be called periodically, because this call also detects a
+    /// write that is stalled on its caller's thread.
     pub(crate) fn status(&self) -> PlaceStatus {
         self.queues.look(WRITE_LIMIT);
         let (silent_since, silences) = (self.queues.silent_since(), self.queues.silences());
         PlaceStatus { dir: self.dir.clone(), failed: None, silent_since, silences }
     }
 
-    /// What is to be done when a change comes in force that was given up. Only the first call counts.
+    /// Registers the callback for a write that completes after its caller has timed out. Only the first
+    /// registration takes effect.
     pub(crate) fn when_late(&self, act: impl Fn() + Send + Sync + 'static) {
         let _ = self.own.late.set(Box::new(act));
     }
 
-    /// Write all or none. In the operating system's hands when this returns, so that a killed
-    /// process loses nothing; on stable storage after [`Self::sync`].
+    /// Writes `changes` atomically. They survive a process crash when this returns, and a power cut after
+    /// [`Self::sync`].
     ///
     /// # Errors
-    /// `TimedOut` while the disk does not answer: nothing is written. `Io` and `NoSpace`: it may be written, or be later.
+    /// `TimedOut` if the disk was already stalled, in which case nothing is written. After `Io` or `NoSpace`,
+    /// the changes may have been written or may be written later.
     pub(crate) fn write(&self, changes: impl IntoIterator<Item = Change>) -> Result<()> {
         self.write_by(By::DiskQueue, changes)
     }
 
-    /// The same; where `by` says so, a caller may be held up for as long as the disk hangs.
+    /// Like [`Self::write`], on the thread that `by` selects. With `By::Caller`, the call can block for as
+    /// long as the disk hangs.
     pub(crate) fn write_by(&self, by: By, changes: impl IntoIterator<Item = Change>) -> Result<()> {
         let changes = changes.into_iter().collect();
         let held = self.changing.take(|| self.check())?;
         self.append(by, held, changes).map(drop)
     }
 
-    /// Append a change to the log. The held ends with the append, which may be long after this.
+    /// Appends `changes` to the log, and returns the write lock `held`. After a timeout, the lock stays held
+    /// until the append actually finishes.
     fn append(&self, by: By, held: Held, changes: Vec<Change>) -> Result<Held> {
         if by == By::Caller && !self.queues.is_slow() {
             let _seen = self.queues.here();
@@ -314,14 +330,15 @@ impl Db {
         written.map(|()| held)
     }
 
-    /// After a refused change, an error until one is taken: an empty one tells.
+    /// Checks that the store accepts writes. After a failed write, it finds out by writing an empty batch.
     pub(crate) fn take_changes_again(&self) -> Result<()> {
         self.taking_changes().map(drop)
     }
 
-    /// The same; nothing is written while the answer lives.
+    /// Checks that the store accepts writes, and returns the write lock.
     fn taking_changes(&self) -> Result<Held> {
-        // Held to the end: who comes meanwhile waits for the answer, and does not take it for good.
+        // Hold the lock throughout the test write, so that concurrent callers wait for its result instead of
+        // assuming success.
         let held = self.changing.take(|| self.check())?;
         if !self.own.refused.load(Ordering::Relaxed) {
             return Ok(held);
@@ -331,31 +348,35 @@ impl Db {
         Ok(held)
     }
 
-    /// Whether a sync may begin now, which is as long as the answer lives. RocksDB takes a sync of a log that was refused an
-    /// append for a failed one, and stops for good; once the disk has room it goes on by itself, with a log of its
-    /// own. So where an append may be refused none is made while a sync is under way.
+    /// Checks that a sync is safe now, and returns the permit for [`Self::sync`].
+    ///
+    /// RocksDB recovers from an append that failed on a full disk by starting a new log. However, syncing the
+    /// failed log is a fatal error for it. If the disk is nearly full, the permit therefore blocks writes for
+    /// the duration of the sync.
     ///
     /// # Errors
-    /// While changes are refused.
+    /// While the store accepts no writes.
     pub(crate) fn begin_sync(&self) -> Result<Syncing> {
         let quiet = self.taking_changes()?;
         let free = fstatvfs(&self.dir_file).map(|vfs| vfs.f_bavail.saturating_mul(vfs.f_frsize));
-        // Where nobody can tell, it is.
+        // If the free space is unknown, assume that the disk is nearly full.
         let is_nearly_full = free.map_or(true, |free| free < NEARLY_FULL_BYTES);
         Ok(Syncing { _quiet: is_nearly_full.then_some(quiet) })
     }
 
-    /// Everything written before is on stable storage.
+    /// Makes all earlier writes durable, including in the mirrors or replicas.
     ///
     /// # Errors
-    /// `TimedOut` when the disk does not answer: it may become stable later. `Io` when nobody knows any more.
+    /// `TimedOut` if the disk is stalled; the writes may still become durable. `Io` if the sync failed, so
+    /// that durability is unknown.
     pub(crate) fn sync(&self, begun: Syncing) -> Result<()> {
         fault::at(fault::LOG_SYNC).map_err(|e| Error::io("metadata: sync", &e))?;
         if fault::fsync_is_out() {
             return Ok(());
         }
         self.check()?;
-        // Programs sync a file and then its directory: the second one finds nothing to do.
+        // Skip the sync if nothing has changed. This is common, because applications sync a file and then its
+        // directory.
         let changes = self.own.db.latest_sequence_number();
         if changes == self.own.stable.load(Ordering::SeqCst) && !self.has_lost_sync() {
             return Ok(());
@@ -374,7 +395,7 @@ impl Db {
             if synced.is_ok() {
                 own.db.reached(upto);
             }
-            // Also one that nobody waits for any more is under way until here.
+            // Release the permit only when the sync has really finished, even if the caller has timed out.
             drop(begun);
             (synced, own)
         };
@@ -383,7 +404,8 @@ impl Db {
         if own.lost.load(Ordering::SeqCst) {
             return Err(Error::new(Kind::Io, "metadata: cannot sync, because an earlier sync failed"));
         }
-        // One that too few machines hear has no copies left, and waits for them all the same.
+        // A leader without a quorum may have no replicas left, but must still wait until it regains the
+        // quorum.
         if !copies.is_empty() || self.is_cut_off() {
             self.leave(self.own.copies.end_sync(copies)?)?;
         }
@@ -391,10 +413,10 @@ impl Db {
         Ok(())
     }
 
-    /// Wait until other machines have the changes that were made so far, where they are to.
+    /// Waits until the replicas on other machines, if any, have all changes written so far.
     ///
     /// # Errors
-    /// `Io`: it may be done, or not.
+    /// `Io`. The changes may or may not survive.
     pub(crate) fn await_far(&self) -> Result<()> {
         if let Some(lead) = &self.own.lead {
             let left_open =
@@ -407,15 +429,16 @@ impl Db {
         self.own.copies.await_far().and_then(|left| self.leave(left))
     }
 
-    /// The cluster record, if this machine leads a cluster.
+    /// Returns the cluster state, if this machine is the leader of a cluster.
     pub(crate) fn cluster_record(&self) -> Option<Arc<kos_core::cluster::Record>> {
         self.own.lead.as_ref()?.record()
     }
 
-    /// Wait until nobody can take back any more what the tables have now.
+    /// Waits until the store's current contents would survive a failover, so that they can be shown to a
+    /// client.
     ///
     /// # Errors
-    /// `Io`: another machine may lead.
+    /// `Io` or `TimedOut` if another machine may be the leader.
     pub(crate) fn await_shown(&self, clock: Option<ClientClock>) -> Result<()> {
         self.own.lead.as_ref().map_or(Ok(()), |lead| lead.settle_for(clock, detection_time(HEARD)))
     }
@@ -428,28 +451,30 @@ impl Db {
         self.own.lead.as_ref().map_or(Ok(()), |lead| lead.confirm(clock, detection_time(HEARD)))
     }
 
-    /// Whether other machines have the changes, too.
+    /// Whether changes are replicated to other machines.
     pub(crate) fn has_far(&self) -> bool {
         self.own.lead.is_some() || self.own.copies.any_far()
     }
 
-    /// Sync where a power cut could take more numbers than the next start skips.
+    /// Syncs if too many changes are unsynced. A start after a power cut skips only a fixed range of IDs, so
+    /// losing more changes could cause IDs to be reused.
     pub(crate) fn bound_loss(&self) -> Result<()> {
         let unsynced = self.own.db.latest_sequence_number() - self.own.stable.load(Ordering::SeqCst);
         if unsynced > UNSYNCED_MAX { self.sync_alone() } else { Ok(()) }
     }
 
-    /// Go on without the copy of a node that is about to end.
+    /// Drops the replica on `node`, which is about to stop.
     pub(crate) fn part(&self, node: NodeId) -> Result<()> {
         self.own.copies.part(node).and_then(|left| self.leave(left))
     }
 
-    /// Go on without the copy in a directory of this machine, which is to go.
+    /// Drops the mirror in `dir`, whose data directory is being drained.
     pub(crate) fn part_from(&self, dir: &Path) -> Result<()> {
         self.own.copies.part_from(dir).and_then(|()| self.leave(Vec::new()))
     }
 
-    /// These copies are gone on without. Where too few others are left they are waited for: new copies have everything.
+    /// Records the dropped mirrors for reporting. If the quorum is lost, waits for new replicas to restore
+    /// it; those will contain all changes.
     fn leave(&self, left: Vec<(PathBuf, Error)>) -> Result<()> {
         if left.iter().any(|(_, e)| e.kind() == Kind::NotPermitted) {
             self.end_lead();
@@ -468,17 +493,17 @@ impl Db {
         self.check()
     }
 
-    /// Whether too few other machines have the changes.
+    /// Whether this leader has lost its quorum of replicas.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.own.copies.is_cut_off()
     }
 
-    /// A node with a copy has answered what it was told then.
+    /// Records that the replica on `node` has acknowledged a message sent at `sent`.
     pub(crate) fn heard_by(&self, node: NodeId, sent: Instant) {
         self.own.copies.heard_by(node, sent);
     }
 
-    /// For how long no other machine can lead; zero where one may.
+    /// Returns the time left on the leader's lease, or zero if another machine may be the leader.
     pub(crate) fn leads_for(&self) -> Duration {
         if let Some(lead) = &self.own.lead {
             return lead.answers_for();
@@ -491,20 +516,20 @@ impl Db {
         self.own.lead.as_ref()
     }
 
-    /// Whether any machine may be elected to lead.
+    /// Whether this node is the elected leader of a Raft cluster, rather than a standalone node.
     pub(crate) fn is_elected(&self) -> bool {
         self.own.lead.is_some()
     }
 
-    /// Whether no other machine can lead now.
+    /// Whether the leader's lease is valid, so that no other machine can be the leader.
     pub(crate) fn leads(&self) -> bool {
         !self.leads_for().is_zero()
     }
 
-    /// Wait until it is sure that no other machine leads now.
+    /// Waits until it is certain that this machine is still the leader.
     ///
     /// # Errors
-    /// `TimedOut` where one may.
+    /// `TimedOut` or `Io` if another machine may be the leader.
     pub(crate) fn confirm_lead(&self) -> Result<()> {
         if let Some(lead) = &self.own.lead {
             return lead.settle(false, detection_time(HEARD));
@@ -522,22 +547,22 @@ impl Db {
         Ok(())
     }
 
-    /// Another machine has gone on, or wanted to.
+    /// Marks this leader as deposed, because another machine has taken over or has tried to.
     pub(crate) fn end_lead(&self) {
         self.own.is_over.store(true, Ordering::Relaxed);
     }
 
-    /// Whether that is so.
+    /// Whether this leader has been marked as deposed.
     pub(crate) fn is_over(&self) -> bool {
         self.own.is_over.load(Ordering::Relaxed)
     }
 
-    /// The same, by whoever shares it with nobody.
+    /// Syncs directly, without sharing the sync with other callers through `GroupSync`.
     pub(crate) fn sync_alone(&self) -> Result<()> {
         self.sync(self.begin_sync()?)
     }
 
-    /// Where copies are that are as these tables: directories, and names of nodes.
+    /// Returns the directories of the in-sync mirrors, and the node names of the in-sync replicas.
     pub(crate) fn copies(&self) -> Vec<PathBuf> {
         if let Some(record) = self.own.lead.as_ref().and_then(|lead| lead.record()) {
             return record.in_sync.iter().map(|node| node.name().into()).collect();
@@ -545,32 +570,32 @@ impl Db {
         self.own.copies.dirs()
     }
 
-    /// Copies that stayed behind since this was asked last, and why.
+    /// Returns the mirrors that were dropped since the last call, each with its error.
     pub(crate) fn take_left(&self) -> Vec<(PathBuf, Error)> {
         std::mem::take(&mut lock(&self.left))
     }
 
-    /// Which first node this is, of those that went on with its tables.
+    /// Returns this leader's term under the older replication protocol.
     pub(crate) fn life(&self) -> u64 {
         self.own.copies.epochs().life
     }
 
-    /// Where the tables are.
+    /// Returns the directory of the primary database.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Whether something in the tables could not be read.
+    /// Whether a read has found corruption in the database.
     pub(crate) fn is_damaged(&self) -> bool {
         self.own.damaged.load(Ordering::Relaxed)
     }
 
-    /// Whether a sync has failed: nobody knows what is stable.
+    /// Whether a sync has failed, so that it is unknown which changes are durable.
     pub(crate) fn has_lost_sync(&self) -> bool {
         self.own.lost.load(Ordering::SeqCst)
     }
 
-    /// Why changes are refused, if they are; asked from time to time.
+    /// Returns the error with which the store currently rejects writes, if any. Called periodically.
     pub(crate) fn refusal(&self) -> Option<Error> {
         // After a flush or compaction that failed RocksDB may refuse the next change.
         let errors = self.own.db.property_int_value("rocksdb.background-errors").ok().flatten().unwrap_or(0);
@@ -583,7 +608,8 @@ impl Db {
         self.take_changes_again().err().filter(|e| e.kind() != Kind::TimedOut)
     }
 
-    /// Whether the disk takes bytes and syncs them: then what is refused is refused by this process alone.
+    /// Tests whether the disk can write and sync a file. If it can, the store's errors come from this
+    /// process's RocksDB state, not from the disk.
     pub(crate) fn disk_works(&self) -> bool {
         let path = self.dir.with_extension("trial");
         let write = move || {
@@ -597,7 +623,8 @@ impl Db {
             .is_ok_and(|asked| asked.wait_for(WRITE_LIMIT).is_ok_and(|done| done.is_ok()))
     }
 
-    /// Make a copy in `dir` while changes go on; `go_on` is asked between its parts. Answers whether it is whole.
+    /// Creates a mirror in `dir` while writes continue. Stops early if `go_on` returns false. Returns whether
+    /// the mirror is complete.
     pub(crate) fn copy_to(&self, dir: &Path, go_on: impl Fn() -> bool) -> Result<bool> {
         self.copying.check()?;
         let (path, epochs) = (dir.to_owned(), self.own.copies.epochs());
@@ -605,7 +632,7 @@ impl Db {
         self.fill(self.copying.writes.ask(make, drop)?.wait_for(WRITE_LIMIT)??, go_on)
     }
 
-    /// The same on another node.
+    /// Like [`Self::copy_to`], but creates a replica on another node.
     pub(crate) fn copy_to_node(&self, node: Arc<ShardClient>, go_on: impl Fn() -> bool) -> Result<bool> {
         self.fill(far::begin(node, &self.own.copies.epochs())?, go_on)
     }
@@ -620,12 +647,13 @@ impl Db {
         done
     }
 
-    /// It is told of each change already; what it was told too early is copied over as it is then.
+    /// Copies all records to a new mirror in batches. The mirror already receives every new write; a key that
+    /// it gets early is simply overwritten with the current value.
     fn copy_all(&self, replica: &Arc<Replica>, go_on: impl Fn() -> bool) -> Result<bool> {
         let (mut from, end) = (Vec::new(), [u8::MAX]);
         while go_on() {
             replica.await_room(WRITE_LIMIT)?;
-            // Whoever changes something meanwhile does not wait for the disk.
+            // Read the batch into the cache first, so that writers are not blocked during disk reads.
             self.scan(&from, &end, COPIED_AT_ONCE)?;
             let _nothing_changes = self.changing.take(|| self.check())?;
             let pairs = self.scan(&from, &end, COPIED_AT_ONCE)?;
@@ -636,7 +664,8 @@ impl Db {
                 Some((last, _)) if pairs.len() == COPIED_AT_ONCE => from = [last.as_slice(), &[0]].concat(),
                 _ => {
                     let last = replica.settle(WRITE_LIMIT)?;
-                    // From here on its log is as that of these tables: they must not be set back further.
+                    // The mirror's log matches the primary's only from this point on, so sync the primary to
+                    // keep a power cut from setting it back further.
                     self.own.db.flush_wal(true).map_err(io("metadata: sync"))?;
                     self.own.copies.complete(replica, self.own.db.latest_sequence_number(), last)?;
                     return Ok(true);
@@ -646,14 +675,14 @@ impl Db {
         Ok(false)
     }
 
-    /// End with nothing left to replay: a damaged log is one of no consequence then. One of these `successors` is to lead then,
-    /// if there are any.
+    /// Flushes the database and closes the mirrors. The next start then needs no log, so damage to the log is
+    /// harmless. If there are `successors`, one of them becomes the leader.
     pub(crate) fn close(&self, successors: &[NodeId]) {
         if self.own.lead.is_some() {
-            // The copy goes on, whoever leads.
+            // Replication owns this database, which stays open under the next leader.
             return;
         }
-        // On a full disk the log stays, and is replayed.
+        // If the flush fails, as on a full disk, the log remains and is replayed at the next start.
         if let Err(e) = self.own.db.flush() {
             kos_types::log!(
                 "fabricd: {}",
@@ -664,13 +693,13 @@ impl Db {
         self.own.copies.close(successors);
     }
 
-    /// End the copies, with nothing left to replay either.
+    /// Flushes and closes the mirrors, but not the primary database.
     pub(crate) fn end_copies(&self) {
         self.own.copies.close(&[]);
     }
 }
 
-/// A command's changes and the shards' together.
+/// Combines a command's metadata changes and the shard index changes `more` into one batch.
 pub(crate) fn join(changes: Changes, more: Vec<Change>) -> Vec<Change> {
     changes.into_iter().chain(more).collect()
 }

@@ -1,5 +1,6 @@
-//! Which copies of the tables belong together. Each time that their number changes, all that are kept from then on get a
-//! new epoch: so a copy that stayed behind is told from the newest one, and two that each went on alone from both.
+//! Epochs identify which metadata mirrors are up to date. Whenever the set of mirrors changes, the remaining
+//! mirrors record a new random epoch. Comparing epoch lists then shows whether a mirror is merely stale, or
+//! whether two mirrors have diverged.
 
 use std::fs;
 use std::io;
@@ -8,35 +9,36 @@ use std::path::Path;
 use kos_types::{Error, Result, gone, whole_file};
 use serde::{Deserialize, Serialize};
 
-/// In the directory of the tables, so that it goes where they go.
+/// The epoch file. It is stored in the database directory, so that it moves with the database.
 const NAME: &str = "KOSFS-EPOCHS";
-/// Epochs kept, the newest: a copy that missed more is refused as one that went on alone.
+/// The number of recent epochs retained. A mirror that has missed more is treated as diverged.
 const EPOCHS_MAX: usize = 1024;
 
-/// What is known of one copy beside its tables. Tables without it are whole, and older than all that have it.
+/// The epoch file of one metadata mirror. A database without this file counts as complete, and as older than
+/// any database that has the file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Epochs {
-    /// Random numbers, the newest last.
+    /// The random IDs of the epochs that this mirror took part in, oldest first.
     pub(crate) all: Vec<u64>,
-    /// Added to the tables' own count of changes it makes the count that all copies share.
+    /// Added to this database's RocksDB sequence number, gives a position that is comparable across mirrors.
     pub(crate) offset: i64,
-    /// How many copies have the newest epoch.
+    /// The number of databases in the newest epoch, including the primary.
     pub(crate) copies: u32,
-    /// It is still being made, and of no use by itself.
+    /// True while the mirror is still being created, and is therefore unusable.
     pub(crate) unfinished: bool,
-    /// Of the first node that has it: a higher one where another machine has gone on.
+    /// The leader's term under the older replication protocol. It increases when another machine takes over.
     #[serde(default)]
     pub(crate) life: u64,
-    /// The nodes that have the newest epoch, the first among them: of these it takes so many that no two sides of a network
-    /// go on.
+    /// The nodes in the newest epoch, including the leader. Their quorum keeps both sides of a network
+    /// partition from continuing.
     #[serde(default)]
     pub(crate) voters: Vec<u16>,
-    /// Those of the epoch before, until half of them know of this one.
+    /// The voters of the previous epoch. Their quorum is also required until half of them know the new epoch.
     #[serde(default)]
     pub(crate) before: Vec<u16>,
 }
 
-/// The machine on which the first node with this number runs.
+/// Returns the leader's node ID, which is encoded in the low 16 bits of its term.
 pub(crate) const fn machine(life: u64) -> u16 {
     let node = life as u16;
     if node == 0 { 1 } else { node }
@@ -46,7 +48,7 @@ fn count(voters: &[u16], there: &[u16]) -> usize {
     voters.iter().filter(|voter| there.contains(voter)).count()
 }
 
-/// Have tables count as whole by themselves, whoever else had copies.
+/// Deletes the epoch file, so that the database counts as complete and without mirrors.
 pub(crate) fn forget(dir: &Path) -> io::Result<()> {
     gone(fs::remove_file(dir.join(NAME)))
 }
@@ -61,7 +63,7 @@ impl Epochs {
         read.map(Some).map_err(|e| Error::io("metadata: epochs", &e))
     }
 
-    /// As it goes to other nodes.
+    /// Serializes the epochs as JSON.
     pub(crate) fn to_text(&self) -> Result<String> {
         serde_json::to_string(self).map_err(|e| Error::io("metadata: epochs", &e.into()))
     }
@@ -70,13 +72,13 @@ impl Epochs {
         serde_json::from_str(text).map_err(|e| Error::io("metadata: epochs", &e.into()))
     }
 
-    /// On stable storage when this returns.
+    /// Durably writes the epoch file in `dir`.
     pub(crate) fn write(&self, dir: &Path) -> Result<()> {
         let text = self.to_text()?;
         whole_file::write(dir, NAME, text).map_err(|e| Error::io("metadata: epochs", &e))
     }
 
-    /// The same copy in the next epoch.
+    /// Returns these epochs with `epoch` appended.
     pub(crate) fn next(&self, epoch: u64) -> Self {
         let mut all = self.all.clone();
         all.push(epoch);
@@ -84,33 +86,35 @@ impl Epochs {
         Self { all, ..self.clone() }
     }
 
-    /// Whether this copy has seen all that the other one's epochs hold.
+    /// Whether this mirror's history includes the latest epoch of `other`, so that `other` has not diverged
+    /// from it.
     pub(crate) fn covers(&self, other: &Self) -> bool {
         other.all.last().is_none_or(|last| self.all.contains(last))
     }
 
-    /// Whether the first node may go on with those that are `there`, itself among them: half are enough, as the others are no
-    /// more than half.
+    /// Whether the current leader may continue with the reachable nodes `there`, which include itself. Half
+    /// of the voters suffice, because the rest cannot form a majority.
     pub(crate) fn may_lead(&self, there: &[u16]) -> bool {
         self.sets().all(|voters| 2 * count(voters, there) >= voters.len())
     }
 
-    /// Whether another one may take its place.
+    /// Whether the reachable nodes `there` are a majority, which a new leader needs in order to take over.
     pub(crate) fn may_take_over(&self, there: &[u16]) -> bool {
         self.sets().all(|voters| voters.is_empty() || 2 * count(voters, there) > voters.len())
     }
 
-    /// Whether these, which may know nothing of a record, could have one of them take its place.
+    /// Whether `others`, which may not know of the migration to Raft, could elect a leader under the older
+    /// protocol.
     pub(crate) fn is_endangered_by(&self, others: &[u16]) -> bool {
         !self.voters.is_empty() && self.may_take_over(others)
     }
 
-    /// Whether nobody else is asked.
+    /// Whether the leader is the only voter.
     pub(crate) fn is_alone(&self) -> bool {
         self.sets().flatten().all(|voter| *voter == machine(self.life))
     }
 
-    /// Whether the first node has ended and left its place to one of the others.
+    /// Whether the leader has stopped and left its role to the other voters.
     pub(crate) fn is_left(&self) -> bool {
         self.before.is_empty() && !self.voters.is_empty() && !self.voters.contains(&machine(self.life))
     }
@@ -119,18 +123,19 @@ impl Epochs {
         [&self.voters, &self.before].into_iter()
     }
 
-    /// The same copy in an epoch of other voters, which is not settled: those before are asked too.
+    /// Returns the next epoch with new `voters`, in a joint state that still requires a quorum of the
+    /// previous voters.
     pub(crate) fn joint(&self, epoch: u64, voters: Vec<u16>) -> Self {
         let before = if self.before.is_empty() { &self.voters } else { &self.before };
         Self { copies: voters.len() as u32, before: before.clone(), voters, ..self.next(epoch) }
     }
 
-    /// Half of those before know of it.
+    /// Returns these epochs without the previous voters, once half of those know the new epoch.
     pub(crate) fn settled(&self) -> Self {
         Self { before: Vec::new(), ..self.clone() }
     }
 
-    /// The count that all copies share.
+    /// Converts this database's sequence number into a position that is comparable across mirrors.
     pub(crate) const fn position(&self, changes: u64) -> u64 {
         changes.wrapping_add_signed(self.offset)
     }
@@ -162,6 +167,6 @@ mod tests {
         assert!(!left.is_left() && !left.may_take_over(&[2]), "the third one may not know");
         let left = left.settled();
         assert!(left.is_left() && left.may_take_over(&[2]));
-        assert!(!left.is_alone() && !left.may_lead(&[1]), "the old first node asks the next one");
+        assert!(!left.is_alone() && !left.may_lead(&[1]), "the old leader needs its successor");
     }
 }

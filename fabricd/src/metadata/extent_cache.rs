@@ -1,8 +1,8 @@
-//! Where the bytes of files are that were read lately, so that a small read need not look it up in the
-//! tables, which takes longer than reading it.
+//! A cache of the extent maps of recently read files. For a small read, the RocksDB lookup would take longer
+//! than reading the data.
 //!
-//! It never answers what is not so any more: a map is forgotten before a change of its file is
-//! written, and none is kept that was looked up while one was.
+//! The cache never returns stale data: a file's maps are evicted before a change to the file is written, and
+//! a lookup that overlaps such a write is not cached.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -11,29 +11,31 @@ use kos_types::{Extent, ExtentMap, Ino, Result, Source, lock};
 
 use super::lookups::Lookups;
 
-/// Bytes of a file that one map covers: few stripes, so that looking it up costs no more than a few reads. The smaller ones are for
-/// places with too many extents.
+/// The sizes of the aligned file ranges (*windows*) for which maps are cached. A window covers few stripes,
+/// so loading it costs no more than a few reads. The smaller size is used where a large window has too many
+/// extents.
 const WINDOW_BYTES: [u64; 2] = [64 << 20, 4 << 20];
-/// Extents of one map.
+/// The maximum number of extents in a cached map.
 const EXTENTS_MAX: usize = 256;
-/// Extents kept: about 3 MiB. All are forgotten when there are more.
+/// The cache's capacity in extents, about 3 MiB. The whole cache is cleared when it is full.
 const KEPT_MAX: usize = 64 << 10;
-/// How often a window that has more is passed over before it is tried again.
+/// The number of lookups that bypass an uncacheable window before it is loaded again.
 const TRIED_AGAIN: u32 = 256;
 
-/// Maps of windows of files.
+/// A cache of extent maps, keyed by file and by aligned byte range.
 #[derive(Default)]
 pub(crate) struct ExtentCache(Mutex<State>);
 
-/// Its bytes, and which of that size it is.
+/// An aligned range of a file: its size in bytes, and its index among the ranges of that size.
 type Window = (u64, u64);
 
 #[derive(Default)]
 struct State {
     kept: HashMap<Ino, HashMap<Window, Arc<ExtentMap>>>,
-    /// Windows that are not worth keeping, whatever changes, and how often they are passed over yet.
+    /// Windows that were found uncacheable, each with the number of lookups that will still bypass it. File
+    /// changes do not reset the count.
     passed: HashMap<(Ino, Window), u32>,
-    /// What both take, in extents.
+    /// The total size of `kept` and `passed`, measured in extents.
     weight: usize,
     lookups: Lookups,
 }
@@ -44,7 +46,7 @@ impl State {
         self.weight -= gone.map(|(_, map)| weight(&map)).sum::<usize>();
     }
 
-    /// Keep a map, or that it is not worth it.
+    /// Caches `map` for a window or, if it is `None`, marks the window as uncacheable.
     fn keep(&mut self, ino: Ino, window: Window, map: Option<Arc<ExtentMap>>) {
         let more = map.as_deref().map_or(1, weight);
         if self.weight + more > KEPT_MAX {
@@ -53,7 +55,7 @@ impl State {
             self.weight = 0;
         }
         self.weight += more;
-        // It may have been looked up twice at the same time.
+        // An entry may already exist if two threads looked up the window concurrently.
         self.weight -= match map {
             Some(map) => {
                 let old = self.kept.entry(ino).or_default().insert(window, map);
@@ -63,7 +65,7 @@ impl State {
         };
     }
 
-    /// Whether it is to be passed over, which counts.
+    /// Returns whether a lookup should bypass this window, and counts the bypass.
     fn passes(&mut self, ino: Ino, window: Window) -> bool {
         match self.passed.get_mut(&(ino, window)) {
             Some(left @ 1..) => {
@@ -84,11 +86,11 @@ impl ExtentCache {
         lock(&self.0)
     }
 
-    /// Where `len` bytes from `off` on are, as [`kos_types::fabric::Files::extents`] answers; `look_up` asks the
-    /// tables that for any range of the file.
+    /// Returns the extents of `len` bytes at `off`, like [`kos_types::fabric::Files::extents`]. On a miss,
+    /// `look_up` reads a range of the file from the metadata store.
     ///
     /// # Errors
-    /// Those of `look_up`.
+    /// The errors of `look_up`.
     pub(crate) fn extents(
         &self,
         ino: Ino,
@@ -98,7 +100,8 @@ impl ExtentCache {
     ) -> Result<ExtentMap> {
         for bytes in WINDOW_BYTES {
             let window = (bytes, off / bytes);
-            // A snapshot's files are read rarely, and go at once with it.
+            // Files in snapshots are not cached, because they are rarely read, and vanish all at once when
+            // the snapshot is deleted.
             if len > bytes - off % bytes || ino.view() != 0 {
                 break;
             }
@@ -124,7 +127,7 @@ impl ExtentCache {
                 state.keep(ino, window, whole.clone());
             }
             drop(state);
-            // What is not kept may be cut short before `off`.
+            // An uncacheable map is not used for the result either, because it may be truncated before `off`.
             if let Some(map) = whole {
                 return Ok(cut(&map, off, off + len));
             }
@@ -132,7 +135,7 @@ impl ExtentCache {
         look_up(off, len)
     }
 
-    /// Do what changes these files.
+    /// Runs `act`, which modifies `files`. Their maps are evicted first, and are not cached while it runs.
     pub(crate) fn change<T>(&self, files: &[Ino], act: impl FnOnce() -> T) -> T {
         if files.is_empty() {
             return act();
@@ -177,7 +180,8 @@ mod tests {
 
     const FILE: Ino = Ino(7);
 
-    /// A file of stripes of `step` bytes, each followed by a hole as long; its size is the version.
+    /// Returns extents of a synthetic file in which stripes and holes of `step` bytes alternate. Tests use
+    /// `size` as a version number.
     fn look_up(step: u64, size: u64, off: u64, len: u64) -> ExtentMap {
         let end = off.saturating_add(len).min(size);
         let (mut extents, mut at) = (Vec::new(), off);
@@ -227,7 +231,7 @@ mod tests {
         assert_eq!(asked.get(), before);
     }
 
-    /// Something that changes a file, of some 80 MiB.
+    /// Returns a random operation that modifies a file of about 80 MiB.
     fn some_change(rng: &mut Rng, ino: Ino, id: StripeId) -> Op {
         let most = if rng.below(9) == 0 { 4 << 20 } else { 64 << 10 };
         let (off, len) = (rng.below(80 << 20), 1 + rng.below(most));
@@ -316,8 +320,8 @@ mod tests {
         size.set(2001);
         assert_eq!(seen(), 2001, "nothing was kept meanwhile");
         size.set(0);
-        assert_eq!(seen(), 2001, "and it is now");
-        // A lookup that is overtaken by a change.
+        assert_eq!(seen(), 2001, "the map is cached now");
+        // The file changes while a lookup is in progress.
         maps.change(&[FILE], || size.set(1));
         let slow = maps.extents(FILE, 0, 4096, |off, len| {
             let old = look_up(4096, size.get(), off, len);

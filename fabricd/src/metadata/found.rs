@@ -1,4 +1,4 @@
-//! What lies in a directory of tables, found out without changing it.
+//! Inspects a metadata directory at startup without modifying it.
 
 use std::path::{Path, PathBuf};
 
@@ -10,21 +10,22 @@ use super::epochs::Epochs;
 use super::options::options;
 use kos_copies::SyncedNote;
 
-/// Says that the tables cannot all be read, where there is another copy to go on with.
+/// The marker file of a database that is partly unreadable. It is written only if another mirror can be used
+/// instead.
 const DAMAGED: &str = "KOSFS-DAMAGED";
 
-/// A copy, and its tables as they can be read now.
+/// An inspected mirror: its state, and a read-only handle if its database could be opened.
 pub(crate) struct Found {
     pub(crate) copy: Copy,
     pub(crate) tables: Option<DB>,
 }
 
-/// None where nothing is.
+/// Inspects the database in `dir`. Returns `None` if there is no database.
 pub(crate) fn look(dir: PathBuf) -> Option<Found> {
     if !dir.join("CURRENT").exists() && !dir.join("IDENTITY").exists() {
         return None;
     }
-    // Of one that cannot be read nobody knows whether it is the newest: any other one is.
+    // If the epoch file is unreadable, the mirror's age is unknown, so it counts as older than any other.
     let epochs = Epochs::read(&dir).map(Option::unwrap_or_default);
     let opened = epochs.as_ref().map_err(Clone::clone).and_then(|_| open(&dir));
     let epochs = epochs.unwrap_or_default();
@@ -38,7 +39,7 @@ pub(crate) fn look(dir: PathBuf) -> Option<Found> {
     Some(Found { copy: Copy { dir, epochs, position }, tables })
 }
 
-/// Open the tables for reading; nothing that was synced is missing in them.
+/// Opens the database read-only, and verifies that it contains all synced changes.
 fn open(dir: &Path) -> Result<DB> {
     let at = dir.display();
     if dir.join(DAMAGED).exists() {
@@ -46,7 +47,8 @@ fn open(dir: &Path) -> Result<DB> {
     }
     let tables = DB::open_for_read_only(&options(), dir, false)
         .map_err(|e| Error::new(Kind::Io, format!("metadata: {at} is damaged: {e}")))?;
-    // A log is read up to its first damaged record, and that alone is no error: a power cut leaves one, too.
+    // RocksDB silently stops at the first damaged log record, because a power cut also leaves such a record.
+    // Only the sync marker reveals real damage.
     let (last, synced) = (tables.latest_sequence_number(), SyncedNote::read(dir)?.unwrap_or(0));
     if last < synced {
         let missing = synced - last;
@@ -57,12 +59,12 @@ fn open(dir: &Path) -> Result<DB> {
     Ok(tables)
 }
 
-/// The next start goes on with another copy.
+/// Marks the database in `dir` as damaged, so that the next start uses another mirror.
 pub(crate) fn mark_damaged(dir: &Path) -> Result<()> {
     std::fs::write(dir.join(DAMAGED), []).map_err(|e| Error::io("metadata: mark as damaged", &e))
 }
 
-/// Whoever accepts the loss looks for himself.
+/// Removes the damage marker, before a salvage that reads the database itself.
 pub(super) fn unmark(dir: &Path) -> Result<()> {
     gone(std::fs::remove_file(dir.join(DAMAGED))).map_err(|e| Error::io("metadata: mark as damaged", &e))
 }

@@ -1,4 +1,4 @@
-//! One flush for many waiters.
+//! Group sync: concurrent `fsync` callers share one flush of the metadata log.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
@@ -6,16 +6,17 @@ use kos_types::{Error, Kind, Result, lock};
 
 #[derive(Default)]
 struct State {
-    /// Flushes begun and ended; they are numbered from 1.
+    /// The numbers of flushes that have started and that have finished.
     begun: u64,
     ended: u64,
-    /// Somebody flushes, or finds out whether one may begin.
+    /// True while a thread is flushing, or is checking whether a flush may start.
     busy: bool,
-    /// Nothing is known of stable storage after a failure: never try again.
+    /// Set permanently after a failed flush. A retry would prove nothing, because it is unknown which data
+    /// reached the disk.
     failed: bool,
 }
 
-/// Shares flushes: whoever asks gets one that began after it asked.
+/// Lets concurrent callers share flushes. Each caller waits for a flush that started after its call.
 #[derive(Default)]
 pub(crate) struct GroupSync {
     state: Mutex<State>,
@@ -28,8 +29,8 @@ impl GroupSync {
         self.state().failed
     }
 
-    /// Wait for a flush that begins after this call. None begins while `ready` answers with an error, which is no
-    /// failure of one.
+    /// Waits for a flush that starts after this call, and runs `ready` and `flush` itself if no other thread
+    /// does. An error from `ready` is returned, but does not count as a failed flush.
     pub(crate) fn run<T>(
         &self,
         ready: impl Fn() -> Result<T>,
@@ -50,7 +51,7 @@ impl GroupSync {
             }
             state.busy = true;
             drop(state);
-            // Both may wait for a disk.
+            // The lock is released here, because both `ready` and `flush` may block on the disk.
             let ready = ready();
             let begun = ready.is_ok();
             if begun {
@@ -61,7 +62,8 @@ impl GroupSync {
             state.busy = false;
             match &result {
                 Err(_) if !begun => {}
-                // It has neither ended nor failed, and counts for nobody.
+                // A flush that timed out has neither succeeded nor failed, so the other waiters need a new
+                // one.
                 Err(e) if e.kind() == Kind::TimedOut => state.begun = state.ended,
                 other => {
                     state.ended = state.begun;

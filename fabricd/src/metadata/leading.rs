@@ -1,4 +1,5 @@
-//! The copy of the metadata that a machine has which belongs to a cluster, and the way to those of others.
+//! Connects a machine's metadata replica to its cluster: starts replication, discovers the peers' addresses,
+//! bootstraps a new cluster, and keeps the members in the cluster state up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,28 +25,29 @@ use super::options::options_with_log;
 use super::places::Places;
 use super::recovery;
 
-/// For the record to be changed.
+/// The timeout for committing a change to the cluster state.
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// For another machine to say where it is.
+/// The timeout for exchanging addresses with one peer.
 const MEET_LIMIT: Duration = Duration::from_secs(1);
-/// Between two tries to meet those that were not met: at the start of all of them the cluster waits for that.
+/// The interval between attempts to contact peers that have not responded yet. It is short during the first
+/// `START`, because a cluster that restarts as a whole waits for this discovery.
 const MEET_SOON: Duration = Duration::from_millis(300);
 const MEET_LATER: Duration = Duration::from_secs(5);
 const START: Duration = Duration::from_secs(60);
 
-/// The ways to other machines.
+/// The connections and known addresses of the other machines, which serve as the transport for replication.
 pub(crate) struct Ways {
     identity: Identity,
-    /// This machine, and where others find it.
+    /// This machine's node ID and its advertised address.
     own: (NodeId, SocketAddr),
     state: PathBuf,
     member: OnceLock<Weak<Member>>,
     clients: Mutex<BTreeMap<NodeId, Arc<ShardClient>>>,
     places: Mutex<Places>,
-    /// Of the record that was there at the start.
+    /// The IDs of this cluster and its predecessors, from the cluster state that was on disk at startup.
     clusters: Mutex<Vec<u64>>,
-    /// The cluster that this machine belongs to, as far as it knows, went on without it.
+    /// Set when a peer reports that a recovery has replaced this machine's cluster with a successor.
     is_left: AtomicBool,
 }
 
@@ -54,7 +56,7 @@ impl Ways {
         self.member.get().and_then(Weak::upgrade)?.record()
     }
 
-    /// Where a machine is, as far as is known.
+    /// Returns the best known address of `node`.
     pub(crate) fn address(&self, node: NodeId) -> Option<SocketAddr> {
         if node == self.own.0 {
             return Some(self.own.1);
@@ -66,7 +68,7 @@ impl Ways {
         places.of(node)
     }
 
-    /// Where the leader is.
+    /// Returns the address of the current leader, if it is known.
     pub(crate) fn leader(&self) -> Option<SocketAddr> {
         self.address(self.record()?.leader?.1)
     }
@@ -83,7 +85,7 @@ impl Ways {
         Ok(client)
     }
 
-    /// Another machine is there. Answers that this one is.
+    /// Merges a peer's announcement of cluster IDs and addresses, and returns this machine's announcement.
     pub(crate) fn meet(&self, there: &Here) -> Here {
         let clusters = self.record().map_or_else(|| lock(&self.clusters).clone(), |record| record.clusters());
         if clusters.first().is_some_and(|own| there.clusters.iter().skip(1).any(|before| before == own)) {
@@ -98,18 +100,21 @@ impl Ways {
         Here { clusters, machines: [self.own].into_iter().chain(places.all()).collect() }
     }
 
-    /// Whether a machine said that the cluster went on without this one: it is to join that.
+    /// Whether a peer has reported that the cluster was recovered without this machine, which must then join
+    /// the successor cluster.
     pub(crate) fn is_left(&self) -> bool {
         self.is_left.load(Ordering::SeqCst)
     }
 
-    /// Meet whoever is at these addresses. Answers at which somebody was.
+    /// Exchanges announcements with the machines at `addresses` in parallel. Returns the addresses that
+    /// responded.
     fn visit(&self, addresses: &BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
         let visit = |addr: SocketAddr| {
             let there = ShardClient::anybody(addr, &self.identity).ok()?;
             let there = there.meet(self.meet(&Here::default()), MEET_LIMIT).ok()?;
             self.meet(&there);
-            // What it calls itself may not be where this machine reaches it.
+            // Prefer the address that has just worked, because the peer's advertised address may not be
+            // reachable from here.
             if let Some(&(node, _)) = there.machines.first().filter(|(node, _)| *node != self.own.0) {
                 lock(&self.places).is_at(node, addr);
             }
@@ -123,7 +128,8 @@ impl Ways {
 }
 
 impl Ways {
-    /// Others may have gone on without this machine while it was off. It would lead them as it did before, if it voted alone.
+    /// Asks the peers whether the cluster was recovered while this machine was off, and if so resets its Raft
+    /// state. A former sole voter would otherwise elect itself again.
     fn look_for_successors(&self, dir: &Path) -> Result<()> {
         let Some(record) = kept_record(dir)? else { return Ok(()) };
         *lock(&self.clusters) = record.clusters();
@@ -138,29 +144,30 @@ impl Ways {
     }
 }
 
-/// Whether the machine with this state directory belongs to a cluster that keeps a record, or begins one.
+/// Whether the data directory `state` belongs to a Raft cluster, or is about to bootstrap one.
 #[must_use]
 pub fn is_recorded(state: &Path) -> bool {
     let dir = state.join(site::COPY);
     keeps_record(&dir) || dir.join(BEGINS).exists()
 }
 
-/// What the other machines of a first node have for programs.
+/// Which of a leader's peers are not ready for the migration to Raft.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Programs {
-    /// Nodes whose programs know of no record.
+    /// Nodes that run a version without Raft.
     pub older: Vec<u16>,
-    /// Those that do not answer.
+    /// Nodes that did not respond.
     pub silent: Vec<u16>,
-    /// These could have one of them take its place, and so it must not go on by a record yet.
+    /// True if the unreachable nodes could elect a leader under the older protocol, so the migration must
+    /// wait.
     pub may_split: bool,
 }
 
 impl Programs {
-    /// Ask those of the first node with this state.
+    /// Polls `members`, using the identity in the leader's data directory `state`.
     ///
     /// # Errors
-    /// `Io`; `Invalid`.
+    /// `Io` or `Invalid`.
     pub fn of(state: &Path, members: &[Known]) -> Result<Self> {
         let mut found = Self::default();
         for (node, said) in ask_all(members, &Identity::of(state)?, &Here::default()) {
@@ -176,18 +183,18 @@ impl Programs {
     }
 }
 
-/// Where the cluster is to begin with this machine, have those with copies by the earlier protocol take part in it: none of them is
-/// to take the place of a first node that is no more.
+/// If this machine is about to bootstrap a Raft cluster, tells the members that use the older protocol to
+/// switch too. Otherwise one of them might take over as an old-protocol leader.
 ///
 /// # Errors
-/// `Io`; `Invalid`.
+/// `Io` or `Invalid`.
 pub fn call_others(state: &Path) -> Result<()> {
     let (begins, site) = (state.join(site::COPY).join(BEGINS), state.join(site::COPY).join(site::SITE));
     if !begins.exists() || keeps_record(&state.join(site::COPY)) {
         return Ok(());
     }
     let site = fs::read(site).map_err(|e| Error::io(site::SITE, &e))?;
-    // No cluster has this number.
+    // The cluster has no ID yet, so announce 0, which no real cluster uses.
     ask_all(
         &site::cluster(&site)?.members,
         &Identity::of(state)?,
@@ -196,7 +203,8 @@ pub fn call_others(state: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Say that to all, and hear what is wrong.
+/// Sends the announcement `here` to all `members`. Returns each member's ID, with the kind of error if the
+/// call failed.
 fn ask_all(members: &[Known], identity: &Identity, here: &Here) -> Vec<(u16, Option<Kind>)> {
     let ask =
         |addr| ShardClient::anybody(addr, identity).and_then(|node| node.meet(here.clone(), MEET_LIMIT));
@@ -210,7 +218,7 @@ fn ask_all(members: &[Known], identity: &Identity, here: &Here) -> Vec<(u16, Opt
     })
 }
 
-/// Have it belong to one that others have begun.
+/// Creates an empty Raft state, so that this machine joins a cluster that another machine has bootstrapped.
 ///
 /// # Errors
 /// `Io`.
@@ -218,11 +226,11 @@ pub fn listen(state: &Path) -> Result<()> {
     forget_record(&state.join(site::COPY)).map_err(|e| Error::io("cannot reset the saved cluster state", &e))
 }
 
-/// Drops the machine's record if a recovery has prepared its successor.
+/// Resets the Raft state if a recovery has prepared a successor cluster.
 fn drop_replaced_record(dir: &Path) -> Result<()> {
     let failed = |e: io::Error| Error::io("recover", &e);
     let begins = dir.join(BEGINS);
-    // Its own record ends where the next one is there.
+    // The old Raft state is discarded only once the successor's initial state is on disk.
     let next = fs::read_to_string(&begins).unwrap_or_default();
     if !next.is_empty()
         && kept_record(dir)?.is_some_and(|kept| Record::of_text(&next).is_ok_and(|next| next.id != kept.id))
@@ -232,24 +240,26 @@ fn drop_replaced_record(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// It is written as TOML, whose numbers have a sign. Zero is none.
+/// Generates a random cluster ID. It has 63 bits because TOML integers are signed, and is never 0, which
+/// means "no cluster".
 pub(super) fn cluster_id() -> Result<u64> {
     let mut id = [0; 8];
     getrandom(&mut id, GetRandomFlags::empty()).map_err(|e| Error::io("cluster", &e.into()))?;
     Ok((u64::from_le_bytes(id) >> 1).max(1))
 }
 
-/// Have all others know where this machine is, and the other way round: all may have moved while they were off.
+/// The discovery thread: exchanges addresses with every peer, because all machines may have received new
+/// addresses while they were off.
 fn meet_all(ways: &Weak<Ways>) {
     let (began, mut met) = (Instant::now(), BTreeSet::from_iter(ways.upgrade().map(|ways| ways.own.1)));
     while let Some(ways) = ways.upgrade() {
         let record = ways.record();
         for (node, _) in record.iter().flat_map(|record| record.there()) {
-            // It notes what the record says.
+            // Called for its side effect, which adds the addresses from the cluster state to the candidates.
             _ = ways.address(node);
         }
         let places = lock(&ways.places).all().map(|(_, addr)| addr).collect::<BTreeSet<_>>();
-        // Where somebody has said that the leader is.
+        // Also try the leader's address that is saved in the data directory.
         let all: BTreeSet<_> = places.into_iter().chain(followed(&ways.state)).collect();
         met.extend(ways.visit(&all.difference(&met).copied().collect()));
         drop(ways);
@@ -268,7 +278,8 @@ impl Network for Ways {
     }
 }
 
-/// Begin to take part, with the copy in this machine's state directory. Others find it at `addr`.
+/// Starts the metadata replica in the data directory `state`, after the recovery checks, and starts peer
+/// discovery. `addr` is this machine's advertised address.
 pub(crate) fn start(
     state: &Path,
     identity: Identity,
@@ -303,7 +314,7 @@ pub(crate) fn start(
         opened => opened?,
     };
     let member = Arc::new(member);
-    // Nobody else sets it.
+    // This is the only call of `set`, so it cannot fail.
     _ = ways.member.set(Arc::downgrade(&member));
     let meets = Arc::downgrade(&ways);
     let meeting = thread::Builder::new().name("meet".into()).spawn(move || meet_all(&meets));
@@ -311,12 +322,12 @@ pub(crate) fn start(
     Ok((member, ways, roles))
 }
 
-/// What this machine says of itself.
+/// Describes this machine for the cluster state. `speaks` is the newest cluster version that it supports.
 fn about(addr: SocketAddr, speaks: u32) -> About {
     About { host: own_host(), addresses: vec![addr], speaks, ..About::default() }
 }
 
-/// Where the cluster is to begin here, have it do so. This machine is `own`.
+/// Bootstraps the Raft cluster if the data directory has the marker for that. `own` describes this machine.
 ///
 /// # Errors
 /// `Io`.
@@ -338,10 +349,11 @@ pub fn begin(state: &Path, member: &Member, own: &Known) -> Result<()> {
     fs::remove_file(&begins).map_err(|e| Error::io(BEGINS, &e))
 }
 
-/// Have the record name the machines that the list of the leader has, in this directory, with the name and the rack that they say.
+/// Updates the machines in the cluster state to match the leader's member list in `dir`. `said` holds the
+/// host name and the rack that each node has reported.
 ///
 /// # Errors
-/// `TimedOut` where too few machines answer; `Io`.
+/// `TimedOut` without a quorum, or `Io`.
 pub fn tell_record(
     member: &Member,
     dir: &Path,

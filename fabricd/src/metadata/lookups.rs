@@ -1,4 +1,4 @@
-//! Lookups whose answers are to be kept, and changes of the same files that overtake them.
+//! Detects cache fills that race with a change to the same file, so that a stale result is never cached.
 
 use std::collections::HashMap;
 
@@ -8,13 +8,14 @@ use kos_types::Ino;
 pub(super) struct Lookups {
     /// Files that are being changed, once for each change.
     changing: Vec<Ino>,
-    /// Lookups under way, by their numbers; one whose file is changed is struck off.
+    /// The lookups in progress, by ID. A lookup is removed from the map if its file changes.
     under_way: HashMap<u64, Ino>,
     next: u64,
 }
 
 impl Lookups {
-    /// One begins. None while its file is being changed: what it finds is not to be kept.
+    /// Registers a lookup in `ino`, and returns its ID. Returns `None` while the file is being changed,
+    /// because the result must not be cached.
     pub(super) fn begin(&mut self, ino: Ino) -> Option<u64> {
         if self.changing.contains(&ino) {
             return None;
@@ -24,18 +25,18 @@ impl Lookups {
         Some(self.next)
     }
 
-    /// It has ended: whether its file is as it was when it began.
+    /// Finishes a lookup. Returns true if its file has not changed, so that the result may be cached.
     pub(super) fn end(&mut self, lookup: u64) -> bool {
         self.under_way.remove(&lookup).is_some()
     }
 
-    /// These files are about to change.
+    /// Marks `files` as being changed, and invalidates their lookups in progress.
     pub(super) fn change(&mut self, files: &[Ino]) {
         self.changing.extend(files);
         self.under_way.retain(|_, looked_up| !files.contains(looked_up));
     }
 
-    /// They have.
+    /// Marks a change to `files` as finished.
     pub(super) fn changed(&mut self, files: &[Ino]) {
         for ino in files {
             if let Some(at) = self.changing.iter().position(|changing| changing == ino) {

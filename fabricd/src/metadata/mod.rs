@@ -1,9 +1,16 @@
-//! The node's tables in RocksDB, and their copies in the other state directories and on other nodes.
+//! The metadata store: a node's RocksDB database, its caches, and its mirrors or replicas.
 //!
-//! `found` says what lies in a directory, `choose` which copy a start goes on with, `open` does so; `copies` keeps the
-//! others as they are, `watch` makes those that are missing, and `salvage` reads what is left of damaged tables. `far` is
-//! for copies on other nodes, which keep them as `standby`; `election` says whom those hear. `backup` is what
-//! is left when all of them are gone.
+//! `db` reads and writes the database. A standalone node mirrors it into each data directory, and a sync
+//! waits for all in-sync mirrors. A node refuses to start from metadata that lacks synced changes, unless the
+//! administrator accepts the loss.
+//!
+//! - Startup: `found` inspects each directory, `choose` picks the newest mirror by its `epochs`, and `open`
+//!   opens it.
+//! - Mirrors: `copies` keeps them in sync, and `watch` creates missing ones.
+//! - Clusters: `leading` starts replication, after the checks in `recovery`.
+//! - Caches: `recent`, `extent_cache`, `rewritten` and `policy_cache`.
+//! - Last resorts: `salvage` reads what is left of a damaged database, and `backup` defines the backup
+//!   format.
 
 pub(crate) mod backup;
 mod catch_up;

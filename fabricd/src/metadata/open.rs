@@ -1,4 +1,5 @@
-//! Opening the tables of a node: the newest copy is gone on with, and those that are as new are brought up to it.
+//! Opens a node's metadata: the newest mirror becomes the primary, and the other mirrors of its epoch catch
+//! up with it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,20 +20,21 @@ use super::found::{Found, look};
 use super::replica::{CopiedTables, Replica};
 use super::{far, salvage};
 
-/// How long a directory may take to show its copy, where there are others: a disk that was asleep.
+/// The timeout for inspecting one of several metadata directories. It allows for a disk that has to spin up.
 const LOOK_LIMIT: Duration = Duration::from_secs(30);
 
-/// Where each of these state directories has its copy.
+/// Returns the metadata directory inside each of the given data directories.
 pub(crate) fn dirs(state: &[PathBuf]) -> Vec<PathBuf> {
     state.iter().map(|state| state.join(TABLES)).collect()
 }
 
-/// Open the tables of a node with these state directories, or make them in the first. Other nodes may have copies, and it may
-/// begin from such a one by a `recovery`. `say` hears what is unusual.
+/// Opens the newest metadata in the data directories `state`, or creates a database in the first. `others`
+/// are nodes that may have replicas, and `recovery` is set when taking over from a replica. Anomalies are
+/// reported to `say`.
 ///
 /// # Errors
-/// `Io` where going on would lose what was synced, which `accepts_loss` allows; `Busy` where too few others answer; `Stale`
-/// where another machine leads.
+/// `Io` if synced changes are missing and `accepts_loss` is not set, `Busy` without a quorum, or `Stale` if
+/// another machine is the leader.
 pub(crate) fn open(
     state: &[PathBuf],
     (others, recovery): (&[Arc<ShardClient>], Option<Recovery>),
@@ -59,7 +61,8 @@ pub(crate) fn open(
         (&dirs[at], copies[at].as_ref().map(|copy| copy.epochs.clone()).unwrap_or_default());
     let position = copies[at].as_ref().and_then(|copy| copy.position.clone().ok());
     let fetch = |position| match far::fetch(&far, own, (&epochs, position)) {
-        // What others have more than a copy that goes on was never answered.
+        // A takeover can ignore the failure, because changes that only the other replicas have were never
+        // acknowledged.
         Err(_) if recovery.is_some() => Ok(false),
         fetched => fetched,
     };
@@ -80,7 +83,7 @@ pub(crate) fn open(
         }
     }
     let tables = found[at].take().and_then(|found| found.tables);
-    // By others these directories are opened for writing now.
+    // Close the read-only handles, because the mirrors are about to be opened for writing.
     drop(found);
     let (mut replicas, mut witnesses) = (Vec::new(), Vec::new());
     if let Some(newest) = tables.as_ref().filter(|_| !accepts_loss) {
@@ -125,7 +128,8 @@ pub(crate) fn open(
     Db::open(own, copies)
 }
 
-/// All at once. With several directories one that hangs is as one that is not there, unless nothing else is.
+/// Inspects all directories in parallel. If there are several, a directory whose disk hangs counts as empty,
+/// unless no other has metadata.
 fn look_at(dirs: &[PathBuf]) -> Result<Vec<Option<Found>>> {
     if let [only] = dirs {
         return Ok(vec![look(only.clone())]);

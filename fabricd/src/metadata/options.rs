@@ -1,42 +1,43 @@
-//! How RocksDB opens the tables.
+//! The RocksDB options for the metadata store, its mirrors and its replicas.
 
 use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, Options};
 
-/// Memory for blocks read from disk.
+/// The size of the block cache.
 const CACHE_BYTES: usize = 64 << 20;
-/// The same of a copy, which is only written.
+/// The size of a mirror's block cache. It is small because a mirror serves no reads.
 const CACHE_BYTES_OF_COPY: usize = 4 << 20;
-/// Memory of one table of recent writes.
+/// The size of one memtable.
 const WRITE_BUFFER_BYTES: usize = 32 << 20;
-/// Of that for a filter of its keys: ten bits for each of 200,000.
+/// The fraction of a memtable that its Bloom filter uses: about ten bits for each of 200,000 keys.
 const FILTER_RATIO: f64 = 0.01;
-/// Bytes of logs kept for recovery: what a start has to replay.
+/// The maximum total size of the write-ahead logs, which bounds the replay at startup.
 const WAL_BYTES_MAX: u64 = 256 << 20;
-/// For so long a copy keeps logs that it needs no more: a power cut may take what the system has not written by then of those
-/// of the tables that are read.
+/// How long a mirror retains obsolete logs. After a power cut, they can restore changes that the kernel had
+/// not yet written back from the primary's log.
 const LOG_SECONDS: u64 = 60;
-/// A machine may be away for so long, and others change so much meanwhile, before its copy is made anew.
+/// The age and size limits of a replica's retained logs. A follower that has missed more needs a full resync.
 const MISSED_SECONDS: u64 = 2 * 3600;
 const MISSED_MIB: u64 = 512;
-/// Open table files.
+/// The maximum number of open SST files.
 const FILES_MAX: i32 = 256;
-/// Of so many entries in a row a table file is written anew where half are deletions: whoever looks for the first of a kind
-/// that is used up and filled again would walk over all that there ever were.
+/// An SST file is compacted if half of this many consecutive entries are tombstones. Otherwise a seek in a
+/// queue-like key range would scan every entry that was ever deleted from it.
 const DELETIONS_WINDOW: usize = 1024;
 
-/// How tables are opened.
+/// Returns the options for a primary database.
 pub(super) fn options() -> Options {
     options_with(CACHE_BYTES)
 }
 
-/// The same of a copy.
+/// Returns the options for a mirror: a small cache, and briefly retained logs.
 pub(super) fn options_of_copy() -> Options {
     let mut options = options_with(CACHE_BYTES_OF_COPY);
     options.set_wal_ttl_seconds(LOG_SECONDS);
     options
 }
 
-/// The same where other machines have copies: what one misses that is away it gets from the log.
+/// Returns the options for a cluster replica, which retains logs so that a follower can catch up after an
+/// outage.
 pub(super) fn options_with_log() -> Options {
     let mut options = options();
     options.set_wal_ttl_seconds(MISSED_SECONDS);
@@ -48,7 +49,8 @@ fn options_with(cache_bytes: usize) -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
-    // Most commands look for names and attributes that are not there: without a walk through the table.
+    // Most commands look up names and attributes that do not exist. A Bloom filter answers those lookups
+    // without searching the memtable.
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(FILTER_RATIO);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
@@ -59,8 +61,8 @@ fn options_with(cache_bytes: usize) -> Options {
     let mut blocks = BlockBasedOptions::default();
     blocks.set_block_cache(&Cache::new_lru_cache(cache_bytes));
     blocks.set_bloom_filter(10.0, false);
-    // In pieces: the whole filter of a table of half a million names is larger than what one part
-    // of the cache holds, and was read anew for each name.
+    // Partition the index and the filter. The whole filter of a file with half a million names does not fit
+    // into one cache shard, and would be read again for every lookup.
     blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     blocks.set_partition_filters(true);
     blocks.set_metadata_block_size(4096);

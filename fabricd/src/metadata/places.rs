@@ -1,20 +1,20 @@
-//! Where the machines of a cluster are, for those that have copies of its metadata: before most of them have found each other the
-//! record says nothing new.
+//! The candidate addresses of a replica's peers. They are tracked outside the cluster state, which cannot be
+//! updated until a quorum of machines has found each other.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
 use kos_types::NodeId;
 
-/// A machine has few addresses, and what it had before is soon of no use.
+/// The number of candidate addresses per machine. A few suffice, because old addresses soon become useless.
 const PLACES_MAX: usize = 4;
 
-/// Addresses of each machine; the first one is to be tried next.
+/// The candidate addresses of each machine, in the order in which they are tried.
 #[derive(Debug, Default)]
 pub(super) struct Places(BTreeMap<NodeId, VecDeque<SocketAddr>>);
 
 impl Places {
-    /// It says so itself, or was met there.
+    /// Makes `addr` the first choice for `node`, because the node has announced it or was reached there.
     pub(super) fn is_at(&mut self, node: NodeId, addr: SocketAddr) {
         let own = self.0.entry(node).or_default();
         own.retain(|other| *other != addr);
@@ -22,7 +22,7 @@ impl Places {
         own.truncate(PLACES_MAX);
     }
 
-    /// Others say so.
+    /// Adds an address that a third party has reported for `node`, as the last choice.
     pub(super) fn may_be_at(&mut self, node: NodeId, addr: SocketAddr) {
         let own = self.0.entry(node).or_default();
         if own.len() < PLACES_MAX && !own.contains(&addr) {
@@ -30,7 +30,7 @@ impl Places {
         }
     }
 
-    /// Nobody answers there: another one is tried next.
+    /// Records that `node` did not respond at `addr`, so that its next candidate is tried.
     pub(super) fn is_silent(&mut self, node: NodeId, addr: SocketAddr) {
         if let Some(own) = self.0.get_mut(&node).filter(|own| own.front() == Some(&addr)) {
             own.rotate_left(1);
@@ -58,7 +58,7 @@ mod tests {
         places.may_be_at(node, addr(2));
         assert_eq!(places.of(node), Some(addr(1)));
         places.is_silent(node, addr(2));
-        assert_eq!(places.of(node), Some(addr(1)), "somebody else tried another one");
+        assert_eq!(places.of(node), Some(addr(1)), "a different address failed");
         places.is_silent(node, addr(1));
         assert_eq!(places.of(node), Some(addr(2)));
         (3..9).for_each(|n| places.is_at(node, addr(n)));

@@ -1,5 +1,5 @@
-//! PolicyCache known by inode. One is asked for several times by each flush, and is made of the attributes of
-//! every directory above.
+//! A cache of each inode's effective storage policy. Every flush needs the policy several times, and
+//! computing it reads the attributes of all ancestor directories.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -9,17 +9,17 @@ use kos_types::{
     FileKind, Generations, Geometry, Ino, Policy, PolicyChange, ROOT, Reply, Result, Sharing, lock,
 };
 
-/// Parts with a lock of their own.
+/// The number of cache partitions, each with its own lock.
 const PARTS: usize = 16;
-/// Inodes that each part knows, twice: about 6 MiB for all. A busy mount
-/// has as many files with a buffer.
+/// The number of inodes in each of a partition's two generations. The total, about 6 MiB, covers as many
+/// files as a busy mount buffers.
 const GENERATION: usize = 4096;
 
-/// Inodes of one part.
+/// One independently locked partition of the policy cache.
 struct Part {
-    /// What is in force for an inode, by its own attributes and all above.
+    /// Each inode's effective policy attributes, including the inherited ones.
     said: Generations<Ino, Said>,
-    /// Changes seen: what was read from the tables before one is not kept.
+    /// Counts invalidations, so that a value which was read before an invalidation is not cached.
     changes: u64,
 }
 
@@ -35,10 +35,10 @@ impl Part {
     }
 }
 
-/// The policies in force now.
+/// A cache of the effective storage policies of inodes.
 pub(crate) struct PolicyCache {
     parts: [Mutex<Part>; PARTS],
-    /// Where nobody says one.
+    /// The default erasure code, for files whose attributes specify none.
     geometry: Mutex<Geometry>,
 }
 
@@ -48,7 +48,7 @@ impl PolicyCache {
         Self { parts: [(); PARTS].map(|()| part()), geometry: Mutex::new(geometry) }
     }
 
-    /// Where nobody says one, it is this from now on.
+    /// Sets the default erasure code, for files whose attributes specify none.
     pub(crate) fn code_as(&self, geometry: Geometry) {
         *lock(&self.geometry) = geometry;
     }
@@ -57,20 +57,20 @@ impl PolicyCache {
         lock(&self.parts[(ino.0 % PARTS as u64) as usize])
     }
 
-    /// As [`policy::of`] the tables as they are now.
+    /// Returns the effective storage policy of `ino`. This is a cached [`policy::of`].
     pub(crate) fn of<T: Tables>(&self, tables: &T, ino: Ino) -> Result<Policy> {
         let geometry = *lock(&self.geometry);
         self.said(tables, ino)?.policy(geometry)
     }
 
-    /// As [`policy::sharing`].
+    /// Returns the effective sharing mode of `ino`. This is a cached [`policy::sharing`].
     pub(crate) fn sharing<T: Tables>(&self, tables: &T, ino: Ino) -> Result<Sharing> {
         Ok(self.said(tables, ino)?.sharing())
     }
 
     fn said<T: Tables>(&self, tables: &T, ino: Ino) -> Result<Said> {
-        // From the inode up to the first that is known, each with what it says itself and the changes seen
-        // before that was read.
+        // Walk up to the first cached ancestor. For each inode on the way, collect its own attributes and its
+        // partition's invalidation count from before the read.
         let mut path: Vec<(Ino, u64, Said)> = Vec::new();
         let (mut at, mut above, mut unknown) = (ino, Said::default(), Said::default());
         while path.len() < policy::DEPTH_MAX {
@@ -91,14 +91,16 @@ impl PolicyCache {
                 Some(up) => at = up,
                 None => {
                     let Some(dir) = read::made_in(tables, at)? else { break };
-                    // Not known from then on: its directory may be removed, and nobody would forget what was made there.
+                    // An unnamed file inherits from the directory in which it was created. Do not cache it,
+                    // because removing that directory would not invalidate the entry.
                     path.pop();
                     unknown = own;
                     at = dir;
                 }
             }
         }
-        // The changes that count for one are also those of all it was made of.
+        // An inode's policy depends on its ancestors, so stop caching at the first ancestor that may have
+        // changed meanwhile.
         let mut still = true;
         for (ino, seen, own) in path.into_iter().rev() {
             above = own.or(above);
@@ -111,7 +113,8 @@ impl PolicyCache {
         Ok(unknown.or(above))
     }
 
-    /// A command has changed the tables; before the next one does.
+    /// Updates or invalidates the entries that a committed command affects. Must be called before the next
+    /// change is written.
     pub(crate) fn applied(&self, change: PolicyChange, reply: &Reply) {
         let forget = |ino| self.part(ino).forget(ino);
         match (change, reply) {
@@ -132,9 +135,10 @@ impl PolicyCache {
         }
     }
 
-    /// The tables may be anything.
+    /// Invalidates the whole cache, for when any policy may have changed.
     pub(crate) fn forget(&self) {
-        // At once: nobody makes something new of what one part has forgotten and another not yet.
+        // Lock all partitions together, so that no thread derives a new entry from a stale entry in a
+        // partition that is not cleared yet.
         self.parts.each_ref().map(lock).iter_mut().for_each(|part| part.forget_all());
     }
 }
@@ -187,7 +191,8 @@ mod tests {
             self.run(Op::Rename { parent: from.0, name, new_parent: to.0, new_name, mode });
         }
 
-        /// What is known is what the tables say.
+        /// Asserts that the cache agrees with the metadata for `inodes`, on both the first and a repeated
+        /// lookup.
         fn check(&self, inodes: &[Ino]) {
             for round in ["first", "again"] {
                 for &ino in inodes {
@@ -248,7 +253,8 @@ mod tests {
             mode: XattrMode::Any,
         });
         fs.check(&all);
-        // By the older directory's name first, then by the other one alone, then by none.
+        // A hard-linked file inherits from the older directory, then from the remaining one, and finally from
+        // none.
         fs.say(ROOT, "disk");
         let (first, second) = (fs.make(ROOT, "a", FileKind::Dir), fs.make(ROOT, "b", FileKind::Dir));
         fs.say(first, "memory");
@@ -301,7 +307,7 @@ mod tests {
         assert_eq!(fs.policies.of(&fs.tables, made[0]).map(|policy| policy.class), Ok(Class::Scratch));
         fs.run(Op::Unlink { parent: top, name: b"first".to_vec() });
         fs.check(&made);
-        // A directory whose own word goes with it.
+        // A directory's own policy attribute disappears when the directory is deleted.
         let last = fs.make(ROOT, "last", FileKind::Dir);
         fs.say(last, "memory");
         let op = Op::CreateUnnamed { parent: last, mode: 0o600, umask: 0, cred: Cred { uid: 0, gid: 0 } };

@@ -1,29 +1,31 @@
-//! Records that were read or written lately: commands and lookups ask for the same few again and again, and the tables take
-//! some microseconds for each.
+//! A cache of recently read and written metadata records. Commands and lookups use the same few records
+//! repeatedly, and each RocksDB read takes several microseconds.
 //!
-//! It never answers what is not so any more: what is about to change is forgotten before it does, and nothing is kept that was
-//! read while something was written.
+//! The cache never returns stale data: a record is evicted before it is modified, and a read that overlaps
+//! any write is not cached.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use kos_types::{Generations, Result, lock};
 
-/// Parts with a lock of their own: every command and every lookup passes here.
+/// The number of separately locked partitions, which limits contention because every command and lookup uses
+/// this cache.
 const PARTS: usize = 16;
-/// Records that each part knows, twice: some 8 MiB for all.
+/// The number of records in each of a partition's two generations. The whole cache needs about 8 MiB.
 const GENERATION: usize = 1024;
-/// Longer ones are not kept: they are bytes of files.
+/// The largest value that is cached. Larger values are inline file data.
 const VALUE_MAX: usize = 512;
 
-/// What a key has; none where it is not there.
+/// A record's value, or `None` if the key does not exist.
 type Value = Option<Vec<u8>>;
-/// A change to write: a value, or none for a deletion.
+/// A key and its new value. `None` deletes the key.
 pub(crate) type Change = (Vec<u8>, Value);
 
 pub(crate) struct Recent {
     parts: [Mutex<Generations<Vec<u8>, Value>>; PARTS],
-    /// How often the tables began to change, and ended to: odd while they do.
+    /// A sequence counter that is incremented before and after each write, so it is odd while a write is in
+    /// progress.
     changes: AtomicU64,
 }
 
@@ -46,10 +48,10 @@ impl Recent {
         lock(&self.parts[mixed % PARTS])
     }
 
-    /// The value of a key; `look_up` asks the tables for it.
+    /// Returns the value of `key`, calling `look_up` to read it on a cache miss.
     ///
     /// # Errors
-    /// Those of `look_up`.
+    /// The errors of `look_up`.
     pub(crate) fn get(&self, key: &[u8], look_up: impl FnOnce() -> Result<Value>) -> Result<Value> {
         if let Some(value) = self.part(key).get(key) {
             return Ok(value);
@@ -58,7 +60,8 @@ impl Recent {
         let value = look_up()?;
         if changes.is_multiple_of(2) && is_kept(&value) {
             let mut part = self.part(key);
-            // Whoever changes something forgets it under this lock, and counts before that.
+            // A writer increments the counter before it evicts under this lock, so a stale value is either
+            // skipped here or evicted afterwards.
             if self.changes.load(Ordering::SeqCst) == changes {
                 part.insert(key.to_vec(), value.clone());
             }
@@ -66,10 +69,10 @@ impl Recent {
         Ok(value)
     }
 
-    /// Do what writes these changes. One at a time.
+    /// Calls `write`, which stores `changes`, and updates the cache. Calls must not overlap.
     ///
     /// # Errors
-    /// Those of `write`.
+    /// The errors of `write`.
     pub(crate) fn change<T>(&self, changes: Vec<Change>, write: impl FnOnce() -> Result<T>) -> Result<T> {
         self.changes.fetch_add(1, Ordering::SeqCst);
         changes.iter().for_each(|(key, _)| self.part(key).remove(key));
@@ -129,13 +132,13 @@ mod tests {
     fn what_was_read_beside_a_change_is_not_kept() {
         let recent = Recent::default();
         let get = |value: u8| recent.get(b"key", || Ok(Some(vec![value]))).expect("asks");
-        // One that is overtaken, and one while it is written.
+        // Neither a read that spans a write nor a read during a write may be cached.
         let write = || recent.change(vec![(b"other".to_vec(), None)], || Ok(get(2)));
         let overtaken = recent.get(b"key", || write().map(|_| Some(vec![1])));
         assert_eq!(overtaken, Ok(Some(vec![1])));
         assert_eq!(get(3), Some(vec![3]));
-        assert_eq!(get(4), Some(vec![3]), "and now it is");
-        // Nobody knows what a failed one wrote.
+        assert_eq!(get(4), Some(vec![3]), "the value is cached now");
+        // After a failed write the stored value is unknown, so the key must not be cached.
         let failed = || Err::<(), _>(Error::new(Kind::Io, "write"));
         assert!(recent.change(vec![(b"key".to_vec(), Some(vec![5]))], failed).is_err());
         assert_eq!(get(6), Some(vec![6]));

@@ -20,10 +20,11 @@ use serde_json::{Value, json};
 use super::leading::cluster_id;
 use super::options::options_with_log;
 
-/// The time that another process with this machine's identity has to answer.
+/// The timeout for probing whether a clone with this machine's identity runs at another address.
 const CLONE_LIMIT: Duration = Duration::from_secs(1);
 
-/// Connections to the addresses in a stored record.
+/// A replication transport that uses the peer addresses in the stored cluster state, before replication has
+/// started.
 struct Recorded {
     record: Record,
     identity: Identity,
@@ -45,7 +46,8 @@ fn failed(e: io::Error) -> Error {
     Error::io("recover", &e)
 }
 
-/// Calls `act` with the machine's replica and stored record. Returns `None` if the machine has no record.
+/// Calls `act` with the machine's offline replica and its stored cluster state. Returns `None` if there is no
+/// cluster state.
 fn with_replica<T>(
     state: &Path,
     identity: &Identity,
@@ -60,7 +62,8 @@ fn with_replica<T>(
     act(&Offline { own, dir: &dir, options: &options_with_log(), network: &network }, &record).map(Some)
 }
 
-/// Prepares the state of a machine that is about to listen at `addr`.
+/// Runs the startup checks for a machine that will listen at `addr`, and performs a recovery if one is
+/// requested or needed.
 pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Result<()> {
     let is_wanted = state.join(site::COPY).join(WANTED).exists();
     let prepared = with_replica(state, identity, |replica, record| {
@@ -80,13 +83,15 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             kos_types::log!(
                 "fabricd: the state of this machine was rolled back; following {name}, which is newer"
             );
-            // If the peers still wait for this machine's vote alone, none of them can lead.
+            // If the peers still regard this machine as the only voter, none of them can be elected, so this
+            // machine must perform a recovery.
             if peer.position.voters == position.voters {
                 return recover(replica, record, &peers);
             }
             return forget_record(replica.dir).map_err(failed);
         }
-        // That leader may have accepted writes, so only the user can choose between the two states.
+        // A rolled-back leader may have accepted new writes, so only the user can choose between its state
+        // and this machine's.
         if let Some(leader) = peers.iter().find(|peer| peer.was_rolled_back(record, &position)) {
             let name = leader.node.name();
             let why = format!(
@@ -96,7 +101,8 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             );
             return Err(Error::new(Kind::Stale, why));
         }
-        // Changes are identified by term and number, so the leader would take this replica for a prefix of its own.
+        // Detect a term that the cluster has reused after a rollback. Changes are identified by term and
+        // sequence number, so the leader would mistake this replica for a prefix of its own.
         if peers.iter().any(Summary::is_in_sync) {
             let own = replica.summary(record.clone())?;
             let conflicts =
@@ -142,7 +148,8 @@ fn refuse_clone(own: NodeId, addresses: &BTreeSet<SocketAddr>, identity: &Identi
 /// Makes this machine the only voter of a successor cluster that continues from the newest replica.
 fn recover(replica: &Offline<'_>, record: &Record, peers: &[Summary]) -> Result<()> {
     let own = replica.summary(record.clone())?;
-    // Metadata restored from a backup has no terms. The user chose it explicitly.
+    // Metadata restored from a backup has term 0. The user chose it explicitly, so no peer's replica may
+    // replace it.
     let is_backup = own.is_usable() && own.last.term == 0;
     let mut record = record.clone();
     let source = newest([&own].into_iter().chain(peers)).filter(|best| best.node != own.node && !is_backup);

@@ -1,5 +1,5 @@
-//! A copy of the tables, in another state directory or on another node. It is told each change after its caller was
-//! answered, and a sync waits until it has them all.
+//! One mirror of the metadata database. A thread applies each write to it asynchronously, and a sync waits
+//! until it has all writes.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -19,34 +19,35 @@ use super::far::Witness;
 use super::options;
 use kos_copies::SyncedNote;
 
-/// Bytes of changes that wait for a disk that is slower than that of the tables.
+/// The maximum bytes of changes that are queued for a mirror whose disk is slower than the primary's.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// Where the changes of a copy go.
+/// The destination to which a mirror's changes are written.
 pub(crate) trait Keeper: Send + 'static {
-    /// Apply changes in their order; answers the last one by its own count.
+    /// Applies `batches` in order, and returns the destination's last sequence number.
     fn write(&mut self, batches: &[Vec<u8>]) -> Result<u64>;
 
-    /// Have them survive a power cut.
+    /// Makes all applied changes durable.
     fn sync(&mut self) -> Result<()>;
 
-    /// Leave nothing to replay.
+    /// Flushes the destination, so that its next start has no log to replay.
     fn end(&mut self) -> Result<()>;
 }
 
-/// Notes beside the tables which copies belong together.
+/// A callback that stores a mirror's epoch file.
 type Note = Box<dyn Fn(&Epochs) -> Result<()> + Send + Sync>;
 
-/// The copy. Its thread ends some time after this is dropped: its disk may hang.
+/// The handle of a mirror and its writer thread. Dropping it does not wait for the thread, because the disk
+/// may hang.
 pub(crate) struct Replica {
-    /// Its directory, or the name of its node.
+    /// The mirror's directory, or the node's name for a remote replica.
     pub(crate) dir: PathBuf,
-    /// On another machine.
+    /// The node of a remote replica. `None` for a local mirror.
     pub(crate) node: Option<NodeId>,
-    /// What that one is when the copy does not count.
+    /// Lets a remote replica's node still vote on epochs after its replica has been dropped.
     pub(crate) witness: Option<Witness>,
     note: Note,
-    /// Syncs wait for it.
+    /// True once the mirror is complete, so that syncs wait for it.
     counts: AtomicBool,
     shared: Arc<Shared>,
 }
@@ -54,9 +55,9 @@ pub(crate) struct Replica {
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// There is something to do for its thread.
+    /// Signalled when the writer thread has work.
     told: Condvar,
-    /// Something is done, or failed.
+    /// Signalled when the writer thread has made progress or the mirror has failed.
     done: Condvar,
 }
 
@@ -64,15 +65,15 @@ struct Shared {
 struct State {
     waiting: Vec<Vec<u8>>,
     bytes: usize,
-    /// Changes that came, were applied, are to be synced, and are.
+    /// Counts of batches: enqueued, applied, requested to be synced, and synced.
     told: u64,
     applied: u64,
     wanted: u64,
     synced: u64,
-    /// The last change by the tables' own count.
+    /// The last sequence number of the mirror's database.
     last: u64,
     failed: Option<Error>,
-    /// No more will come.
+    /// Set when no more batches will arrive, so that the writer thread exits.
     ends: bool,
     ended: bool,
 }
@@ -83,31 +84,31 @@ impl fmt::Debug for Replica {
     }
 }
 
-/// Tables in a directory of this machine that are only written.
+/// The RocksDB database of a local mirror.
 pub(crate) struct CopiedTables {
     tables: DB,
     note: SyncedNote,
 }
 
 impl CopiedTables {
-    /// Go on with those in `dir`, or make them.
+    /// Opens or creates the mirror database in `dir`.
     pub(crate) fn open(dir: &Path) -> Result<Self> {
         Self::open_as(&options::options_of_copy(), dir)
     }
 
-    /// The same as these options say.
+    /// Opens or creates the database in `dir` with the given options.
     pub(crate) fn open_as(options: &Options, dir: &Path) -> Result<Self> {
         let tables = DB::open(options, dir).map_err(db::io("metadata: cannot open the mirror"))?;
         let note = SyncedNote::begin(dir, tables.latest_sequence_number())?;
         Ok(Self { tables, note })
     }
 
-    /// The last change by their own count.
+    /// Returns the database's last sequence number.
     pub(crate) fn last(&self) -> u64 {
         self.tables.latest_sequence_number()
     }
 
-    /// What was changed.
+    /// Returns the database's change log, from which another database can catch up.
     pub(crate) const fn log(&self) -> &impl Log {
         &self.tables
     }
@@ -135,7 +136,8 @@ impl Keeper for CopiedTables {
 }
 
 impl Replica {
-    /// Go on with the tables in `dir`, or make them.
+    /// Opens or creates the mirror in `dir`, and starts its thread. `counts` is true if the mirror is already
+    /// in sync.
     pub(crate) fn open(dir: &Path, counts: bool) -> Result<Self> {
         let (tables, at) = (CopiedTables::open(dir)?, dir.to_path_buf());
         let last = tables.last();
@@ -143,7 +145,7 @@ impl Replica {
         Self::begin((dir.to_path_buf(), None), tables, last, note, counts)
     }
 
-    /// The same wherever `tables` are, whose last change is this one.
+    /// Starts the writer thread for the destination `tables`, whose last sequence number is `last`.
     pub(crate) fn begin(
         (dir, witness): (PathBuf, Option<Witness>),
         mut tables: impl Keeper,
@@ -169,7 +171,7 @@ impl Replica {
         Ok(Self { dir, node, witness, note, counts: AtomicBool::new(counts), shared })
     }
 
-    /// Note beside it which copies belong together.
+    /// Stores `epochs` in the mirror's epoch file.
     pub(crate) fn belongs(&self, epochs: &Epochs) -> Result<()> {
         (self.note)(epochs)
     }
@@ -178,12 +180,13 @@ impl Replica {
         self.counts.load(Ordering::SeqCst)
     }
 
-    /// From now on syncs wait for it.
+    /// Marks the mirror as complete, so that syncs wait for it from now on.
     pub(crate) fn begin_to_count(&self) {
         self.counts.store(true, Ordering::SeqCst);
     }
 
-    /// Tell it of changes, in their order.
+    /// Queues a batch for the mirror. Blocks while the queue is full, and marks the mirror as failed if that
+    /// times out.
     pub(crate) fn tell(&self, batch: Vec<u8>) {
         let full = |state: &State| state.bytes > WAITING_BYTES_MAX;
         if self.wait(WRITE_LIMIT, |state| !full(state)).is_err() {
@@ -198,18 +201,18 @@ impl Replica {
         }
     }
 
-    /// Wait until all that it was told so far is out of this machine's hands.
+    /// Waits until the mirror has applied all batches queued before this call.
     pub(crate) fn await_applied(&self, limit: Duration) -> Result<()> {
         let told = lock(&self.shared.state).told;
         self.wait(limit, |state| state.applied >= told)
     }
 
-    /// Wait until it has nearly kept up.
+    /// Waits until the mirror's queue is nearly empty.
     pub(crate) fn await_room(&self, limit: Duration) -> Result<()> {
         self.wait(limit, |state| state.bytes < WAITING_BYTES_MAX / 8)
     }
 
-    /// It lacks a change, or may have one too many.
+    /// Marks the mirror as failed and stops its thread, because it may no longer match the primary.
     pub(crate) fn fail(&self, why: Error) {
         let mut state = lock(&self.shared.state);
         state.failed.get_or_insert(why);
@@ -219,7 +222,7 @@ impl Replica {
         self.shared.done.notify_all();
     }
 
-    /// Have it sync all that it was told so far; answers what to wait for.
+    /// Requests a sync of all batches queued so far. Returns the position to pass to `await_sync`.
     pub(crate) fn begin_sync(&self) -> u64 {
         let mut state = lock(&self.shared.state);
         state.wanted = state.told;
@@ -227,25 +230,25 @@ impl Replica {
         state.told
     }
 
-    /// Wait for a sync that was begun.
+    /// Waits until the mirror has synced up to the position that `begin_sync` returned.
     pub(crate) fn await_sync(&self, upto: u64, limit: Duration) -> Result<()> {
         self.wait(limit, |state| state.synced >= upto)
     }
 
-    /// Wait until all that it was told is applied; answers the last change by its own count.
+    /// Waits until the queue is fully applied, and returns the mirror's last sequence number.
     pub(crate) fn settle(&self, limit: Duration) -> Result<u64> {
         self.wait(limit, |state| state.applied >= state.told)?;
         Ok(lock(&self.shared.state).last)
     }
 
-    /// End it, with nothing left to replay at the next start.
+    /// Applies the remaining batches, then flushes and closes the mirror.
     pub(crate) fn close(&self, limit: Duration) -> Result<()> {
         lock(&self.shared.state).ends = true;
         self.shared.told.notify_one();
         self.wait(limit, |state| state.ended)
     }
 
-    /// Wait until its tables are closed, once it has failed or no more will come.
+    /// Waits until the database of a failed or closing mirror is closed.
     pub(crate) fn await_end(&self, limit: Duration) -> Result<()> {
         let state = lock(&self.shared.state);
         let ended = self.shared.done.wait_timeout_while(state, patience(limit), |state| !state.ended);
@@ -282,7 +285,7 @@ impl Drop for Replica {
     }
 }
 
-/// Apply what comes until no more will.
+/// The writer thread: applies and syncs queued batches until the mirror is closed or fails.
 fn work(shared: &Shared, tables: &mut impl Keeper) -> Result<()> {
     loop {
         let idle =

@@ -1,8 +1,8 @@
-//! Extents of files that are written over again and again. Each time some are taken away, and the tables would walk over all that
-//! ever were to find the others.
+//! A cache of the extents of files that are overwritten repeatedly. Each overwrite leaves tombstones in
+//! RocksDB, and every extent search would have to skip all of them.
 //!
-//! It never answers what is not so any more: the extents of a file are set aside while it changes, and none are kept that were read
-//! meanwhile.
+//! The cache never returns stale data: a file's extents are taken out of the cache while the file changes,
+//! and a scan that overlaps a change is not cached.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -14,16 +14,18 @@ use kos_types::{Ino, Result, lock};
 use super::lookups::Lookups;
 use super::recent::Change;
 
-/// Extents known of one file; of one with more the tables are asked.
+/// The maximum number of cached extents per file. Larger files are always searched in RocksDB.
 pub(super) const EXTENTS_MAX: usize = 4096;
-/// Memory for all, which one file cannot fill. All are forgotten when it is used up.
+/// The cache's memory limit, which is more than any one file can use. The whole cache is cleared when it is
+/// full.
 const BYTES_MAX: usize = 32 << 20;
-/// What an extent takes beside its record and its key.
+/// The estimated memory overhead per cached extent, in addition to its key and value.
 const OVERHEAD: usize = 64;
-/// How often the tables are asked of a file with too many before they are counted again.
+/// The number of lookups that bypass the cache for a file with too many extents, before its extents are
+/// counted again.
 const ASKED_AGAIN: u32 = 256;
 
-/// Extents as the tables have them, by their keys.
+/// The encoded extent records of one file, ordered by key.
 #[derive(Default)]
 pub(super) struct Records {
     records: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -64,17 +66,17 @@ const fn weight(key: &[u8], record: &[u8]) -> usize {
     key.len() + record.len() + OVERHEAD
 }
 
-/// What is known of a file.
+/// The result of looking up a file in the cache.
 pub(super) enum Known<T> {
     Found(T),
-    /// It has too many extents.
+    /// The file has too many extents to be cached.
     TooMany,
     Nothing,
 }
 
 enum Kept {
     Extents(Records),
-    /// Too many; the tables are asked so often before they are counted again.
+    /// The file has too many extents. Holds the number of lookups left before they are counted again.
     TooMany(u32),
 }
 
@@ -113,7 +115,7 @@ impl State {
     }
 }
 
-/// Files that are changed, as they are to be afterwards.
+/// The updated cache entries of files whose changes are being written.
 pub(super) struct Changing(HashMap<Ino, Kept>);
 
 #[derive(Default)]
@@ -124,7 +126,7 @@ impl Rewritten {
         lock(&self.0)
     }
 
-    /// What `look_up` finds among the extents of a file.
+    /// Runs `look_up` on the extents of `ino`, if they are cached.
     pub(super) fn find<T>(&self, ino: Ino, look_up: impl FnOnce(&Records) -> T) -> Known<T> {
         match self.state().files.get_mut(&ino) {
             None | Some(Kept::TooMany(0)) => Known::Nothing,
@@ -136,18 +138,18 @@ impl Rewritten {
         }
     }
 
-    /// The same of a file in which the tables took long: `scan` asks them for its extents, one more than [`EXTENTS_MAX`] if there are
-    /// so many. None if there are, or it is being changed.
+    /// Loads the extents of `ino` into the cache, and runs `look_up` on them. `scan` must return up to
+    /// [`EXTENTS_MAX`] + 1 extents. Returns `None` if the file has too many or is being changed.
     ///
     /// # Errors
-    /// Those of `scan`.
+    /// The errors of `scan`.
     pub(super) fn learn<T>(
         &self,
         ino: Ino,
         look_up: impl FnOnce(&Records) -> T,
         scan: impl FnOnce() -> Result<Vec<Pair>>,
     ) -> Result<Option<T>> {
-        // Its extents are with whoever changes it.
+        // While the file is being changed, the writer holds its cache entry.
         let Some(lookup) = self.state().lookups.begin(ino) else { return Ok(None) };
         let scanned = scan().map(|pairs| {
             let mut extents = Records::default();
@@ -164,7 +166,7 @@ impl Rewritten {
         Ok(found)
     }
 
-    /// These changes of these files are about to be written.
+    /// Prepares a write: takes the entries of `files` out of the cache, and applies `changes` to them.
     pub(super) fn begin(&self, files: &[Ino], changes: &[Change]) -> Changing {
         let mut state = self.state();
         state.lookups.change(files);
@@ -185,7 +187,8 @@ impl Rewritten {
         Changing(changing)
     }
 
-    /// They are in force, or may be there or not.
+    /// Finishes a write. Returns the entries to the cache if it succeeded, and otherwise drops them because
+    /// the stored state is unknown.
     pub(super) fn end(&self, files: &[Ino], Changing(changing): Changing, is_written: bool) {
         let mut state = self.state();
         state.lookups.changed(files);
@@ -240,7 +243,7 @@ mod tests {
             });
             let changes: Vec<Change> = records.collect();
             let changing = rewritten.begin(&[ino], &changes);
-            // What was refused may be there or not.
+            // A failed write may or may not have been stored.
             let (is_written, is_there) = (rng.below(9) > 0, rng.below(2) == 0);
             if is_written || is_there {
                 changes.into_iter().for_each(|change| tables.write([change].into()));

@@ -1,4 +1,4 @@
-//! Numbers for tests, the same for a seed.
+//! A deterministic pseudo-random number generator for tests.
 
 pub(super) struct Rng(pub(super) u64);
 
@@ -8,7 +8,7 @@ impl Rng {
         (self.0 >> 33) % max
     }
 
-    /// Of one of so many.
+    /// Returns a random index into a slice of length `len`.
     pub(super) fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize
     }

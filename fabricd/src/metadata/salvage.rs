@@ -1,4 +1,4 @@
-//! What is left of damaged tables, for who has accepted the loss of the rest.
+//! Salvages the readable records of a damaged metadata database, for `kos up --accept-loss`.
 
 use std::fs;
 use std::path::Path;
@@ -10,12 +10,14 @@ use super::db::io;
 use super::found::unmark;
 use super::options::options;
 
-/// Bytes of one batch.
+/// The size of the write batches in which records are copied.
 const BATCH_BYTES: usize = 4 << 20;
-/// Bits of a key in which the end of a damaged part is looked for: the table, two numbers and some of a name.
+/// The number of leading key bits that the search for the end of a damaged range considers. They cover the
+/// table prefix, two numbers and the start of a name.
 const BITS: usize = 8 * 24;
 
-/// Make tables of all that can be read in `dir`. The damaged ones stay beside it, as `meta.damaged`.
+/// Replaces the database in `dir` with a copy of its readable records, if any are unreadable. The damaged
+/// original is retained as `meta.damaged`.
 pub(crate) fn mend(dir: &Path, say: impl Fn(&str)) -> Result<()> {
     unmark(dir)?;
     let tables = match DB::open(&options(), dir) {
@@ -49,7 +51,8 @@ pub(crate) fn mend(dir: &Path, say: impl Fn(&str)) -> Result<()> {
     Ok(())
 }
 
-/// Copy what can be read; answers how many parts could not.
+/// Copies the readable records to a new database in `new`. Returns the number of damaged ranges that were
+/// skipped.
 fn copy(tables: &DB, new: &Path) -> Result<u64> {
     if new.exists() {
         fs::remove_dir_all(new).map_err(|e| Error::io("metadata: salvage", &e))?;
@@ -84,12 +87,13 @@ fn copy(tables: &DB, new: &Path) -> Result<u64> {
     Ok(damaged)
 }
 
-/// The first key behind `from` from where reading works again, as far as the leading bits of keys tell it.
+/// Searches for the first key after `from` at which `reads` succeeds, to a precision of `BITS` bits.
 fn behind(from: &[u8], mut reads: impl FnMut(&[u8]) -> bool) -> Option<Vec<u8>> {
     let mut key = [0; BITS / 8];
     let len = from.len().min(key.len());
     key[..len].copy_from_slice(&from[..len]);
-    // Set the highest bits that leave something readable behind it, then lower ones as long as it still is.
+    // Binary search: start from the highest key, and clear each bit in turn if the resulting key is still
+    // after `from` and readable.
     let mut found = None;
     let mut at = [0xff; BITS / 8];
     if reads(&at) {

@@ -1,6 +1,8 @@
-//! What commits left in the metadata that is to go into stripes: where it is, and how much.
+//! Tracks *staged* data: small writes that commits stored inline in the metadata, and that destaging will
+//! move into stripes.
 //!
-//! This is in memory alone. What an earlier process left is found by compaction, which looks at every extent.
+//! The tracking is in memory only. Data that an earlier process staged is found by compaction, which scans
+//! every extent.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -8,16 +10,16 @@ use std::sync::{Mutex, MutexGuard};
 use kos_types::limits::INLINE_BYTES_MAX;
 use kos_types::{Ino, Op, Reply, lock};
 
-/// Bytes that may be there at once: the log and the tables take as much in some seconds anyway.
+/// The maximum amount of staged data. RocksDB handles that much in a few seconds anyway.
 const BYTES_MAX: u64 = 64 << 20;
-/// What a record takes beside the bytes of the file.
+/// The estimated overhead of an extent record, in addition to its inline data.
 const RECORD_BYTES: u64 = 64;
 
-/// A range of a file; its offset is in the key.
+/// A staged byte range of a file. Its inode and offset are its key in `State::ranges`.
 #[derive(Debug, Clone, Copy)]
 struct Range {
     len: u64,
-    /// In which round it was written last.
+    /// The destaging round in which the range was last written.
     round: u64,
 }
 
@@ -29,11 +31,11 @@ impl Range {
 
 #[derive(Debug, Default)]
 struct State {
-    /// None overlaps another.
+    /// The staged ranges, keyed by inode and offset. They never overlap.
     ranges: BTreeMap<(Ino, u64), Range>,
     bytes: u64,
     round: u64,
-    /// The pool has no room to take it over.
+    /// True while the pool has no space to destage into, so that nothing more is staged.
     is_closed: bool,
 }
 
@@ -48,13 +50,13 @@ impl State {
         self.bytes += range.cost();
     }
 
-    /// Where the first range begins that reaches beyond `off`, if that is before `off`.
+    /// Returns the start of the staged range that contains `off`, or `off` if there is none.
     fn first(&self, ino: Ino, off: u64) -> u64 {
         let before = self.ranges.range((ino, 0)..(ino, off)).next_back();
         before.filter(|((_, start), range)| start + range.len > off).map_or(off, |((_, start), _)| *start)
     }
 
-    /// Forget what there is from `off` to `end`.
+    /// Removes the bytes from `off` to `end` from the staged ranges, splitting ranges where necessary.
     fn cut(&mut self, ino: Ino, off: u64, end: u64) {
         let first = self.first(ino, off);
         let cut: Vec<_> = self.ranges.extract_if((ino, first)..(ino, end), |_, _| true).collect();
@@ -69,7 +71,8 @@ impl State {
         }
     }
 
-    /// The same bytes are in another place, too.
+    /// Accounts for a clone of `len` bytes: the staged parts of the source also become staged in the
+    /// destination.
     fn clone(&mut self, (from, from_off): (Ino, u64), (to, to_off): (Ino, u64), len: u64) {
         let end = from_off + len;
         let shared = self.ranges.range((from, self.first(from, from_off))..(from, end));
@@ -83,14 +86,14 @@ impl State {
     }
 }
 
-/// Ranges that are on their way into stripes: files and offsets in order, and what they count.
+/// The ranges being destaged in one round, as sorted (inode, offset, length), and their accounted size.
 #[derive(Debug, Default)]
 pub(crate) struct Leaving {
     pub(crate) ranges: Vec<(Ino, u64, u64)>,
     bytes: u64,
 }
 
-/// All of it.
+/// The file ranges that are stored inline in the metadata and await destaging.
 #[derive(Debug, Default)]
 pub(crate) struct StagedBytes(Mutex<State>);
 
@@ -99,31 +102,31 @@ impl StagedBytes {
         lock(&self.0)
     }
 
-    /// Whether commits may leave more.
+    /// Whether commits may stage more data in the metadata.
     pub(crate) fn takes_more(&self) -> bool {
         let state = self.state();
         !state.is_closed && state.bytes < BYTES_MAX
     }
 
-    /// Whether there is so much that it should go now.
+    /// Whether so much data is staged that it should be destaged immediately.
     pub(crate) fn presses(&self) -> bool {
         self.state().bytes > BYTES_MAX / 2
     }
 
-    /// Take more only while the pool has room for it.
+    /// Enables or disables staging, according to whether the pool has space to destage into.
     pub(crate) fn open(&self, has_room: bool) {
         self.state().is_closed = !has_room;
     }
 
-    /// A range is in the metadata.
+    /// Records that a range of `ino` is staged in the metadata.
     pub(crate) fn note(&self, ino: Ino, off: u64, len: u64) {
         self.state().note(ino, off, len);
     }
 
-    /// A command is in force.
+    /// Records the ranges that a committed command has staged.
     pub(crate) fn applied(&self, op: &Op, reply: &Reply) {
         match (op, reply) {
-            // What is small as a whole stays.
+            // Small files stay inline permanently, so they are not tracked.
             (Op::Commit { ino, inline, .. }, Reply::Attr(attr)) if attr.size > INLINE_BYTES_MAX as u64 => {
                 let mut state = self.state();
                 inline.iter().for_each(|(off, bytes)| state.note(*ino, *off, bytes.len() as u64));
@@ -135,7 +138,8 @@ impl StagedBytes {
         }
     }
 
-    /// Begin to move what was not written again since the last round, or `all`. It counts until [`Self::left`].
+    /// Starts a destaging round. Returns the ranges not rewritten since the previous round, or every range if
+    /// `all` is set. They count against the limit until [`Self::left`].
     pub(crate) fn leave(&self, all: bool) -> Leaving {
         let mut state = self.state();
         let round = state.round;
@@ -151,7 +155,8 @@ impl StagedBytes {
         leaving
     }
 
-    /// They are in stripes, or noted again.
+    /// Ends a destaging round, after each of its ranges has been moved into a stripe or recorded as staged
+    /// again.
     pub(crate) fn left(&self, leaving: &Leaving) {
         self.state().bytes -= leaving.bytes;
     }

@@ -1,5 +1,5 @@
-//! Looks after the tables while the node runs: makes the copies that are missing, tells what is wrong, and finds out
-//! whether a new process would mend it.
+//! The thread that monitors the metadata store: it creates missing mirrors, reports problems, and requests a
+//! daemon restart if that would fix them.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,53 +13,56 @@ use super::{choose, found, open};
 use crate::events::Events;
 use crate::sync::thread::{Stop, Worker};
 
-/// Between two looks.
+/// The interval between health checks of the metadata store.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Between two tries to make a copy where none can be made.
+/// The delay before retrying after a mirror could not be created.
 const RETRY: Duration = Duration::from_secs(10);
-/// What mends itself does so sooner.
+/// How long a problem must persist before a restart is requested. Transient errors clear sooner.
 const RESTART_AFTER: Duration = Duration::from_secs(10);
-/// A process that is younger is not replaced: what a new one does not mend is tried once a minute.
+/// The minimum uptime before a restart is requested, so that a problem which restarts do not fix causes only
+/// one per minute.
 const AGE_MIN: Duration = Duration::from_mins(1);
 
-/// What is known of a node's metadata.
+/// The health of a node's metadata store, shared between the monitor thread and the daemon.
 #[derive(Debug, Default)]
 pub struct Watched {
-    /// Copies are made only once the node serves: until then an earlier program may be gone back to.
+    /// Set once the node serves clients. Mirrors are created only then, because a failed start may still fall
+    /// back to an older version.
     serves: AtomicBool,
     restart: AtomicBool,
     trouble: Mutex<Option<String>>,
 }
 
 impl Watched {
-    /// The node answers its users.
+    /// Records that the node has started serving clients.
     pub fn serves(&self) {
         self.serves.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it does.
+    /// Whether the node has started serving clients.
     pub(crate) fn is_serving(&self) -> bool {
         self.serves.load(Ordering::Relaxed)
     }
 
-    /// What is wrong, for people.
+    /// Returns a description of the current problem with the metadata, if any.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         lock(&self.trouble).clone()
     }
 
-    /// Whether a new process would mend it.
+    /// Whether the daemon should restart to recover the metadata store.
     #[must_use]
     pub fn wants_restart(&self) -> bool {
         self.restart.load(Ordering::Relaxed)
     }
 }
 
-/// Whose tables they are.
+/// The monitor of one metadata store.
 pub(crate) struct Watch {
     pub(crate) db: Arc<Db>,
     pub(crate) events: Arc<Events>,
-    /// State directories that are to have a copy; none is made elsewhere while it is locked.
+    /// The data directories that should have a mirror. Locked while mirrors are created, so that a directory
+    /// cannot be removed meanwhile.
     pub(crate) state: Arc<Mutex<Vec<PathBuf>>>,
     pub(crate) watched: Arc<Watched>,
 }
@@ -82,11 +85,11 @@ impl Watch {
                 kos_types::log!("fabricd: cannot sync the metadata: {e}");
             }
             if self.db.is_over() {
-                // The next process finds out whether somebody leads in its place.
+                // This leader was deposed. The restarted process finds out which machine leads now.
                 self.watched.restart.store(true, Ordering::Relaxed);
             }
             let wrong = self.wrong();
-            // Of a disk that takes nothing no other process would make more.
+            // A restart can help only if the disk itself still accepts writes.
             let is_ours = (wrong.is_some() || self.db.has_lost_sync()) && self.db.disk_works();
             since = is_ours.then(|| since.unwrap_or_else(Instant::now));
             let lasts = since.is_some_and(|since: Instant| since.elapsed() >= patience(RESTART_AFTER));
@@ -94,7 +97,8 @@ impl Watch {
                 self.watched.restart.store(true, Ordering::Relaxed);
             }
             if let Some(wrong) = wrong {
-                // A full disk is told as such, and mends itself.
+                // A full disk is reported separately and RocksDB recovers from it, so report this error only
+                // if it persists with a working disk.
                 *lock(&self.watched.trouble) = Some(wrong).filter(|text| lasts || !text.contains(DISK_FULL));
             } else if tried.is_none_or(|tried| tried.elapsed() >= patience(RETRY)) {
                 let serves = self.watched.is_serving();
@@ -121,7 +125,8 @@ impl Watch {
         })
     }
 
-    /// Whether the next process would do better.
+    /// Whether a restarted daemon would find usable metadata. Marks a damaged primary, so that the restart
+    /// chooses a mirror.
     fn would_be_mended(&self) -> bool {
         if self.db.is_damaged() {
             return leave_damaged(&self.db);
@@ -129,7 +134,7 @@ impl Watch {
         found::look(self.db.dir().to_owned()).is_some_and(|found| found.copy.position.is_ok())
     }
 
-    /// Make those that are missing.
+    /// Creates a mirror in each data directory that has neither the primary nor an in-sync mirror.
     pub(crate) fn make_copies(&self, go_on: impl Fn() -> bool) -> Result<()> {
         let (own, whole) = (self.db.dir(), self.db.copies());
         let mut made = Ok(());
@@ -147,12 +152,13 @@ impl Watch {
     }
 }
 
-/// Where tables that cannot be read have copies: have the next start go on with one of those.
+/// If the primary database is damaged and has a mirror, marks it so that the next start uses the mirror.
+/// Returns whether it was marked.
 pub(crate) fn leave_damaged(db: &Db) -> bool {
     db.is_damaged() && !db.copies().is_empty() && found::mark_damaged(db.dir()).is_ok()
 }
 
-/// What a start says that cannot read them.
+/// Adds recovery advice to a startup error if the database is damaged.
 pub(crate) fn explain(db: &Db, e: Error) -> Error {
     if db.is_damaged() { choose::damaged(&format!("{}: {}", db.dir().display(), e.step())) } else { e }
 }

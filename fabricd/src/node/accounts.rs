@@ -1,4 +1,4 @@
-//! What users and directory trees have, as it is counted.
+//! Reports the storage usage of users and of directory trees with a quota.
 
 use kos_core::quota::{self, Usage};
 use kos_core::read;
@@ -6,20 +6,20 @@ use kos_types::Result;
 
 use super::Node;
 
-/// Lines of users, and of trees, in the usage file.
+/// The maximum number of users, and of trees, that `sys/usage` lists.
 const ACCOUNTS_MAX: usize = 1000;
 
-/// What a user or a directory with a quota has.
+/// The storage usage of one user, or of one directory tree with a quota.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccountUsage {
-    /// `user` and a number, or `tree` and a path below the root.
+    /// The account's name: `user <uid>` or `tree <path>`.
     pub name: String,
-    /// What it has and may have.
+    /// The bytes and inodes in use, and their limits.
     pub usage: Usage,
 }
 
 impl Node {
-    /// What users and directories with a quota have, at most [`ACCOUNTS_MAX`] of each.
+    /// Returns the usage of up to [`ACCOUNTS_MAX`] users, and of as many directory trees with a quota.
     ///
     /// # Errors
     /// `Io`.

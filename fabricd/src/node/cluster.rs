@@ -1,4 +1,4 @@
-//! Whether the cluster can tolerate the failure of a machine.
+//! Decides whether a drained machine can be removed from the cluster.
 
 use super::Node;
 use crate::storage::nodes::OtherNode;

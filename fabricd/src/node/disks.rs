@@ -1,4 +1,4 @@
-//! The state directories as people see them.
+//! Reports the status of the node's data directories.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -8,19 +8,19 @@ use crate::maintenance::disks;
 use crate::status::DiskStatus;
 
 impl Node {
-    /// Whether some came or are to go, and what is to be moved is looked for.
+    /// Whether disks were added or set to drain, and the scan for shards to move has not finished.
     #[must_use]
     pub fn has_other_disks(&self) -> bool {
         self.state.stripes.tiers().is_new.load(Ordering::SeqCst)
     }
 
-    /// How each state directory is.
+    /// Returns the status of each data directory.
     #[must_use]
     pub fn disks(&self) -> Vec<DiskStatus> {
         disks::status(self.state.stripes.tiers(), &self.state.db)
     }
 
-    /// Whether the copy of the metadata that is read is in this state directory.
+    /// Whether the primary metadata database is in the data directory `state`.
     #[must_use]
     pub fn reads_tables_in(&self, state: &Path) -> bool {
         self.state.db.dir().starts_with(state)

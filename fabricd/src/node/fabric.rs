@@ -1,4 +1,4 @@
-//! The node as front ends ask it.
+//! The metadata server's implementation of `trait Fabric`, the interface that mounts call.
 
 use std::fs::File;
 use std::time::Duration;
@@ -16,11 +16,12 @@ use super::Node;
 use crate::metadata::db::Db;
 use crate::storage::reservations::coded;
 
-/// Users whose files count as used space.
+/// The maximum number of users whose usage is summed to compute the used space.
 const USERS_MAX: usize = 100_000;
 
 impl Node {
-    /// The tables as the view of `ino` shows them, and its number in them.
+    /// Resolves an inode that may belong to a snapshot. Returns the metadata as of that snapshot, or the live
+    /// metadata, and the inode number without its snapshot tag.
     fn seen(&self, ino: Ino) -> Result<(AsOf<'_, Db>, Ino)> {
         Ok((AsOf::seen_by(&*self.state.db, ino)?, ino.in_view(0)))
     }
@@ -34,7 +35,8 @@ impl Node {
         let tops = [(ROOT, "/mem"), (JOBS, "/jobs"), (HOMES, "/home"), (KERNELS, "/kernels")];
         let (dir, top) = tops.into_iter().find(|(dir, _)| read::is_below(db, ino, *dir) == Ok(true))?;
         let path = read::path(db, ino).ok()?;
-        // The other top directories have no name in the metadata.
+        // Top-level directories other than `/mem` have no name in the metadata, so their paths start with
+        // `/?`.
         let path = if dir == ROOT { &path } else { path.strip_prefix(b"/?")? };
         Some(format!("{top}{}", String::from_utf8_lossy(path)))
     }
@@ -70,7 +72,7 @@ impl Fabric for Node {
     fn usage(&self) -> Result<SpaceUsage> {
         let free = self.bytes_free()?;
         let inodes_used = read::state(&*self.state.db)?.inodes;
-        // What others have on the same disks is neither ours nor free.
+        // Space that other software uses on the same disks counts as neither used nor free.
         let used: u64 = quota::users(&*self.state.db, USERS_MAX)?.iter().map(|(_, usage)| usage.bytes).sum();
         Ok(SpaceUsage { bytes_total: free.saturating_add(used), bytes_free: free, inodes_used })
     }
@@ -96,7 +98,7 @@ impl fabric::Files for Node {
         let (tables, number) = self.seen(ino)?;
         let attr = Attr { ino, ..read::inode(&tables, number)?.attr };
         Ok(match tables.taken() {
-            // A snapshot was made when it was taken.
+            // A snapshot's root directory reports the snapshot's time as its ctime and birth time.
             Some(taken) if number == ROOT => Attr { ctime: taken, btime: taken, ..attr },
             _ => attr,
         })
@@ -188,7 +190,7 @@ impl fabric::Stripes for Node {
             )
         };
         let reserved = match reserve() {
-            // What was deleted may have left its bytes.
+            // Deleted files may still occupy space, so collect garbage and retry.
             Err(e) if e.kind() == Kind::NoSpace => {
                 self.collect()?;
                 let policy = state.policies.of(&*state.db, ino)?;
@@ -260,7 +262,8 @@ impl fabric::Jobs for Node {
 impl fabric::Copies for Node {
     fn seal(&self, ino: Ino) -> Option<Seal> {
         let (tables, number) = self.seen(ino).ok()?;
-        // Without an answer its pages are not kept.
+        // An error is treated as "not sealed", which only means that the file's pages are not kept in the
+        // page cache.
         read::inode(&tables, number).and_then(|inode| read::seal(&tables, &inode.attr)).ok().flatten()
     }
 

@@ -1,4 +1,5 @@
-//! What the node shows to people who look. A text that cannot be made is a line with `#` that says why.
+//! The metadata server's metrics and monitoring files. If a file cannot be generated, it contains a `#`
+//! comment with the error.
 
 use kos_core::job::Filter;
 use kos_types::calls::Calls;
@@ -13,23 +14,23 @@ fn or_why(text: Result<String>) -> String {
 }
 
 impl Node {
-    /// Count the calls that a mount has answered.
+    /// Adds a mount's call statistics to the metrics.
     pub fn count_calls(&self, calls: &Calls) {
         self.figures.add(calls);
     }
 
-    /// Have those of a mount in this process taken whenever they are needed.
+    /// Registers the function that collects the embedded mount's call statistics on demand.
     pub fn count_calls_of(&self, take: fn() -> Calls) {
         self.figures.own_calls.get_or_init(|| take);
     }
 
-    /// Times of calls, how stripes stand and how far a rebuild is, for Prometheus.
+    /// Renders call latency, stripe redundancy and rebuild progress in the Prometheus text format.
     #[must_use]
     pub fn figures(&self) -> String {
         self.figures.metrics(&self.state)
     }
 
-    /// Throughput, waits and busy cores of the last hour.
+    /// Renders the throughput, p99 latency and busy cores of the last hour.
     #[must_use]
     pub fn history(&self) -> String {
         self.figures.history()
@@ -49,40 +50,41 @@ impl Node {
         self.figures.slow()
     }
 
-    /// The bytes of each type of memory, by their state.
+    /// Renders the memory tier's usage for each share.
     #[must_use]
     pub fn memory_by_type(&self) -> String {
         or_why(self.figures.memory(&self.state))
     }
 
-    /// What each snapshot holds.
+    /// Renders how many bytes each snapshot retains.
     #[must_use]
     pub fn held(&self) -> String {
         or_why(self.figures.held(&self.state))
     }
 
-    /// Which node has which sealed files in memory.
+    /// Renders which nodes cache which sealed files in memory.
     #[must_use]
     pub fn sealed_copies(&self) -> String {
         or_why(figures::copies(&self.state))
     }
 
-    /// What jobs that run have asked for, and use.
+    /// Renders the requested and the actually used resources of running jobs.
     #[must_use]
     pub fn running_jobs(&self, workers: &Workers) -> String {
         or_why(self.figures.running(&self.state, workers))
     }
 
-    /// How many jobs are in each state, and wait for what.
+    /// Renders the number of jobs in each state, and for each reason for waiting.
     #[must_use]
     pub fn job_counts(&self) -> String {
         or_why(self.figures.counts(&self.state))
     }
 
-    /// The jobs that a [`Filter`]'s text means, of those that everybody may look at, and why those of them wait that do.
+    /// Returns the jobs that match the [`Filter`] text and are visible to all users, each with its reason for
+    /// waiting, if any.
     ///
     /// # Errors
-    /// `Invalid` says what is wrong with the text; `Io`.
+    /// `Invalid` if the filter cannot be parsed, or `Io`.
     pub fn find_jobs(&self, filter: &str) -> Result<Vec<(Job, String)>> {
         self.figures.find(&self.state, &Filter::parse(filter)?)
     }

@@ -1,4 +1,5 @@
-//! The node's jobs: who runs them, and whose turn it is.
+//! The metadata server's interface to the job system: starting the runner, the scheduling policy and quotas,
+//! and job listings.
 
 use std::fs;
 use std::path::Path;
@@ -11,47 +12,49 @@ use super::Node;
 use crate::jobs::workers::Workers;
 use crate::jobs::{Runner, RunnerOptions};
 
-/// Jobs in `sched/jobs`.
+/// The maximum number of jobs listed in `sched/jobs`.
 const LISTED_MAX: u64 = 10_000;
-/// Lines of `sched/usage`.
+/// The maximum number of rows in `sched/usage`.
 const ACCOUNTS_MAX: usize = 10_000;
-/// Jobs in `sched/queue` that came after the scheduler's last round.
+/// The maximum number of jobs submitted since the last scheduling round that `sched/queue` lists.
 const NEW_MAX: usize = 1000;
 
 impl Node {
-    /// The table of those who run its jobs: none yet. `state` has who is drained, and locks; `expected` are beside the daemon;
-    /// `resumes` says that the mount of an earlier daemon goes on, and so may what its workers run.
+    /// Creates the worker registry. The directory `state` holds the list of drained workers and the agents'
+    /// lock files. `expected` names the colocated agents. `resumes` is true if the previous daemon's mount
+    /// was inherited, so that running tasks can continue.
     ///
     /// # Errors
-    /// `Io` when it cannot be read who is drained.
+    /// `Io` if the list of drained workers cannot be read.
     pub fn workers(&self, state: &Path, expected: Vec<String>, resumes: bool) -> Result<Workers> {
         Workers::new(Arc::clone(&self.state.jobs_changed), state.to_owned(), expected, resumes)
     }
 
-    /// Run its jobs.
+    /// Starts the job runner.
     ///
     /// # Errors
-    /// `Io` when no thread can be started for it.
+    /// `Io` if its thread cannot be started.
     pub fn run_jobs(&self, options: RunnerOptions) -> Result<Runner> {
         Runner::start(Arc::clone(&self.state), options)
     }
 
-    /// Schedule by another policy from now on.
+    /// Replaces the scheduling policy.
     ///
     /// # Errors
-    /// `Invalid`, with the line and what is wrong with it.
+    /// `Invalid`, naming the line and the problem.
     pub fn schedule_by(&self, policy: &str) -> Result<()> {
         self.state.propose(Op::Job(JobOp::Policy(policy.to_owned()))).map(drop)
     }
 
-    /// The policy in force, as [`Self::schedule_by`] takes it; why not, when it cannot be read.
+    /// Returns the current scheduling policy in the format of [`Self::schedule_by`], or a comment with the
+    /// error if it cannot be read.
     #[must_use]
     pub fn scheduled_by(&self) -> String {
-        // Not the last round's: there may have been none since it was changed.
+        // Read the stored policy, because the scheduler may not have run since it changed.
         job::policy(&*self.state.db).map_or_else(|e| format!("# {e}\n"), |policy| policy.to_string())
     }
 
-    /// The policy as it was written.
+    /// Returns the scheduling policy's text exactly as the user wrote it.
     ///
     /// # Errors
     /// `Io`.
@@ -59,7 +62,7 @@ impl Node {
         kos_core::settings::policy_text(&*self.state.db)
     }
 
-    /// The quotas as they were written.
+    /// Returns the stored text of the job quotas.
     ///
     /// # Errors
     /// `Io`.
@@ -67,30 +70,32 @@ impl Node {
         job::quotas_text(&*self.state.db)
     }
 
-    /// Checks the start of a text for [`Self::set_quotas`].
+    /// Validates a possibly incomplete text for [`Self::set_quotas`], without storing it.
     ///
     /// # Errors
-    /// `Invalid`, with the bad line.
+    /// `Invalid`, naming the bad line.
     pub fn check_quotas(start: &str) -> Result<()> {
         kos_core::settings::check_quotas(start, |text| sched::with_numbers(text, number_of))
     }
 
-    /// Have users, groups and types of jobs hold no more than that at once from now on. Users and groups may be named.
+    /// Replaces the quotas on the resources that users, groups and job types may hold at a time. User and
+    /// group names are converted to numeric IDs.
     ///
     /// # Errors
-    /// `Invalid`, with the line and what is wrong with it.
+    /// `Invalid`, naming the line and the problem.
     pub fn set_quotas(&self, quotas: &str) -> Result<()> {
         let text = sched::with_numbers(quotas, number_of);
         self.state.propose(Op::Job(JobOp::Quotas(text))).map(drop)
     }
 
-    /// The quotas in force, as they were written but for the numbers in place of names; why not, when they cannot be read.
+    /// Returns the current job quotas, with numeric IDs instead of names, or a comment with the error if they
+    /// cannot be read.
     #[must_use]
     pub fn quotas(&self) -> String {
         job::quotas_text(&*self.state.db).unwrap_or_else(|e| format!("# {e}\n"))
     }
 
-    /// Jobs that wait for their turn, a line each: number, name, and why.
+    /// Renders `sched/queue`: the ID, name and waiting reason of each queued job.
     #[must_use]
     pub fn queue(&self) -> String {
         let (known, newest) = {
@@ -105,7 +110,7 @@ impl Node {
         known + &new
     }
 
-    /// The newest jobs that everybody may look at, and why those of them wait that do.
+    /// Returns the newest jobs that are visible to all users, each with its reason for waiting, if any.
     ///
     /// # Errors
     /// `Io`.
@@ -123,8 +128,8 @@ impl Node {
         Ok(jobs.into_iter().map(with_why).collect())
     }
 
-    /// What tasks had that have ended, in each month and for each user and group, a line each below one with the keys: the
-    /// newest months first, as many as fit.
+    /// Renders `sched/usage`: the resource hours of finished tasks per month, user and group, newest month
+    /// first.
     ///
     /// # Errors
     /// `Io`.
@@ -138,20 +143,21 @@ impl Node {
         Ok(text)
     }
 
-    /// What the scheduler did since this process started.
+    /// Renders `sched/metrics`, the scheduler's counters since this process started.
     #[must_use]
     pub fn sched_metrics(&self) -> String {
         self.state.schedule().metrics()
     }
 }
 
-/// Milliseconds as hours, to the thousandth.
+/// Formats milliseconds as hours with three decimal places.
 fn hours(ms: u64) -> String {
     let thousandths = ms / 3600;
     format!("{}.{:03}", thousandths / 1000, thousandths % 1000)
 }
 
-/// Of a name in a table of the quotas. Those whom only a directory service knows are given by number.
+/// Resolves a name in the quota table `users` or `groups` through the local `/etc` files. Accounts from a
+/// directory service must be given by number.
 fn number_of(table: &str, name: &str) -> Option<u32> {
     let file = match table {
         "users" => "/etc/passwd",
@@ -159,7 +165,7 @@ fn number_of(table: &str, name: &str) -> Option<u32> {
         _ => return None,
     };
     let text = fs::read_to_string(file).ok()?;
-    // Both have the name first, and the number third.
+    // In both files, the name is the first field and the ID is the third.
     let found = text
         .lines()
         .map(|line| line.split(':'))

@@ -1,4 +1,5 @@
-//! Nodes that are to go, the first one among them: its place another machine takes.
+//! Draining nodes so that they can be removed. If the leader's own machine is drained, another machine must
+//! take over.
 
 use std::path::PathBuf;
 
@@ -13,7 +14,7 @@ impl Node {
         &self.state.stripes.tiers().nodes
     }
 
-    /// The nodes of this machine that keep data.
+    /// Returns the nodes on this machine that store shards.
     #[must_use]
     pub fn here(&self) -> Vec<NodeId> {
         let own = (!self.nodes().is_beside()).then_some(NodeId::FIRST);
@@ -21,22 +22,24 @@ impl Node {
         own.into_iter().chain(others.map(|node| node.client.node())).collect()
     }
 
-    /// Whether other machines keep data.
+    /// Whether any storage node is on another machine.
     #[must_use]
     pub fn has_other_machines(&self) -> bool {
         self.nodes().all().iter().any(|node| !node.is_here)
     }
 
-    /// Whether another machine has taken its place: nothing works here any more.
+    /// Whether another machine has taken over as the leader, so that this server can no longer serve
+    /// requests.
     #[must_use]
     pub fn is_replaced(&self) -> bool {
         self.state.db.is_over()
     }
 
-    /// Have what a node has moved to others, and give it no more; or give it some again.
+    /// Starts moving the data off `node` and places no new data there or, if `drains` is false, ends the
+    /// drain.
     ///
     /// # Errors
-    /// `TimedOut` for no member.
+    /// `TimedOut` if `node` is not a member.
     pub fn drain(&self, node: NodeId, drains: bool) -> Result<()> {
         if node == NodeId::FIRST && self.nodes().other(node).is_none() {
             self.nodes().drain_own(drains);
@@ -55,7 +58,7 @@ impl Node {
         }
     }
 
-    /// Those that are drained, and whether nobody misses each any more.
+    /// Returns the draining nodes, each with whether it can be removed yet.
     #[must_use]
     pub fn drained(&self) -> Vec<(NodeId, bool)> {
         let own = self.nodes().is_drained().then(|| (NodeId::FIRST, self.may_go()));
@@ -63,13 +66,13 @@ impl Node {
         own.into_iter().chain(others.map(|node| (node.client.node(), self.is_removable(node)))).collect()
     }
 
-    /// Whether this node is drained and has no data any more, and another machine can take its place.
+    /// Whether the server's own node is drained and empty, and another machine can take over as the leader.
     fn may_go(&self) -> bool {
         let is_empty = || shards::after(&self.state.db, None, 1).is_ok_and(|found| found.is_empty());
         self.nodes().is_drained() && is_empty() && !self.heirs().is_empty()
     }
 
-    /// Those of other machines that have all of the metadata.
+    /// Returns the nodes on other machines that accept shards and have an in-sync metadata replica.
     fn heirs(&self) -> Vec<NodeId> {
         let whole = self.state.db.copies();
         let others = self.nodes().all().iter().filter(|node| !node.is_here && node.takes_shards());
@@ -77,7 +80,8 @@ impl Node {
         others.filter(|node| whole.contains(&PathBuf::from(node.name()))).collect()
     }
 
-    /// Of whom one is to take its place when it ends: of nobody, unless this machine is to go.
+    /// Returns the nodes that may take over when this server stops. Empty unless this machine is fully
+    /// drained.
     pub(super) fn successors(&self) -> Vec<NodeId> {
         let others_may_go = self.nodes().all().iter().filter(|node| node.is_here).all(OtherNode::may_go);
         let may_go = others_may_go && (self.nodes().is_beside() || self.may_go());

@@ -1,4 +1,10 @@
-//! The embedded node: it puts together the committer, the stores and the background work.
+//! The metadata server, which runs on a standalone node and on the leader of a cluster. It combines the
+//! metadata store, the committer, the stripe storage and the background threads.
+//!
+//! `open` starts the server and recovers from a crash, and `fabric` implements the calls that mounts make.
+//! All changes go through the committer. In a cluster, a result may be sent to a client only once
+//! `Node::may_show` confirms that it would survive a failover. The other submodules provide status,
+//! administration and job functions for the daemon.
 
 mod accounts;
 mod cluster;
@@ -41,18 +47,21 @@ use crate::storage::redundancy::Redundancy;
 use crate::storage::tiers::PlaceUsage;
 use crate::sync::thread::Worker;
 
-/// Where a node keeps its state.
+/// The settings with which a metadata server or a shard store is opened.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// State directories: each has the metadata. With several, each is one place of shards. The first one may remember others.
+    /// The data directories. Each holds a metadata mirror and, if there are several, acts as one shard
+    /// directory. A disk list stored in the first can name further directories.
     pub state: Vec<PathBuf>,
-    /// Bytes of the memory tier; without, classes `memory` and `scratch` are kept on disk.
+    /// The size of the memory tier in bytes. If it is 0, files of the classes `memory` and `scratch` are
+    /// stored on disk.
     pub ram_bytes: u64,
-    /// The mount of an earlier process goes on: it says itself which inodes without a name are in use no more.
+    /// True if the previous daemon's mount was inherited. Unlinked inodes are then not deleted at startup,
+    /// because the mount reports when it has closed them.
     pub resumes: bool,
-    /// Go on without what is lost of damaged metadata.
+    /// Allows a start with damaged metadata, without the changes that are lost.
     pub accepts_loss: bool,
-    /// The other nodes that keep shards, and where it listens for other machines.
+    /// The cluster's storage nodes, and the address on which this node listens for other machines.
     pub cluster: Cluster,
 }
 
@@ -62,35 +71,35 @@ impl Options {
     }
 }
 
-/// Another node, which keeps shards.
+/// The status of a storage node, as the leader sees it.
 #[derive(Debug, Clone)]
 pub struct Other {
-    /// Its number.
+    /// The node's ID.
     pub id: NodeId,
-    /// Where it listens.
+    /// The address on which the node listens.
     pub addr: SocketAddr,
-    /// What its machine is called; empty where it has not said.
+    /// The host name of the node's machine. Empty until the node has reported it.
     pub host: String,
-    /// The rack that it is in, if it has said.
+    /// The node's rack, if it has reported one.
     pub rack: Option<String>,
-    /// Whether it answers.
+    /// Whether the node responds to the leader.
     pub answers: bool,
-    /// Since when it does not, and why.
+    /// If the node is down, since when and why.
     pub away: Option<Away>,
-    /// Whether its disk does not answer.
+    /// Whether the node responds, but its disk is stalled.
     pub hangs: bool,
-    /// Whether what it has is to go to others.
+    /// Whether the node is set to drain, so that its data moves to other nodes.
     pub is_drained: bool,
-    /// Whether that is done.
+    /// Whether the drain is complete, so that the node can be removed.
     pub may_go: bool,
-    /// Whether it was away for so long that what it had was written anew, as far as that could be.
+    /// Whether the node was down for so long that its shards were rebuilt on other nodes, as far as possible.
     pub is_written_off: bool,
-    /// How it was when it answered last.
+    /// The status from the node's last response.
     pub status: ShardStatus,
 }
 
 impl Other {
-    /// Of [`crate::NodeStatus`].
+    /// Returns the value for the `state` field of [`crate::NodeStatus`].
     #[must_use]
     pub const fn state(&self) -> &'static str {
         match (self.answers, self.is_drained) {
@@ -101,12 +110,13 @@ impl Other {
     }
 }
 
-/// One node in this process.
+/// The metadata server, which serves the filesystem operations of all mounts and runs the background
+/// maintenance.
 pub struct Node {
     state: Arc<NodeState>,
     figures: Arc<Figures>,
     workers: Vec<Worker>,
-    /// Files without a name that other mounts may have open since before the start.
+    /// The unlinked files found at startup, which mounts in other processes may still have open.
     pub(crate) unnamed: Vec<Ino>,
     own: Option<NodeId>,
 }
@@ -118,53 +128,54 @@ impl fmt::Debug for Node {
 }
 
 impl Node {
-    /// What happened since the start.
+    /// Returns the storage counters, which count from the server's start.
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.state.counters
     }
 
-    /// Bytes of shards read since the start, of each tier by the name of its count.
+    /// Returns, for each tier, the name of its metric and the shard bytes read since the start.
     pub fn bytes_read_by_tier(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.state.stripes.tiers().bytes_read()
     }
 
-    /// The list of what happened, also before the start.
+    /// Returns the event log, which includes events from before this start.
     #[must_use]
     pub fn events(&self) -> &Arc<Events> {
         &self.state.events
     }
 
-    /// Free all dead stripes now, also those that a clock set back holds up and those of dropped snapshots.
+    /// Frees all unreferenced stripes now, including those of deleted snapshots and those delayed by a clock
+    /// that was set back.
     ///
     /// # Errors
-    /// `Io`; the next round in the background tries again.
+    /// `Io`. The background garbage collector then retries.
     pub fn collect(&self) -> Result<()> {
         garbage::prune(&self.state)?;
         garbage::collect(&self.state, (0, u64::MAX))
     }
 
-    /// Begin a pass of scrub now; the metrics tell of its end.
+    /// Requests a scrub pass. Its completion shows in the metrics.
     pub fn scrub(&self) {
         self.state.scrub.store(true, Ordering::Relaxed);
     }
 
-    /// Begin a backup of the metadata now; the events tell of its end.
+    /// Requests a metadata backup. Its result is logged as an event.
     pub fn backup(&self) {
         self.state.backup.store(true, Ordering::Relaxed);
     }
 
-    /// Put what the metadata has of large files into stripes.
+    /// Moves all staged writes from the metadata into stripes. Small files stay inline.
     pub(crate) fn destage(&self) {
         destage::destage(&self.state, true);
     }
 
-    /// Begin a pass of compaction now; the metrics tell of its end.
+    /// Requests a compaction pass. Its completion shows in the metrics.
     pub fn compact(&self) {
         self.state.compact.store(true, Ordering::Relaxed);
     }
 
-    /// The places of the disk tier.
+    /// Returns the usage of each shard directory on disk.
     #[must_use]
     pub fn places(&self) -> Vec<PlaceUsage> {
         self.state.stripes.tiers().places()
@@ -176,32 +187,33 @@ impl Node {
         self.state.sync.has_failed()
     }
 
-    /// What is wrong with the metadata, and whether a new process would mend it.
+    /// Returns the health of the metadata store, including whether it needs a restart.
     #[must_use]
     pub fn metadata(&self) -> &Watched {
         &self.state.metadata
     }
 
-    /// Whether the metadata's disk does not answer.
+    /// Whether the disk that holds the metadata is stalled.
     #[must_use]
     pub fn is_silent(&self) -> bool {
         self.state.db.status().silent_since.is_some()
     }
 
-    /// Places that take no more writes: until a restart, or until their disks answer.
+    /// Returns the number of shard directories that accept no writes, because they have failed or their disks
+    /// are stalled.
     #[must_use]
     pub fn places_failed(&self) -> usize {
         self.state.stripes.tiers().failed().len()
     }
 
-    /// Of these, places whose disks do not answer.
+    /// Returns the number of shard directories whose disks are stalled. They also count as failed.
     #[must_use]
     pub fn places_silent(&self) -> usize {
         let statuses = self.state.stripes.tiers().statuses();
         statuses.iter().filter(|status| status.silent_since.is_some()).count()
     }
 
-    /// Whether all disks answer, and nobody has looked yet at what one lacks that was silent.
+    /// Whether all disks respond again after a stall, but the check for missing shards has not finished.
     #[must_use]
     pub fn has_new_place(&self) -> bool {
         let statuses = self.state.stripes.tiers().statuses();
@@ -210,13 +222,13 @@ impl Node {
             && self.state.silences_known.load(Ordering::Relaxed) != silences
     }
 
-    /// How many stripes are not as they should be.
+    /// Returns the numbers of stripes that lack shards, are unreadable or are badly spread.
     #[must_use]
     pub fn redundancy(&self) -> Redundancy {
         self.state.stripes.defects.counts()
     }
 
-    /// The other nodes that keep shards.
+    /// Returns the status of the storage nodes that this server reaches over the network.
     #[must_use]
     pub fn others(&self) -> Vec<Other> {
         let other = |node: &OtherNode| Other {
@@ -240,47 +252,50 @@ impl Node {
         read::is_below(&*self.state.db, ino, dir)
     }
 
-    /// What the machine of another node is like, as it says itself.
+    /// Asks `node` for a description of its machine's CPUs, memory, disks or GPUs.
     ///
     /// # Errors
-    /// `TimedOut` when it does not answer.
+    /// `TimedOut` if the node does not respond.
     pub fn describe(&self, node: NodeId, part: MachinePart) -> Result<String> {
         self.state.stripes.tiers().nodes.describe(node, part)
     }
 
-    /// Have the machine of another node let go of what lies in a GPU's memory, or take something there again.
+    /// Tells `node` to evict all files from GPU `minor` or, if `drains` is false, to use that GPU again.
     ///
     /// # Errors
-    /// `TimedOut` when it does not answer; why it does not do it.
+    /// `TimedOut` if the node does not respond, or the node's error.
     pub fn drain_gpu(&self, node: NodeId, minor: u32, drains: bool) -> Result<()> {
         self.state.stripes.tiers().nodes.drain_gpu(node, minor, drains)
     }
 
-    /// Whether a node came back, and nobody knows yet what it lacks.
+    /// Whether a node has come back and has not been checked for missing shards yet.
     #[must_use]
     pub fn has_new_node(&self) -> bool {
         self.state.stripes.tiers().nodes.has_new()
     }
 
-    /// The number of this machine, where it leads others as one of them.
+    /// Returns this machine's node ID if it is the elected leader of a cluster.
     #[must_use]
     pub const fn own(&self) -> Option<NodeId> {
         self.own
     }
 
-    /// Whether it can be asked: where too few other machines hear it, another one may lead.
+    /// Whether this server may answer requests. False once the leader's lease has expired, because another
+    /// machine may then lead.
     #[must_use]
     pub fn leads(&self) -> bool {
         self.state.db.leads()
     }
 
-    /// Whether any machine may be elected to lead: those who ask here may have to ask another one.
+    /// Whether this server is the elected leader of a cluster, so that its clients must be prepared for a
+    /// failover.
     #[must_use]
     pub fn is_elected(&self) -> bool {
         self.state.db.is_elected()
     }
 
-    /// Whether what the tables have now may be shown: with several copies, once all that count have it.
+    /// Waits until the current metadata is on all in-sync replicas. Returns whether results based on it may
+    /// be sent to a client.
     #[must_use]
     pub fn may_show(&self, clock: Option<ClientClock>) -> bool {
         self.leads() && self.state.db.await_shown(clock).is_ok()
@@ -292,25 +307,26 @@ impl Node {
         self.state.db.confirm_lead_at(clock).is_ok()
     }
 
-    /// For how long that is so at least.
+    /// Returns the time left on the leader's lease, during which no other machine can lead.
     #[must_use]
     pub fn leads_for(&self) -> Duration {
         self.state.db.leads_for()
     }
 
-    /// How many of the other nodes may fail now before data is lost; none without others.
+    /// Returns how many more storage nodes can fail without data loss, or `None` on a standalone node.
     #[must_use]
     pub fn others_may_fail(&self) -> Option<usize> {
         (!self.nodes().is_alone()).then(|| self.beyond_silent().unwrap_or(0))
     }
 
-    /// Whether the nodes that answer have enough of each stripe.
+    /// Whether the reachable nodes are known to hold enough shards of every stripe.
     #[must_use]
     pub fn can_lack_silent(&self) -> bool {
         self.beyond_silent().is_some()
     }
 
-    /// How many may fail beside those that are silent; none where these may be too many already.
+    /// Returns how many nodes can fail in addition to the unreachable ones, or `None` if too many may be
+    /// unreachable already.
     fn beyond_silent(&self) -> Option<usize> {
         let (stripes, tiers) = (&self.state.stripes, self.state.stripes.tiers());
         if tiers.nodes.has_new() || stripes.defects.counts().exposed > 0 {
@@ -323,17 +339,18 @@ impl Node {
         };
         let whole = spare(all);
         let old = stripes.defects.nodes_spare().map_or(whole, |spare| whole.min(spare.into()));
-        // What nodes have that are silent is not lost yet, and of no use.
+        // Shards on unreachable nodes are not recorded as missing yet, but cannot be read, so subtract those
+        // nodes.
         Some(old.checked_sub(all.saturating_sub(live.others))?.min(spare(live.others)))
     }
 
-    /// Bytes of the memory tier that copies of sealed files have.
+    /// Returns the bytes of the memory tier that cached sealed files occupy.
     #[must_use]
     pub fn copies_bytes(&self) -> u64 {
         self.state.copies.bytes()
     }
 
-    /// Bytes used and bytes there are of the memory tier.
+    /// Returns the used and the total bytes of the local memory tier.
     ///
     /// # Errors
     /// `Io`.
@@ -349,17 +366,17 @@ impl Node {
         self.state.stripes.tiers().pool_ram_usage()
     }
 
-    /// What the shares of the memory tier have and may have.
+    /// Returns the usage and the limit of each share of the memory tier.
     #[must_use]
     pub fn shares(&self) -> Vec<ShareUsage> {
         self.state.stripes.tiers().shares.all().into_iter().map(|(_, usage)| usage).collect()
     }
 
-    /// End cleanly: what is in memory goes to disk, and the memory tier is given back.
+    /// Shuts down cleanly: syncs the metadata, moves the memory tier's data to disk, and releases the memory.
     ///
     /// # Errors
-    /// `Busy` when somebody else still uses the node; `Io` and `NoSpace`, and then the memory
-    /// tier stays and the next start finds it.
+    /// `Busy` if another thread still uses the server. After `Io` or `NoSpace`, the memory tier is left in
+    /// place for the next start.
     pub fn close(self) -> Result<()> {
         let successors = self.successors();
         drop(self.workers);
@@ -374,29 +391,30 @@ impl Node {
         Ok(())
     }
 
-    /// Take the seal off a file by a command that says so.
+    /// Drops the cached copy of a sealed file, and calls `propose` to commit the command that unseals it.
     ///
     /// # Errors
-    /// As [`Self::propose_as`]; `InUse` while a copy of it is read in place.
+    /// As [`Self::propose_as`], or `InUse` while a program reads the cached copy directly.
     pub(crate) fn unseal(&self, ino: Ino, propose: impl FnOnce() -> Result<Reply>) -> Result<Reply> {
         self.state.copies.unseal(ino, propose)
     }
 
-    /// Apply one change on behalf of a session.
+    /// Commits one operation on behalf of a session.
     ///
     /// # Errors
-    /// As the operation says; `Fenced` when the session's epoch or grant was taken back.
+    /// The operation's own errors, or `Fenced` if the session's epoch or lease was revoked.
     pub fn propose_as(&self, origin: Origin, op: Op) -> Result<Reply> {
         self.state.commit(origin, op)
     }
 
-    /// The number of this start, higher than all before.
+    /// Returns a number that identifies this start of the server, and is higher than that of any earlier
+    /// start.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.state.term
     }
 
-    /// Logged sessions, the epoch of each, and whether it has ended.
+    /// Returns the sessions recorded in the metadata, each with its epoch and whether it has ended.
     ///
     /// # Errors
     /// `Io`.
@@ -404,7 +422,8 @@ impl Node {
         read::sessions(&*self.state.db)
     }
 
-    /// See [`kos_core::outcome_of_fenced`].
+    /// Looks up whether request `seq` of a fenced session was applied, and returns its reply if so. See
+    /// [`kos_core::outcome_of_fenced`].
     pub(crate) fn outcome_of_fenced(&self, session: (SessionId, u64), seq: u64) -> Result<Option<Reply>> {
         kos_core::outcome_of_fenced(&*self.state.db, session, seq)
     }

@@ -1,4 +1,5 @@
-//! Copies of sealed files near who reads them, on this machine and on others.
+//! The metadata server's control of the sealed caches, which keep sealed files in the memory of the machines
+//! that read them.
 
 use kos_core::read;
 use kos_types::{Error, Ino, Kind, NodeId, Result};
@@ -7,41 +8,45 @@ use super::Node;
 use crate::storage::near::Barred;
 
 impl Node {
-    /// Whether other nodes may have copies.
+    /// Whether other nodes can cache sealed files.
     pub(crate) fn has_others(&self) -> bool {
         self.state.near.is_used && !self.nodes().is_alone()
     }
 
-    /// A program has opened a sealed file, which is open on the machines of these nodes.
+    /// Records that a program has opened the sealed file `ino`, which is now open on the machines of the
+    /// nodes `at`.
     pub(crate) fn opened_sealed(&self, ino: Ino, at: &[NodeId]) {
         say(self.state.near.opened(&*self.state.db, ino, at));
     }
 
-    /// Whether the seal of a file is being taken off.
+    /// Whether caching of `ino` is blocked because the file is being unsealed.
     pub(crate) fn is_barred(&self, ino: Ino) -> bool {
         self.state.near.is_barred(ino)
     }
 
-    /// Have all other nodes drop their copies of a file, and make none while the answer lives.
+    /// Makes all other nodes drop their cached copies of `ino`, and blocks caching until the returned guard
+    /// is dropped.
     pub(crate) fn bar(&self, ino: Ino) -> Result<Barred<'_>> {
         self.state.near.bar(ino, self.nodes())
     }
 
-    /// A file was sealed: nodes that are to have all such files there draw a copy.
+    /// Handles a newly sealed file: the nodes that its caching attribute names prefetch it.
     pub(crate) fn sealed(&self, ino: Ino) {
         if self.has_others() {
             say(self.state.near.want_at(&*self.state.db, self.nodes(), ino));
         }
     }
 
-    /// The attribute of a file or directory has changed that says who is to have copies.
+    /// Schedules an update of the caches after a change to the attribute that says which nodes cache this
+    /// file or directory.
     pub(crate) fn spread(&self, ino: Ino) {
         if self.has_others() {
             self.state.near.spread_later(ino);
         }
     }
 
-    /// Which nodes have how many bytes of a sealed file in memory, as `user.kos.copies` says it.
+    /// Returns the value of `user.kos.copies`: the nodes that cache a sealed file, each with its cached
+    /// bytes.
     pub(super) fn copies_of(&self, ino: Ino) -> Result<Vec<u8>> {
         let attr = read::inode(&*self.state.db, ino)?.attr;
         if !attr.sealed {
@@ -53,7 +58,7 @@ impl Node {
     }
 }
 
-/// Without a copy it is read as any file.
+/// Logs a caching error instead of returning it, because an uncached file can still be read normally.
 fn say(done: Result<()>) {
     match done {
         Err(e) if !matches!(e.kind(), Kind::Stale) => {

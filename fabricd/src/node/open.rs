@@ -1,5 +1,7 @@
-//! How a node begins: its metadata is looked at first, and nothing is deleted before all that a start reads of it is known
-//! to be whole. What it does not name counts as garbage.
+//! Starts the metadata server, and recovers from a crash.
+//!
+//! Shards that the metadata does not reference are treated as garbage. Startup therefore reads and verifies
+//! the metadata that it needs before it deletes anything.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -42,29 +44,29 @@ use crate::sync::taken_along::Turns;
 use crate::sync::thread::Worker;
 use crate::sync::timed_lock::TimedLock;
 
-/// For machines that have copies to start.
+/// How long startup waits for a quorum of the machines that hold replicas.
 const OTHERS_LIMIT: Duration = Duration::from_secs(40);
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Which machine's shards the index beside the metadata tells of.
+/// The metadata key that names the machine whose local shards the shard index describes.
 const LEADER: &[u8] = b"l";
 
-/// How a machine begins to lead others.
+/// The circumstances under which a machine starts a term as the leader.
 #[derive(Debug, Clone, Copy)]
 pub struct Begins {
-    /// Its number.
+    /// This machine's node ID.
     pub own: NodeId,
-    /// In which it leads.
+    /// The term in which this machine leads.
     pub term: u64,
-    /// Terms since that of the last change.
+    /// The number of terms that have passed since the term of the last metadata change.
     pub terms: u64,
-    /// What was not synced may be gone.
+    /// True if acknowledged changes that were not synced to disk may have been lost.
     pub is_lossy: bool,
-    /// A machine that was just found to say nothing: the start does not wait for it again.
+    /// A machine that was just found to be unreachable, so that startup need not wait for it again.
     pub silent: Option<NodeId>,
 }
 
-/// How it begins, where the metadata was a copy.
+/// Reads the marker that says that this node takes over with a replica of the older protocol.
 fn recovery(state: &Path) -> Result<Option<Recovery>> {
     match std::fs::read_to_string(state.join(LIFE)) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -76,7 +78,8 @@ fn recovery(state: &Path) -> Result<Option<Recovery>> {
     }
 }
 
-/// What of the last numbers may be missing.
+/// Determines which recent changes may have been lost, and thus which IDs startup must skip to avoid reusing
+/// them.
 fn lost(options: &Options, db: &Db) -> Lost {
     match options {
         Options { accepts_loss: true, .. } => Lost::Any,
@@ -86,16 +89,16 @@ fn lost(options: &Options, db: &Db) -> Lost {
     }
 }
 
-/// Whose a new node is: its process's.
+/// Returns the owner of a newly created filesystem: this process's effective user and group.
 fn owner() -> Cred {
     Cred { uid: rustix::process::geteuid().as_raw(), gid: rustix::process::getegid().as_raw() }
 }
 
 impl Node {
-    /// Open the state, or make it, and recover from whatever end it had.
+    /// Opens or creates the node's data directories, and recovers from an unclean shutdown.
     ///
     /// # Errors
-    /// `Busy` when another process has it; `Io`.
+    /// `Busy` if another process uses the directories, or `Io`.
     pub fn open(options: &Options) -> Result<Self> {
         let Some(first) = options.state.first() else {
             return Err(Error::new(Kind::Invalid, "open: no data directory was given"));
@@ -111,7 +114,8 @@ impl Node {
             let (state, watched) = (Arc::new(Mutex::new(options.state.clone())), Arc::default());
             let watch = Watch { db: Arc::clone(&db), events: Arc::clone(&events), state, watched };
             match Self::begin(&options, first, &events, watch, None) {
-                // Another copy of what could not be read, once nobody has it open any more.
+                // The primary database is damaged. Close its mirrors, and retry with one of them as the
+                // primary.
                 Err(_) if metadata::leave_damaged(&db) => db.end_copies(),
                 Ok(mut node) => {
                     node.workers.extend(lives);
@@ -123,10 +127,10 @@ impl Node {
         }
     }
 
-    /// Lead other machines, with the copy that this one has of the metadata.
+    /// Starts the server as the leader of a cluster, on this machine's metadata replica.
     ///
     /// # Errors
-    /// `Io`; `Busy` while that is made anew.
+    /// `Io`, or `Busy` while a resync replaces the replica.
     pub fn lead(options: &Options, member: &Member, begins: Begins) -> Result<Self> {
         let Some(first) = options.state.first() else {
             return Err(Error::new(Kind::Invalid, "cannot become the leader: no data directory was given"));
@@ -143,8 +147,8 @@ impl Node {
         )
     }
 
-    /// The metadata, and nodes that may have copies of it. After a crash it takes half of the machines that have one: they may
-    /// just be starting, too, and at other addresses.
+    /// Opens the metadata store, and returns it with the nodes that may hold replicas. After a crash, half of
+    /// those machines must be reachable, so this retries while they start up, possibly at new addresses.
     fn tables(
         options: &mut Options,
         first: &Path,
@@ -163,7 +167,7 @@ impl Node {
                     if door.is_none() {
                         continue;
                     }
-                    // Others may have said through it where they are now.
+                    // Other machines may have announced new addresses through the temporary listener.
                     let now = Cluster::of(first)?;
                     if now != options.cluster {
                         others = copying::candidates(first, &now.members)?;
@@ -223,7 +227,8 @@ impl Node {
         for failed in tiers.failed() {
             events.add("failed", &failed.to_string());
         }
-        // An unsealed file has none: it goes before the seal does.
+        // A cached copy from the previous daemon is still valid if its file is sealed, because unsealing
+        // drops the copy first.
         let keeps = |ino, size| {
             let attr = options.resumes.then(|| read::inode(&*db, ino).ok())??.attr;
             (attr.sealed && attr.size == size).then(|| bytes_of(&attr).0)
@@ -250,7 +255,7 @@ impl Node {
             ids: Ids::new(0),
             term: 0,
             silences_known: AtomicU64::new(0),
-            // The last end may have interrupted it.
+            // The last shutdown may have interrupted pruning.
             prune: AtomicBool::new(true),
             partly_deleted: Mutex::default(),
             rebuilding: Mutex::default(),
@@ -271,7 +276,7 @@ impl Node {
                 }
             }
         }
-        // Who was dropping a job goes on with the next leader.
+        // If mounts have survived a failover, job files that they are still writing must stay valid.
         let has_mounts =
             leads.is_some() && read::sessions(&*state.db)?.iter().any(|(.., has_ended)| !has_ended);
         state.propose(Op::Job(JobOp::Open { resumes: options.resumes || has_mounts }))?;
@@ -289,7 +294,7 @@ impl Node {
         Ok(Self { state, figures, workers, unnamed, own: leads.map(|leads| leads.own) })
     }
 
-    /// The background work that every node has.
+    /// Starts the maintenance threads that every metadata server runs.
     fn chores(state: &Arc<NodeState>) -> Result<Vec<Worker>> {
         let starts = [
             garbage::start,
@@ -307,7 +312,8 @@ impl Node {
         starts.into_iter().map(|start| start(Arc::clone(state))).collect()
     }
 
-    /// Skip numbers that may be lost. Answers which shards of the index are here.
+    /// Prepares the metadata for this start, skipping IDs that lost changes may have used. Returns the
+    /// entries of `index` that describe this machine's shards.
     fn go_on(
         db: &Db,
         (options, first): (&Options, &Path),
@@ -318,7 +324,7 @@ impl Node {
         let index = if let Some(begins) = leads {
             Self::own_index(db, options, begins.own, index)?
         } else if recovery(first)?.is_some() {
-            // It tells of the disks of another machine.
+            // The shard index describes the previous leader's disks, so discard it.
             shards::forget_all(db, &index)?;
             std::fs::remove_file(first.join(LIFE)).map_err(|e| Error::io(LIFE, &e))?;
             events.add("recovered", "this node continues from a metadata replica");
@@ -337,12 +343,13 @@ impl Node {
             Some(Begins { is_lossy: true, .. }) => Lost::Any,
             _ => lost(options, db),
         };
-        // Synced with the batch that is opened next.
+        // This write becomes durable with the sync in `NodeState::open_batch`, which follows.
         db.write(numbers::begin(db, lost, leads.map_or(1, |begins| begins.terms))?)?;
         Ok(index)
     }
 
-    /// The shards that are beside the copy, where it was this machine that led last and kept some there.
+    /// Returns the shard index if it describes this machine's disks, because this machine was also the
+    /// previous leader. Otherwise clears the index and claims it for this machine.
     fn own_index(
         db: &Db,
         options: &Options,
@@ -360,24 +367,24 @@ impl Node {
         Ok(Vec::new())
     }
 
-    /// Where the tables say that each shard is; none where they are new.
+    /// Reads the shard index. Returns `None` if the database is not initialized yet.
     fn index(db: &Db) -> Result<Option<Vec<shards::Indexed>>> {
         if Tables::get(db, keys::STATE)?.is_none() {
             return Ok(None);
         }
-        // One of another format is refused here.
+        // Reading the state record rejects metadata of an unsupported format.
         read::state(db)?;
         shards::all(db).map(Some)
     }
 
-    /// Make the tables of a new node.
+    /// Initializes the metadata of a new filesystem, unless there are signs of an existing one.
     fn initialise(
         disks: &Disks,
         first: &Path,
         events: &Events,
         watch: &Watch,
     ) -> Result<Vec<shards::Indexed>> {
-        // Without the index every shard would count as garbage.
+        // Refuse if shards exist, because with an empty index they would all be deleted as garbage.
         let mut places = disks.all().iter().flat_map(|disk| disk.places());
         if let Some((_, place)) = places.find(|(_, place)| place.join("lock").exists()) {
             let what = format!("{} holds shards, but {} has no metadata", place.display(), first.display());
@@ -387,7 +394,8 @@ impl Node {
             ));
         }
         backups::refuse_new_tables(first)?;
-        // Others have shards of the files that there were, and would be told to free them.
+        // A leader must not start with empty metadata, because it would tell the other nodes to free the
+        // shards of all existing files.
         if watch.db.is_elected() {
             let what = "cannot become the leader: this machine's metadata replica is empty, and no other \
                  replica answers; see `kos recover --help`";
@@ -395,7 +403,7 @@ impl Node {
         }
         watch.db.write(kos_core::initialise_for(now(), owner()))?;
         watch.db.sync_alone()?;
-        // Later ones, and those that find no room yet, are made while the node serves.
+        // A failure is not fatal, because missing mirrors are also created in the background.
         if let Err(e) = watch.make_copies(|| true) {
             events.add("metadata", &format!("the metadata has no mirror yet: {}", e.step()));
         }

@@ -1,4 +1,5 @@
-//! The node as mounts on other machines have it that code and read stripes themselves.
+//! The metadata server's support for remote mounts, which encode stripes themselves and exchange the shards
+//! directly with the nodes.
 
 use std::net::SocketAddr;
 
@@ -8,36 +9,38 @@ use kos_types::{Class, NodeId, Pin, Policy, Result, StripeId};
 use super::Node;
 
 impl Node {
-    /// With its address, which only the first node lacks here.
+    /// Pairs `node` with its address. The address is `None` for the server's own node.
     fn found(&self, node: NodeId) -> (NodeId, Option<SocketAddr>) {
         let other = self.state.stripes.tiers().nodes.find(node);
         (node, other.ok().map(|other| other.client.addr()))
     }
 
-    /// Number a stripe and say which node is to have each shard.
+    /// Allocates a stripe ID, and chooses the node for each shard.
     ///
     /// # Errors
-    /// `Unsupported` where no other node keeps shards; `Busy`, `Io`.
+    /// `Unsupported` if no other node stores shards, `Busy` or `Io`.
     pub fn assign_stripe(&self, policy: Policy) -> Result<Scattered> {
-        // The writer may just have waited for a replica, and must not wait for the same node again.
+        // Refresh the lagging nodes first. The writer may just have waited for a slow replica, and must not
+        // wait for that node again with its shards.
         self.note_lagging_replicas();
         let (stripe, nodes) = self.state.assign_stripe(policy)?;
         let nodes = nodes.into_iter().map(|node| self.found(node)).collect();
         Ok(Scattered { stripe, geometry: policy.geometry, len: 0, nodes })
     }
 
-    /// All shards of such a stripe are there, with `len` bytes of a file.
+    /// Confirms that a mount has stored all shards of an assigned stripe, which holds `len` bytes of file
+    /// data.
     ///
     /// # Errors
-    /// `Stale` when it was dropped; `Invalid` when one is missing.
+    /// `Stale` if the stripe was dropped, or `Invalid` if a shard is missing.
     pub fn keep_stripe(&self, stripe: StripeId, len: u64) -> Result<()> {
         self.state.stripes.keep(stripe, len)
     }
 
-    /// Which node has each shard of a stripe.
+    /// Returns the node and the address of each shard of `stripe`.
     ///
     /// # Errors
-    /// `NotFound` when it is gone; `Unsupported` where no other node keeps shards.
+    /// `NotFound` if the stripe was freed, or `Unsupported` if no other node stores shards.
     pub fn find_stripe(&self, stripe: StripeId) -> Result<Scattered> {
         let record = self.state.stripes.find(stripe)?;
         let geometry = record.policy.geometry;

@@ -1,4 +1,4 @@
-//! Snapshots that are taken by themselves.
+//! Automatic snapshots: their schedule, and deleting them when space runs out.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -12,18 +12,19 @@ use crate::maintenance::snapshots;
 use crate::storage::reservations::coded;
 use crate::storage::snapshots::Flush;
 
-/// For other nodes to say how much room they have now.
+/// How long a reservation waits for other nodes to report the space freed by deleting snapshots.
 const TOLD: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(100);
 
 impl Node {
-    /// When they are taken and how many are kept, a line for each rule; why not, when that cannot be read.
+    /// Returns the rules for taking and retaining automatic snapshots, one per line, or a comment with the
+    /// error if they cannot be read.
     #[must_use]
     pub fn snapshot_rules(&self) -> String {
         automatic::rules(&*self.state.db).unwrap_or_else(|e| format!("# {e}\n"))
     }
 
-    /// The rules as they were written.
+    /// Returns the stored text of the snapshot rules.
     ///
     /// # Errors
     /// `Io`.
@@ -31,28 +32,30 @@ impl Node {
         automatic::rules(&*self.state.db)
     }
 
-    /// Take them by other rules from now on. Without any none is taken, and those that are there stay.
+    /// Replaces the rules for automatic snapshots. With no rules, no new snapshots are taken and existing
+    /// ones remain.
     ///
     /// # Errors
-    /// `Invalid`, with the line and what is wrong with it.
+    /// `Invalid`, naming the line and the problem.
     pub fn schedule_snapshots(&self, rules: &str) -> Result<()> {
         self.state.propose(Op::ScheduleSnapshots { rules: rules.to_owned() })?;
         self.state.snapshots.asked.store(true, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Have this done before each, which commits what mounts have buffered.
+    /// Registers the callback that commits the mounts' buffered writes before each automatic snapshot.
     pub(crate) fn flush_before_snapshots(&self, flush: Flush) {
-        // The sessions of one node are made once.
+        // The result is ignored, because the only caller is the session manager, which is created once per
+        // server.
         drop(self.state.snapshots.flush.set(flush));
     }
 
-    /// Bytes of user data that only they hold.
+    /// Returns the bytes of user data that only automatic snapshots retain.
     pub(super) fn held_by_snapshots(&self) -> u64 {
         self.state.stripes.user_bytes(self.state.snapshots.held.load(Ordering::Relaxed))
     }
 
-    /// Do what found no room for so many bytes of a file, once more with what only snapshots hold that were taken by themselves.
+    /// Deletes automatic snapshots to free space for `bytes` of the file `ino`, then retries `reserve`.
     pub(super) fn with_room_of_snapshots(
         &self,
         (ino, bytes): (Ino, u64),

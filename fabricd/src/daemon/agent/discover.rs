@@ -10,7 +10,7 @@ use fabricd::{gpus, machine};
 use kos_types::{Error, Result};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// One of several equal slices of a machine: slice `number`, counted from 0, out of `of` slices.
+/// An equal slice of a machine: slice `number`, counted from 0, out of `of` slices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Part {
     number: usize,

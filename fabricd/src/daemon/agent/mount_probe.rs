@@ -165,7 +165,7 @@ mod tests {
             [Answer::Other, Answer::Fuse, Answer::Other].map(|said| probe.note(Some(said))),
             [Ok(false), Ok(true), Ok(false)]
         );
-        let why = probe.note(Some(Answer::Other)).expect_err("it is no mount of ours");
+        let why = probe.note(Some(Answer::Other)).expect_err("nothing is mounted");
         assert!(why.to_string().contains("/kos is not responding"), "{why}");
     }
 }

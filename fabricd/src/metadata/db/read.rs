@@ -1,4 +1,5 @@
-//! What the tables answer: from memory on the caller's thread, from the disk in another one.
+//! Reads from the metadata store. Cached data is read on the caller's thread, and disk reads run on another
+//! thread with a timeout.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,15 +11,17 @@ use rocksdb::{DB, ErrorKind, ReadOptions, ReadTier};
 use super::{Db, WRITE_LIMIT};
 use crate::metadata::rewritten::{self, Known, Records};
 
-/// What is waited for a read, of which there is no other copy: as long as for a change.
+/// The timeout for a disk read. It is as long as for a write, because there is no other source to fall back
+/// on.
 const READ_LIMIT: Duration = WRITE_LIMIT;
-/// A search among a file's extents passes so many that were taken away or written over before they are looked up in another way.
+/// The number of tombstones and overwritten keys that an extent search may skip before the file's extents are
+/// loaded into `Rewritten` instead.
 const SKIPPED_MAX: u64 = 32;
-/// What RocksDB says of more.
+/// The text in RocksDB's error when a search exceeds `SKIPPED_MAX`.
 const SKIPPED: &str = "internal keys skipped";
 
 impl Db {
-    /// Do what reads: on this thread what is in memory, in another one what is not.
+    /// Runs `read` against cached data on this thread, and repeats it on a disk thread if it needs the disk.
     fn read<T: Send + 'static>(
         &self,
         step: &'static str,
@@ -31,7 +34,8 @@ impl Db {
         self.ask(step, move |db| read(db, ReadOptions::default()))
     }
 
-    /// Look for what is between these keys.
+    /// Runs a range query between `from` and `to`. For the extents of a heavily overwritten file, `among`
+    /// answers from the cached extents; otherwise `in_tables` queries RocksDB.
     fn search<T: Send + 'static>(
         &self,
         step: &'static str,
@@ -65,7 +69,7 @@ impl Db {
         self.read(step, in_tables)
     }
 
-    /// Read from the disk.
+    /// Runs `read` on a disk thread, and waits up to `READ_LIMIT`.
     fn ask<T: Send + 'static>(
         &self,
         step: &'static str,
@@ -78,17 +82,17 @@ impl Db {
         found.map_err(|e| own.seen(step, &e))
     }
 
-    /// Every pair whose key begins with `prefix`, in order.
+    /// Calls `f` for every record whose key starts with `prefix`, in key order.
     pub(crate) fn each(&self, prefix: &[u8], f: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(keys::end_of(prefix));
         self.walk(prefix, options, f)
     }
 
-    /// Every pair that there is now, whatever is changed meanwhile.
+    /// Calls `f` for every record of a consistent snapshot, unaffected by concurrent writes.
     pub(crate) fn each_at_once(&self, f: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
         let mut options = ReadOptions::default();
-        // What programs use stays there.
+        // Do not let a full scan evict the blocks that applications are using.
         options.fill_cache(false);
         self.walk(&[], options, f)
     }
@@ -136,10 +140,10 @@ impl Tables for Db {
     }
 }
 
-/// What RocksDB answers.
+/// The result of a RocksDB read.
 type Read<T> = std::result::Result<T, rocksdb::Error>;
 
-/// At most `max` pairs with `from <= key < to`, in order.
+/// Returns a query for at most `max` records with `from <= key < to`, in order.
 fn scan_in(
     from: &[u8],
     to: &[u8],
@@ -160,7 +164,7 @@ fn scan_in(
     }
 }
 
-/// The last pair with `from <= key <= last`.
+/// Returns a query for the last record with `from <= key <= last`.
 fn last_in(from: &[u8], last: &[u8]) -> impl Fn(&DB, ReadOptions) -> Read<Option<Pair>> + Send + use<> {
     let (from, last) = (from.to_vec(), last.to_vec());
     move |db, mut options| {
@@ -172,7 +176,7 @@ fn last_in(from: &[u8], last: &[u8]) -> impl Fn(&DB, ReadOptions) -> Read<Option
     }
 }
 
-/// Only what is in memory: `Incomplete` where the disk has to be asked.
+/// Returns read options that make RocksDB fail with `Incomplete` instead of accessing the disk.
 pub(super) fn in_memory() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_read_tier(ReadTier::BlockCache);
@@ -204,7 +208,7 @@ mod tests {
             }
             assert!(
                 matches!(db.own.rewritten.find(ino, |_| ()), Known::Found(())),
-                "RocksDB says it otherwise"
+                "RocksDB's error text has changed"
             );
             db.write([(extent(5), Some(vec![2]))]).expect("writes");
             assert_eq!(db.last(&first, &extent(998)), Ok(Some((extent(5), vec![2]))));
