@@ -206,7 +206,7 @@ mod tests {
         assert_eq!(ask(&mut copy, 2, &add(at(0, 0), at(2, 1), 0)), Err(Replaced(3)));
         assert_eq!(ask(&mut copy, 3, &add(at(0, 0), at(3, 4), 0)), Ok(vec![Task::Write]));
         for elsewhere in [at(3, 3), at(2, 4), at(3, 5)] {
-            assert_eq!(ask(&mut copy, 5, &add(elsewhere, at(5, 9), 0)), Ok(vec![]), "it says where it is");
+            assert_eq!(ask(&mut copy, 5, &add(elsewhere, at(5, 9), 0)), Ok(vec![]), "the append is ignored");
         }
         assert_eq!((copy.has().last, copy.has().synced), (at(3, 4), 0));
         assert_eq!(ask(&mut copy, 5, &Request::Sync), Ok(vec![Task::Sync(at(3, 4))]));

@@ -73,12 +73,12 @@ mod tests {
     fn who_stood_still_is_heard_anew_before_it_answers() {
         let mut lease = Lease::default();
         assert!(!lease.lasts(0));
-        assert_eq!(lease.meet(1000 * MS, 7, 50 * MS), 1000 * MS, "they meet for the first time");
+        assert_eq!(lease.meet(1000 * MS, 7, 50 * MS), 1000 * MS, "the first clock sample");
         lease.heard(1000 * MS);
         assert!(lease.lasts(1799 * MS) && !lease.lasts(1800 * MS));
-        assert_eq!(lease.meet(1500 * MS, 7, 550 * MS), 1000 * MS, "both clocks went on");
-        assert_eq!(lease.meet(1600 * MS, 7, 751 * MS), 1600 * MS, "the own one stood still");
-        assert!(!lease.is_since(1600 * MS), "nobody has heard it since");
+        assert_eq!(lease.meet(1500 * MS, 7, 550 * MS), 1000 * MS, "both clocks advanced");
+        assert_eq!(lease.meet(1600 * MS, 7, 751 * MS), 1600 * MS, "the leader was paused");
+        assert!(!lease.is_since(1600 * MS), "no quorum has confirmed the leader since");
         assert_eq!(lease.meet(1700 * MS, 7, 800 * MS), 1600 * MS);
         assert_eq!(lease.meet(1600 * MS + MET, 7, 751 * MS + MET), 1600 * MS + MET, "they may have drifted");
     }

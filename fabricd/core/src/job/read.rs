@@ -1,3 +1,5 @@
+//! Read-only queries for jobs, their tasks and the scheduling policy.
+
 use alloc::string::String;
 use alloc::vec::Vec;
 

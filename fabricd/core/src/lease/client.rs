@@ -54,13 +54,9 @@ pub enum Input {
     },
     /// A running request has completed: its changes are buffered or committed, and the kernel has the reply.
     /// A running request must never wait for another lease.
-    End {
-        request: RequestId,
-    },
+    End { request: RequestId },
     /// A parked request should time out immediately, because its process was killed.
-    GiveUp {
-        request: RequestId,
-    },
+    GiveUp { request: RequestId },
     /// An [`Output::Flush`] has completed. The data was either committed, or discarded and reported as lost.
     Flushed {
         /// The recall that required the flush.
@@ -118,9 +114,7 @@ pub enum Output {
         message: ToLeader,
     },
     /// The request has its leases. Run it, and then report `Input::End`.
-    Ready {
-        request: RequestId,
-    },
+    Ready { request: RequestId },
     /// Run the request although its leases are being recalled, and then report `Input::End`.
     Admitted {
         request: RequestId,
@@ -128,17 +122,11 @@ pub enum Output {
         ino: Ino,
     },
     /// Fail the request, because it did not get its leases in time.
-    TimedOut {
-        request: RequestId,
-    },
+    TimedOut { request: RequestId },
     /// Fail the request, because too many requests are waiting or because it blocks a recall.
-    Busy {
-        request: RequestId,
-    },
+    Busy { request: RequestId },
     /// The session was lost while the request ran, so reply with `EIO`.
-    Lost {
-        request: RequestId,
-    },
+    Lost { request: RequestId },
     /// Commit the buffered writes in a recalled range. No new writes are buffered there until the recall is
     /// complete.
     Flush {

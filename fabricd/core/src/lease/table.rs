@@ -49,9 +49,7 @@ pub enum Event {
         epoch: Epoch,
     },
     /// A session has returned all of its leases, and was closed in the metadata.
-    Closed {
-        session: SessionId,
-    },
+    Closed { session: SessionId },
     /// A message has arrived from a mount.
     Message {
         session: SessionId,

@@ -1,3 +1,5 @@
+//! Creates inodes, including unnamed files and whiteouts.
+
 use alloc::vec::Vec;
 
 use kos_types::{Attr, Cred, Error, FileKind, Ino, Kind, Result, limits};

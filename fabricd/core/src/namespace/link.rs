@@ -1,3 +1,5 @@
+//! Creates hard links.
+
 use kos_types::{Attr, Error, FileKind, Ino, Kind, Result, limits};
 
 use super::{check_name, fixed, put_entry, touch_dir};

@@ -1,3 +1,5 @@
+//! Renames and exchanges directory entries.
+
 use alloc::vec::Vec;
 
 use kos_types::{Error, FileKind, Ino, Kind, ROOT, RenameMode, Reply, Result};

@@ -1,3 +1,5 @@
+//! Changes an inode's size, owner, mode and timestamps.
+
 use kos_types::{Attr, Error, FileKind, Ino, Kind, Result, SetAttr, TimeChange, limits};
 
 use super::create::libc_mode::{GROUP_EXEC, SETGID, SETUID};

@@ -1,3 +1,5 @@
+//! Removes directory entries, and deletes orphan inodes.
+
 use kos_types::{Attr, Error, FileKind, Ino, Kind, Result};
 
 use super::{delete_entry, drop_link, entry, fixed, touch_dir};

@@ -1,3 +1,5 @@
+//! Sets and removes extended attributes, including ACLs, quotas and seals.
+
 use kos_types::xattr::FLAGS;
 use kos_types::{Error, Ino, Kind, Result, XattrMode, limits};
 

@@ -84,7 +84,7 @@ fn a_clock_that_jumps_costs_one_at_most() {
     let tomorrow = Time { secs: today + 24 * HOUR, nanos: 0 };
     let is_due = |hours| automatic::is_due(&fs.tables, tomorrow, Some(Duration::from_hours(hours)));
     assert_eq!((is_due(11), is_due(12)), (Ok(false), Ok(true)));
-    assert!(look(&mut fs, today + 24 * HOUR), "it goes on from where the clock is right");
+    assert!(look(&mut fs, today + 24 * HOUR), "snapshots resume once the clock is correct");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Compaction changes where bytes are, never which, and loses against every other change.
+//! Tests that compaction relocates data without changing it, and fails if a concurrent write changed an
+//! extent.
 
 use kos_core::{AsOf, read};
 use kos_types::{ExtentPut, FileKind, Ino, Kind, Op, Policy, ROOT, Reply, Result, Source, StripeId};
@@ -6,7 +7,7 @@ use kos_types::{ExtentPut, FileKind, Ino, Kind, Op, Policy, ROOT, Reply, Result,
 use crate::fs::Fs;
 use crate::invariants;
 
-/// A file of four extents of 10 bytes, each of a stripe of its own with 20 bytes.
+/// Creates a file with four 10-byte extents, each in its own 20-byte stripe.
 fn fragments(fs: &mut Fs) -> (Ino, Vec<ExtentPut>) {
     let ino = fs.create(ROOT, "f", FileKind::File);
     let extents = (0..4).map(|i| ExtentPut { off: i * 10, len: 10, stripe: StripeId(i + 1), at: 5 });

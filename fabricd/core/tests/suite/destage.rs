@@ -1,4 +1,5 @@
-//! What was kept with the metadata goes into a stripe; whatever changed meanwhile stays.
+//! Tests of destaging, which moves inline data into a stripe and skips extents that have changed in the
+//! meantime.
 
 use kos_core::{AsOf, read};
 use kos_types::limits::INLINE_BYTES_MAX;
@@ -7,11 +8,12 @@ use kos_types::{FileKind, Ino, Kind, Op, Policy, ROOT, Reply, Result, Source, St
 use crate::fs::Fs;
 use crate::invariants;
 
-/// The largest record, and where one begins that has another one right behind it.
+/// The size of the largest inline extent. The test files have one at offset `AT`, directly followed by
+/// another extent.
 const FULL: u64 = INLINE_BYTES_MAX as u64;
 const AT: u64 = 5000;
 
-/// Two files with three records each, of which the last two are neighbours.
+/// Creates two files with three inline extents each, of which the last two are adjacent.
 fn files(fs: &mut Fs) -> [Ino; 2] {
     ["a", "b"].map(|name| {
         let ino = fs.create(ROOT, name, FileKind::File);
@@ -22,7 +24,7 @@ fn files(fs: &mut Fs) -> [Ino; 2] {
     })
 }
 
-/// All their extents, one behind the other in a stripe; and its length.
+/// Lays out all extents of `files` consecutively in a stripe. Returns them with the stripe's length.
 fn all(fs: &Fs, files: &[Ino]) -> (Vec<Staged>, u64) {
     let (mut found, mut at) = (Vec::new(), 0);
     for &ino in files {
@@ -38,7 +40,7 @@ fn destage(fs: &mut Fs, id: u64, (extents, len): (&[Staged], u64)) -> Result<Rep
     fs.run(Op::Destage { stripe: (StripeId(id), Policy::default(), len), extents: extents.to_vec() })
 }
 
-/// What is in a stripe: first byte of the file, bytes, first byte in the stripe.
+/// Returns the file's extents that are in stripes, as `(file offset, length, stripe offset)`.
 fn staged(fs: &Fs, ino: Ino) -> Vec<(u64, u64, u64)> {
     let map = read::extents(&fs.tables, ino, 0, u64::MAX).expect("extents");
     let in_stripe = |extent: kos_types::Extent| match extent.source {

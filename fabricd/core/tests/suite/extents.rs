@@ -1,4 +1,4 @@
-//! Maps of files with more extents than one answer or one step of a command takes.
+//! Tests of files that have more extents than fit in one response or one scan.
 
 use kos_core::{keys, read, record};
 use kos_types::limits::EXTENTS_MAX;
@@ -11,10 +11,10 @@ use crate::invariants;
 use crate::rng::{self, Rng};
 
 const STRIPE: StripeId = StripeId(1);
-/// Of a file in these tests: several times [`EXTENTS_MAX`] and the core's own steps.
+/// The number of extents in a test file: several times [`EXTENTS_MAX`] and the state machine's scan size.
 const EXTENTS: u64 = 10_000;
 
-/// A file with an extent of a byte at each multiple of `step`, all of one stripe.
+/// Creates a file with a one-byte extent at each multiple of `step`, all in one stripe.
 fn comb(fs: &mut Fs, name: &str, step: u64) -> Ino {
     let ino = fs.create(ROOT, name, FileKind::File);
     let teeth: Vec<_> = (0..EXTENTS).map(|i| (i * step, 1, i)).collect();
@@ -24,7 +24,7 @@ fn comb(fs: &mut Fs, name: &str, step: u64) -> Ino {
     ino
 }
 
-/// The map of `off..off+len`, from as many answers as it takes: gap-free, each with progress.
+/// Reads the full extent map of a range page by page, and checks that each page advances without gaps.
 fn map(fs: &Fs, ino: Ino, off: u64, len: u64) -> Vec<Extent> {
     let (mut extents, mut at) = (Vec::new(), off);
     loop {
@@ -43,7 +43,7 @@ fn map(fs: &Fs, ino: Ino, off: u64, len: u64) -> Vec<Extent> {
     }
 }
 
-/// The stripe's byte at each byte of the file.
+/// Returns the stripe offset of each byte of the file, or `None` within holes.
 fn bytes(extents: &[Extent]) -> Vec<Option<u64>> {
     let each = extents.iter().flat_map(|extent| {
         (0..extent.len).map(|i| match &extent.source {
@@ -125,12 +125,12 @@ fn many_extents_are_cut_shared_and_dropped() {
     target[500..15_500].copy_from_slice(&source[3001..18_001]);
     assert_eq!(bytes(&map(&fs, to, 0, u64::MAX / 2)), target);
     invariants::check(&fs.tables);
-    // Extents that touch: none is lost between two steps.
+    // Clone adjacent extents, to check that none is lost between two scans.
     let dense = comb(&mut fs, "dense", 1);
     fs.run(Op::Clone { from: dense, from_off: 7, to, to_off: 0, len: 5000 }).expect("clone");
     target[..5000].copy_from_slice(&bytes(&map(&fs, dense, 7, 5000)));
     assert_eq!(bytes(&map(&fs, to, 0, u64::MAX / 2)), target);
-    // Within one file, over the end.
+    // Clone within one file, to a range that extends past its end.
     fs.run(Op::Clone { from: to, from_off: 100, to, to_off: 29_000, len: 12_000 }).expect("clone");
     target.resize(41_000, None);
     target.copy_within(100..12_100, 29_000);

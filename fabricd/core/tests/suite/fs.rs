@@ -1,4 +1,4 @@
-//! A filesystem in memory, one call a command.
+//! An in-memory filesystem for tests, with helper methods that each apply one command.
 
 use kos_core::{Effect, MemTables, apply, initialise};
 use kos_types::{
@@ -9,7 +9,7 @@ use kos_types::{
 #[derive(Debug)]
 pub(crate) struct Fs {
     pub(crate) tables: MemTables,
-    /// What the last command set free.
+    /// The stripes that the last command freed.
     pub(crate) freed: Vec<StripeId>,
     pub(crate) clock: i64,
 }
@@ -29,7 +29,7 @@ impl Fs {
         self.run_placed(origin, op, Vec::new())
     }
 
-    /// The same, with stripes that are on several nodes.
+    /// Like `run_as`, with an explicit shard placement for the command's new stripes.
     pub(crate) fn run_placed(
         &mut self,
         origin: Origin,
@@ -75,7 +75,7 @@ impl Fs {
         self.run(Op::SetXattr { ino, name: name.into(), value: value.into(), mode: XattrMode::Any })
     }
 
-    /// Commit a new stripe of `len` bytes, with extents `(off, len, at)` in it.
+    /// Commits a new stripe of `len` bytes, with extents given as `(file offset, length, stripe offset)`.
     pub(crate) fn commit(
         &mut self,
         ino: Ino,
@@ -87,7 +87,7 @@ impl Fs {
         self.put(ino, vec![(id, Policy::default(), len)], extents, Vec::new())
     }
 
-    /// Commit bytes that stay with the metadata.
+    /// Commits inline data, which is stored in the metadata.
     pub(crate) fn inline(&mut self, ino: Ino, inline: &[(u64, &[u8])]) -> Result<Reply> {
         let inline = inline.iter().map(|&(off, bytes)| (off, bytes.to_vec())).collect();
         self.put(ino, Vec::new(), Vec::new(), inline)

@@ -1,4 +1,5 @@
-//! Bytes that are kept with the metadata: their bounds, and what no model of single bytes sees.
+//! Tests of inline data: its size limits and record layout, which the byte-level reference model does not
+//! check.
 
 use kos_core::record::{ExtentRecord, Place};
 use kos_core::{AsOf, keys, read};
@@ -12,7 +13,7 @@ fn file(fs: &mut Fs, name: &str) -> Ino {
     fs.create(ROOT, name, FileKind::File)
 }
 
-/// All bytes of a file without stripes, asked for until its end.
+/// Returns the complete contents of a file that has only inline data and holes.
 fn bytes<T: kos_core::Tables>(tables: &T, ino: Ino) -> Vec<u8> {
     let mut out = Vec::new();
     loop {
@@ -90,7 +91,7 @@ fn what_is_written_line_by_line_is_one_record() {
         fs.inline(ino, &[(expected.len() as u64, text.as_bytes())]).expect("append");
         expected.extend_from_slice(text.as_bytes());
     }
-    // In the middle of it: what is after the new bytes stays.
+    // Overwrite the middle of the record. The data after the write must be preserved.
     fs.inline(ino, &[(50, b"over")]).expect("write");
     expected[50..54].copy_from_slice(b"over");
     assert_eq!(bytes(&fs.tables, ino), expected);

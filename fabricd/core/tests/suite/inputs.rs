@@ -1,4 +1,4 @@
-//! What jobs name of sealed files, and who may know of them.
+//! Tests of how a job's sealed input files are found, subject to the submitter's permissions.
 
 use kos_core::job::{Finder, NAMES_MAX, find_image, part_of_data, spec, text, unmet};
 use kos_types::{Cred, FileKind, Ino, Op, ROOT, SetAttr, SetSize, Submitter};
@@ -26,7 +26,7 @@ fn user(uid: u32, cwd: &str) -> Submitter {
     Submitter { uid, gid: uid, groups: Vec::new(), cwd: cwd.into(), env: Vec::new() }
 }
 
-/// The sizes of what a user finds at a path.
+/// Returns the sizes of the sealed files that user `uid` can read at or below `path`.
 fn sizes(fs: &Fs, uid: u32, path: &str) -> Vec<u64> {
     let finder = Finder { tables: &fs.tables, mount: "/mnt/k", user: &user(uid, "") };
     finder.sealed(path).expect("reads").files.iter().map(|(_, size)| *size).collect()
@@ -108,9 +108,9 @@ fn a_job_names_its_inputs() {
     };
     let cwd = "/kos/mem/own/project";
     assert_eq!(inputs("#!/bin/sh\n", cwd), [cwd]);
-    assert_eq!(inputs("#!/bin/sh\n", "/kos/mem"), [""; 0], "those of everybody are not its own");
+    assert_eq!(inputs("#!/bin/sh\n", "/kos/mem"), [""; 0], "shared directories are not inputs");
     assert_eq!(inputs("#!/bin/sh\n", "/root/project/x"), [""; 0]);
-    assert_eq!(inputs("#!/bin/sh\n", "/kos/mem/own"), [""; 0], "it lies elsewhere");
+    assert_eq!(inputs("#!/bin/sh\n", "/kos/mem/own"), [""; 0], "the script is not there");
     assert_eq!(
         inputs("#!/bin/sh\n#KOS --reads=/kos/mem/a --writes=/kos/mem/b\n", cwd),
         ["/kos/mem/a", "/kos/mem/b"]

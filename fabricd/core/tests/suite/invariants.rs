@@ -1,4 +1,4 @@
-//! What holds of the tables after every command, whatever the commands were.
+//! The invariants that the metadata must satisfy after every command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,26 +8,28 @@ use kos_core::{MemTables, keys};
 use kos_types::limits::INLINE_BYTES_MAX;
 use kos_types::{FileKind, HOMES, Ino, JOBS, KERNELS, ROOT, Seq, StripeId};
 
-/// All records, by the fields of their keys.
+/// All metadata records, decoded and grouped by table.
 #[derive(Default)]
 struct All {
     state: State,
     inodes: BTreeMap<Ino, Inode>,
     dentries: BTreeMap<(Ino, Vec<u8>), Dentry>,
-    /// Inode and name at the position in the directory.
+    /// The inode and name at each readdir position of each directory.
     listings: BTreeMap<(Ino, u64), (Ino, Vec<u8>)>,
     back_links: BTreeSet<(Ino, Ino, Vec<u8>)>,
     extents: BTreeMap<(Ino, u64), ExtentRecord>,
     stripes: BTreeMap<StripeId, Stripe>,
     garbage: BTreeMap<(StripeId, u64), Stripe>,
-    /// Each with the directory it was made in, if it never had a name.
+    /// The orphan inodes. For a file that never had a name, the value is the directory in which it was
+    /// created.
     orphans: BTreeMap<Ino, Option<Ino>>,
     with_xattrs: BTreeSet<Ino>,
     births: Vec<Seq>,
     usage: BTreeMap<Account, Usage>,
     tombstones: BTreeSet<StripeId>,
     snapshots: Vec<SnapshotRecord>,
-    /// Old records: when each was born and died, and the stripe it points at, if any.
+    /// For each history record: the commits that wrote and replaced it, and the stripe that it references, if
+    /// any.
     history: Vec<(Seq, Seq, Option<StripeId>)>,
 }
 
@@ -76,7 +78,7 @@ impl All {
                 assert!(matches!(value.len(), 0 | 8), "an orphan of {value:?}");
                 self.orphans.insert(ino, (!value.is_empty()).then(|| Ino(keys::field(value, 0))));
             }
-            // Of jobs: job.rs.
+            // The job tables are checked in job.rs.
             b'J' | b'W' | b'Y' | b'Z' => (),
             b'X' => drop(self.with_xattrs.insert(ino)),
             b'Q' => {
@@ -162,7 +164,7 @@ impl All {
         }
         let kept = self.usage.iter().filter(|(_, u)| u.inodes > 0 || !u.is_limited());
         assert!(kept.map(|(&a, u)| (a, (u.bytes, u.inodes))).eq(counted), "usage: {:?}", self.usage);
-        // Below a directory of a tree everything is of it, but for trees in it.
+        // Each entry belongs to its directory's quota tree, unless it is the root of a nested quota tree.
         for ((parent, _), dentry) in &self.dentries {
             let (dir, inode) = (&self.inodes[parent], &self.inodes[&dentry.ino]);
             let own = self.usage.get(&Account::Tree(dentry.ino)).filter(|_| inode.tree == dentry.ino);
@@ -214,7 +216,7 @@ impl All {
         }
         let counted: BTreeMap<StripeId, u32> = self.stripes.iter().map(|(&id, s)| (id, s.refs)).collect();
         assert_eq!(counted, refs, "references of stripes");
-        assert!(self.tombstones.iter().all(|id| !self.stripes.contains_key(id)), "a tombstone of the living");
+        assert!(self.tombstones.iter().all(|id| !self.stripes.contains_key(id)), "tombstone of live stripe");
         let mut dead: Vec<StripeId> = self.garbage.keys().map(|&(id, _)| id).collect();
         assert!(dead.iter().all(|id| !self.stripes.contains_key(id)), "a stripe is dead and alive");
         dead.dedup();
@@ -222,7 +224,7 @@ impl All {
     }
 }
 
-/// Panics when the history holds what no snapshot does: after it was pruned.
+/// Panics if the history has a record that no snapshot needs. Call this after a complete prune.
 pub(crate) fn check_pruned(tables: &MemTables) {
     let all = All::of(tables);
     for (birth, death, _) in &all.history {
@@ -231,7 +233,7 @@ pub(crate) fn check_pruned(tables: &MemTables) {
     }
 }
 
-/// Panics when one does not hold.
+/// Panics if the metadata violates any invariant.
 pub(crate) fn check(tables: &MemTables) {
     let all = All::of(tables);
     all.counters();

@@ -1,4 +1,4 @@
-//! Jobs: every life they may have, and what holds of their records whatever happens.
+//! Tests of the job lifecycle, and of the invariants of job records.
 
 use kos_core::job::plan::{GRACE_MS, Run, Step};
 use kos_core::job::spec;
@@ -57,7 +57,7 @@ pub(crate) fn end_task(
     run(fs, JobOp::End { id, task, attempt, exit, reason: String::new(), cause, usage })
 }
 
-/// A job whose file is closed.
+/// Submits a script with these `#KOS` options, and closes its file so that the job is queued.
 fn drop_job(fs: &mut Fs, name: &str, options: &str) -> Result<Job> {
     let id = submit(fs, name, format!("#!/bin/sh\n#KOS {options}\n").as_bytes(), None)?.id;
     run(fs, JobOp::Ready(id))
@@ -269,8 +269,8 @@ fn a_record_that_an_earlier_program_wrote_is_read() {
     let mut fs = start();
     let now = drop_job(&mut fs, "x", "--cpus=2").expect("accepted");
     let record = fs.tables.get(&keys::job(now.id)).expect("reads").expect("a record");
-    // It said nothing of data; before that it had no numbers of tasks, and neither the number of failures nor the directory of its
-    // submitter.
+    // Successively older formats lack `data`, then `numbers`, and then `failures` and the submitter's
+    // directory.
     for lacks in [4, 8, 16] {
         let earlier = record[..record.len() - lacks].to_vec();
         fs.tables.write([(keys::job(now.id), Some(earlier))].into());
@@ -280,7 +280,7 @@ fn a_record_that_an_earlier_program_wrote_is_read() {
     let key = keys::job_task(now.id, 0);
     let record = fs.tables.get(&key).expect("reads").expect("a record");
     let begun = tasks(&fs.tables, now.id, 0, 9).expect("reads");
-    // Nobody could ask for the end of one task.
+    // Older task records lack the `cancel` flag.
     fs.tables.write([(key, Some(record[..record.len() - 1].to_vec()))].into());
     assert_eq!(tasks(&fs.tables, now.id, 0, 9), Ok(begun));
 }
@@ -370,7 +370,7 @@ fn what_was_accepted_goes_its_way_whatever_its_owners_quota() {
     assert_eq!(
         job(&fs.tables, JobId(open.0 + 1)).map(|job| job.state),
         Ok(JobState::Ready),
-        "its end is told"
+        "the callback is queued"
     );
     assert_eq!(fs.run(Op::Job(JobOp::Open { resumes: false })), Ok(Reply::Done));
     assert_eq!(job(&fs.tables, open).map(|job| job.state), Ok(JobState::Lost));
@@ -398,7 +398,7 @@ fn who_has_as_many_waiting_as_he_may_is_refused_one_more() {
     let refused = drop_job(&mut fs, "c", "").expect_err("a third");
     assert_eq!(refused.kind(), Kind::QuotaExceeded);
     assert!(refused.step().starts_with("user 7 has reached the limit of 2 waiting jobs"), "{refused}");
-    // What runs does not wait, what is to be started again does, and what is over is gone.
+    // Running and finished jobs do not count as queued, but a job that awaits a retry does.
     begin(&mut fs, first.id).expect("begins");
     drop_job(&mut fs, "c", "").expect("another one waits");
     end_task(&mut fs, first.id, (0, 1), 1, Cause::Lost).expect("lost");
@@ -441,7 +441,7 @@ fn any_order(seed: u64) {
     for step in 0..1000 {
         let id = JobId(1 + rng.within(0..8 + known.len() as u64 / 8));
         let before = job(&fs.tables, id).ok();
-        // Whatever is refused is refused cleanly: that is what is checked below.
+        // Commands may fail. The checks below verify that the records stay consistent either way.
         let _ = match rng.within(0..12) {
             0 | 1 => submit(&mut fs, ["a", "b"][rng.within(0..2) as usize], GOOD, None)
                 .map(|job| known.push(job.id)),
@@ -475,7 +475,7 @@ fn any_order(seed: u64) {
     check(&fs, seed);
 }
 
-/// Each job has its records and its directory, and nothing else has.
+/// Checks that each job has its records and its directory, and that no stray records exist.
 fn check(fs: &Fs, seed: u64) {
     invariants::check(&fs.tables);
     let dirs: Vec<_> = read::list(&fs.tables, JOBS, 0, limits::LIST_ENTRIES_MAX)
@@ -499,7 +499,7 @@ fn check(fs: &Fs, seed: u64) {
         let counted = job.tasks;
         assert_eq!(
             (counted.running, counted.begun),
-            // Those that were cancelled may stand behind others that have not begun.
+            // Exclude cancelled tasks that have a record although their turn has not come yet.
             (running, counted.done + kept.iter().filter(|task| task.index < counted.begun).count() as u32),
             "seed {seed}: {job:?}"
         );
@@ -573,7 +573,7 @@ callback = "http://[::1]:80/x?a=1&b=2""#;
         begin(&mut fs, id).expect("begun");
         end(&mut fs, id, 1, 3).expect("ended");
     }
-    let teller = job(&fs.tables, JobId(3)).expect("a job that tells");
+    let teller = job(&fs.tables, JobId(3)).expect("the callback job");
     assert_eq!(
         (teller.state, &*teller.dropped, teller.submitter.uid),
         (JobState::Ready, &b"callback-1"[..], 7)
@@ -583,7 +583,7 @@ callback = "http://[::1]:80/x?a=1&b=2""#;
     assert_eq!(words.last().map(String::as_str), Some("http://[::1]:80/x?a=1&b=2"));
     let said = &words[words.len() - 2];
     assert!(said.starts_with(r#"{"id":1,"name":"a\"b","state":"failed","exit":3,"#), "{said}");
-    // Nobody asked to hear of the others, nor of its own end.
+    // Neither the job without a callback nor the callback job itself triggers another callback.
     begin(&mut fs, teller.id).expect("begun");
     end(&mut fs, teller.id, 1, 0).expect("ended");
     assert_eq!(job(&fs.tables, JobId(4)).map_err(|e| e.kind()), Err(Kind::NotFound));

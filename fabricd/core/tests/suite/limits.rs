@@ -1,4 +1,4 @@
-//! Bounds that random commands do not reach.
+//! Tests of limits that random commands do not reach.
 
 use kos_core::{keys, read};
 use kos_types::limits::{FILE_BYTES_MAX, LINKS_MAX, NAME_BYTES_MAX, XATTRS_MAX};
@@ -32,7 +32,7 @@ fn attributes_end_at_the_bound_and_go_with_the_inode() {
     }
     assert_eq!(fs.set_xattr(ino, b"user.more", b"v").expect_err("one more").kind(), Kind::NoSpace);
     assert_eq!(fs.set_xattr(ino, b"user.0", b"other"), Ok(Reply::Done), "one that is there");
-    // Neither names nor values of other inodes are among them.
+    // Another inode's attributes do not count against the limit, and survive the deletion of this inode.
     let other = fs.create(ROOT, "other", FileKind::File);
     fs.set_xattr(other, b"user.more", b"v").expect("another inode");
     fs.unlink(ROOT, "f").expect("unlink");
@@ -72,7 +72,7 @@ fn names_and_files_end_at_the_bound() {
     assert_eq!(fs.run(op).expect_err("larger").kind(), Kind::TooLarge);
 }
 
-/// A deep tree: every directory on the way up is one step of a rename's check.
+/// Rename's cycle check must walk up through all ancestors, even in a very deep tree.
 #[test]
 fn a_directory_does_not_move_below_itself_however_deep() {
     let mut fs = Fs::new();

@@ -1,4 +1,4 @@
-//! Listings in pages while the directory changes: what stays is seen once.
+//! Tests that a paginated listing of a changing directory returns each surviving entry exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::fs::Fs;
 use crate::invariants;
 use crate::rng::{self, Rng};
 
-/// Pages of `dir` in full, with `between` after each.
+/// Lists the root directory in pages of random size, calling `between` after each page.
 fn pages(fs: &mut Fs, rng: &mut Rng, mut between: impl FnMut(&mut Fs, &mut Rng)) -> Vec<Dirent> {
     let (mut seen, mut after) = (Vec::new(), 0);
     loop {
@@ -29,14 +29,14 @@ fn name(rng: &mut Rng) -> String {
     format!("f{}", rng.within(0..60))
 }
 
-/// One random change of the root's names; answers the name that it took away, if it did. The
-/// directory `/aside` has names too.
+/// Makes one random change to the root directory, possibly a rename to or from `/aside`. Returns the name
+/// that it removed, if any.
 fn change(fs: &mut Fs, rng: &mut Rng) -> Option<String> {
     let aside = read::lookup(&fs.tables, ROOT, b"aside").expect("aside").ino;
     let (a, b) = (name(rng), name(rng));
     let there = |name: &str| read::dentry(&fs.tables, ROOT, name.as_bytes()).expect("dentry").is_some();
     match (rng.within(0..6), there(&a), there(&b)) {
-        // At most so many that a listing comes to an end.
+        // Create files rarely enough that a listing can reach the end.
         (0, false, _) if !rng.one_in(3) => drop(fs.create(ROOT, &a, FileKind::File)),
         (1, true, _) => {
             fs.unlink(ROOT, &a).expect("unlink");
@@ -48,7 +48,7 @@ fn change(fs: &mut Fs, rng: &mut Rng) -> Option<String> {
         }
         (3, true, true) => drop(fs.rename((ROOT, &a), (ROOT, &b), RenameMode::Exchange).expect("exchange")),
         (4, _, _) => {
-            // Over an entry of the root, from elsewhere.
+            // Rename a file from another directory into the root, possibly replacing an entry.
             let moved = fs.rename((aside, &b), (ROOT, &a), RenameMode::Replace);
             assert!(moved.is_ok() || moved.expect_err("either").kind() == Kind::NotFound);
         }

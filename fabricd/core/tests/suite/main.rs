@@ -1,5 +1,9 @@
-//! What the state machine promises: the same as a simple model under random commands, and what the
-//! model is too small for. A failure of the random tests prints the seed that repeats it.
+//! The tests of kos-core, which all run in memory.
+//!
+//! `model` compares the state machine with the reference model in `spec` under random commands, and checks
+//! the `invariants` after each. `cluster`, `lease` and `sched` are deterministic simulations. The other
+//! modules test features that the model omits. A failing random test prints the `KOS_SEED` that reproduces
+//! it.
 
 mod automatic;
 mod cluster;

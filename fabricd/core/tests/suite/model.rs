@@ -1,4 +1,4 @@
-//! The state machine and the model, side by side.
+//! Runs random commands on both the state machine and the reference model, and compares the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::{invariants, rng};
 const SEEDS: u64 = 300;
 const STEPS: u64 = 400;
 
-/// How often each command ended how.
+/// The number of times that each kind of command succeeded, or failed with each kind of error.
 type Seen = BTreeMap<(String, Option<String>), u64>;
 
 #[test]
@@ -66,7 +66,8 @@ fn side_by_side(seed: u64, seen: &mut Seen) {
     }
 }
 
-/// Commands applied one on top of the other and written at once leave the same tables.
+/// Checks that applying a group of commands in one overlay gives the same metadata as applying them one by
+/// one.
 fn same_together(mut before: MemTables, group: &[Command], after: &MemTables, what: &str) {
     let mut together = Overlay::new(&before);
     for command in group {
@@ -83,7 +84,7 @@ fn reply(applied: &Result<Applied, Error>) -> Result<Reply, Kind> {
     applied.as_ref().map(|applied| applied.reply.clone()).map_err(Error::kind)
 }
 
-/// Replicas must agree: one command on the same tables does the same.
+/// Checks determinism: applying a command to the same metadata again must give the same result.
 fn same_again(tables: &MemTables, command: &Command, first: &Result<Applied, Error>) {
     match (first, &apply(tables, command)) {
         (Ok(a), Ok(b)) => {
@@ -94,7 +95,8 @@ fn same_again(tables: &MemTables, command: &Command, first: &Result<Applied, Err
     }
 }
 
-/// Write the changes; one commit more, and what went into the garbage is exactly what is to be freed.
+/// Writes a command's changes. Checks that the sequence number rises by one, and that exactly the `freed`
+/// stripes become garbage.
 fn in_force(tables: &mut MemTables, applied: Applied, freed: &BTreeSet<StripeId>, what: &str) {
     let garbage = applied.changes.iter().filter(|(key, value)| key[0] == b'G' && value.is_some());
     let garbage: Vec<StripeId> = garbage.map(|(key, _)| StripeId(kos_core::keys::field(key, 9))).collect();
@@ -107,7 +109,7 @@ fn in_force(tables: &mut MemTables, applied: Applied, freed: &BTreeSet<StripeId>
     assert_eq!(read::state(tables).expect("state").seq.0, before.0 + 1, "{what}");
 }
 
-/// The command's, and another one for links that are a file's first name.
+/// Returns the command's name for the coverage counts. The first link of an unnamed file counts separately.
 fn name_of(command: &Command, is_new: bool) -> String {
     let op = format!("{:?}", command.op);
     if is_new { "FirstLink".into() } else { op.split(' ').next().unwrap_or_default().into() }
@@ -117,7 +119,7 @@ fn count(seen: &mut Seen, op: String, error: Option<Kind>) {
     *seen.entry((op, error.map(|kind| format!("{kind:?}")))).or_default() += 1;
 }
 
-/// Every read answers as the model is.
+/// Checks that all queries agree with the model, for the live filesystem and for each snapshot.
 fn same_state(tables: &MemTables, spec: &Spec, what: &str) {
     let state = read::state(tables).expect("state");
     assert_eq!((state.batch, state.inodes), (spec.batch, spec.nodes.len() as u64), "{what}");
@@ -191,7 +193,7 @@ fn same_bytes<T: Tables>(tables: &T, spec: &Spec, ino: Ino, what: &str) {
     assert_eq!(bytes, spec.nodes[&ino].data, "bytes of {ino:?} after {what}");
 }
 
-/// A comparison of commands that all fail says nothing.
+/// Checks that each command succeeded and failed often enough for the comparison to be meaningful.
 fn everything_happened(seen: &Seen) {
     let usual = "Create CreateUnnamed Link FirstLink Unlink Rmdir Rename SetAttr SetXattr RemoveXattr Commit Punch Clone Reap \
                  OpenBatch Collected TakeSnapshot DropSnapshot Prune";

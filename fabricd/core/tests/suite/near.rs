@@ -1,4 +1,5 @@
-//! Copies of sealed files near their readers: who gets which, and how long many machines take that begin to read one file.
+//! Tests of the sealed cache's planner: which nodes cache which files, and how fast chains distribute one
+//! file to many machines.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +8,9 @@ use kos_types::{Ino, NodeId, Seal, Seq};
 
 use crate::rng::{Rng, for_seeds};
 
-/// Pieces that a link takes in a second, each way.
+/// The number of pieces that a network link carries per second in each direction.
 const LINK: u64 = 100;
-/// Of the file that all read.
+/// The size of the distributed file, in pieces.
 const PIECES: u64 = 1000;
 const ROOM: u64 = 10_000;
 
@@ -17,21 +18,22 @@ const fn file(ino: u64, size: u64) -> File {
     File { seal: Seal { ino: Ino(ino), since: Seq(7) }, size, bytes: size }
 }
 
-/// A machine that draws the file.
+/// A simulated machine that fetches the file into its cache.
 #[derive(Clone, Default)]
 struct Reader {
     begins: u64,
     dies: Option<u64>,
-    /// It takes a piece in so many turns.
+    /// The machine fetches one piece every this many steps.
     every: u64,
     done: u64,
     from: Option<NodeId>,
-    /// Turns in which its source had nothing for it.
+    /// The number of steps in which the machine's source had no data for it.
     waits: u64,
     ended: Option<u64>,
 }
 
-/// When each was done, in times of one machine alone, and how often the nodes that store the file sent it.
+/// Simulates the distribution. Returns each machine's fetch time relative to a lone machine's, and how many
+/// times the file was read from its shards.
 fn read(mut readers: BTreeMap<NodeId, Reader>) -> (Vec<f64>, f64) {
     let (mut near, all, mut sent) = (Near::default(), file(1, PIECES), 0);
     readers.keys().for_each(|&node| drop(near.heard(node, ROOM, &[])));
@@ -43,7 +45,7 @@ fn read(mut readers: BTreeMap<NodeId, Reader>) -> (Vec<f64>, f64) {
             tells |= near.opened(all, &open) || reader.begins == turn;
         }
         for (&node, reader) in readers.iter().filter(|(_, reader)| reader.dies == Some(turn)) {
-            assert!(reader.ended.is_none(), "it dies while it draws");
+            assert!(reader.ended.is_none(), "it must fail while fetching");
             near.lost(node);
             open.retain(|other| *other != node);
         }
@@ -68,7 +70,7 @@ fn read(mut readers: BTreeMap<NodeId, Reader>) -> (Vec<f64>, f64) {
             if reader.ended.is_some() || turn % reader.every != 0 {
                 continue;
             }
-            // What stands still for a second is gone past.
+            // Bypass a source that has been stalled for a second.
             let source = reader.from.filter(|_| reader.waits < LINK);
             let has = source.map_or(PIECES, |from| before.get(&from).map_or(0, |source| source.done));
             if has <= reader.done || source.is_some_and(|from| feeds.contains(&from)) {
@@ -123,7 +125,7 @@ fn so_it_is_when_they_come_one_after_the_other_and_some_die() {
 fn slow_machines_hold_nobody_up() {
     for_seeds(20, |seed| {
         let (mut rng, mut readers) = (Rng::new(seed), readers(20));
-        // Nobody can tell that the first one is slow.
+        // Never slow down the head of the chain, which has no source to be compared with.
         let slow = [rng.within(3..12), rng.within(12..21)].map(|node| NodeId(node as u16));
         slow.iter().for_each(|node| readers.get_mut(node).expect("one of them").every = 4);
         let nodes: Vec<NodeId> = readers.keys().copied().collect();
@@ -153,7 +155,7 @@ fn the_second_open_anywhere_draws_a_copy_where_the_file_is_open() {
     assert_eq!(wanted(&near), [2]);
     assert_eq!(near.wanted(NodeId(3))[0].from, Some(NODE));
     assert_eq!(near.wanted(NodeId(4)), []);
-    // Sealed anew it is another file.
+    // A file that was sealed again counts as a new file.
     let again = File { seal: Seal { ino: Ino(2), since: Seq(8) }, ..file(2, 5) };
     assert!(!near.opened(again, &[NODE]) && wanted(&near).is_empty());
     assert!(!near.forget(Ino(2)));
@@ -169,14 +171,14 @@ fn one_pass_over_much_data_leaves_what_is_read_often() {
         (0..3).for_each(|_| _ = near.opened(file(ino, 30), &[NODE]));
     }
     assert_eq!(wanted(&near), [2, 1]);
-    // What somebody has named pushes out what was only opened, and nothing does that.
+    // An explicitly requested file evicts files that were only opened, but not another requested file.
     assert!(!near.want(file(3, 80), NODE, Why::Named));
     assert!(near.want(file(3, 70), NODE, Why::Named));
     assert_eq!(wanted(&near), [2, 3]);
-    // Shards need memory.
+    // The cache shrinks when shards need the memory.
     drop(near.heard(NODE, 75, &[]));
     assert_eq!(wanted(&near).len(), 1);
-    // After some hours another one is read.
+    // After the open counts have decayed for some hours, another file is read.
     assert!(near.forget(Ino(2)) || near.forget(Ino(3)));
     (0..5).for_each(|_| near.halve());
     (0..2).for_each(|_| _ = near.opened(file(30, 70), &[NODE]));
@@ -188,7 +190,7 @@ fn machines_have_different_files_where_not_all_fit() {
     let (mut near, nodes) = (Near::default(), [2, 3, 4].map(NodeId));
     nodes.iter().for_each(|&node| drop(near.heard(node, 100, &[])));
     let files = [1, 2, 3, 4, 5, 6].map(|ino| file(ino, 50));
-    // Each job reads another one, on whichever machine is free.
+    // Each job reads a different file, on a varying machine.
     for turn in 0..600 {
         _ = near.opened(files[turn * 5 % 6], &[nodes[turn * 7 / 6 % 3]]);
     }
@@ -232,7 +234,7 @@ fn what_is_free_is_what_copies_leave() {
         for _ in 0..300 {
             let node = NodeId(rng.within(2..5) as u16);
             let ino = rng.within(1..20);
-            // Some are sealed anew, and longer.
+            // Occasionally the file has grown, as if it had been sealed again.
             let one = file(ino, ino * 5 + rng.within(0..20) / 19);
             match rng.within(0..8) {
                 0 => {

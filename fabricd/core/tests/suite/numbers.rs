@@ -1,4 +1,4 @@
-//! No number is given out twice, whatever a power cut takes of the tables.
+//! Tests that no ID is reused after a power failure has lost metadata changes.
 
 use kos_core::numbers::{Lost, begin, end};
 use kos_core::{Tables, keys, read};
@@ -7,7 +7,7 @@ use kos_types::{FileKind, JobOp, Op, ROOT, Reply, Submitter};
 use crate::fs::Fs;
 use crate::invariants;
 
-/// Of an inode, a session, a snapshot and a job that are new.
+/// Creates an inode, a session, a snapshot and a job, and returns their IDs.
 fn give_out(fs: &mut Fs) -> [u64; 4] {
     fs.clock += 1;
     let name = fs.clock.to_string();
@@ -41,7 +41,7 @@ fn what_a_power_cut_has_taken_is_not_numbered_again() {
     assert!(first.iter().all(|number| *number < 100), "a new one has small numbers: {first:?}");
     let mut last = first;
     for lost in [Lost::End, Lost::End, Lost::Any] {
-        // What a start writes is synced, and nothing behind it.
+        // Only the current state is synced. The allocations that follow are lost.
         let synced = fs.tables.clone();
         let taken = [(); 5].map(|()| give_out(&mut fs))[4];
         fs.tables = synced;
@@ -50,7 +50,7 @@ fn what_a_power_cut_has_taken_is_not_numbered_again() {
         assert!(last.iter().zip(taken).all(|(next, taken)| *next > taken), "{last:?} after {taken:?}");
     }
     invariants::check(&fs.tables);
-    // Only a process has ended: its jobs are all there.
+    // After a mere process crash no job was lost, so job IDs continue without a gap.
     start(&mut fs, Lost::Nothing);
     let next = give_out(&mut fs);
     assert!(next[0] > last[0] + 1000 && next[3] == last[3] + 1, "{next:?} after {last:?}");
@@ -65,7 +65,7 @@ fn numbers_go_on_after_an_orderly_end() {
     start(&mut fs, Lost::End);
     let after = give_out(&mut fs);
     assert!(after[0] < before[0] + 50 && after[1..] == [2, 2, 2], "{after:?} after {before:?}");
-    // The tables may be old all the same.
+    // Damaged metadata may be outdated even if it records a clean shutdown.
     fs.tables.write(end(&fs.tables).expect("ends"));
     start(&mut fs, Lost::Any);
     assert!(give_out(&mut fs)[3] > 1000);
@@ -76,7 +76,7 @@ fn a_state_of_an_earlier_program_goes_on_with_its_jobs() {
     let mut fs = Fs::new();
     start(&mut fs, Lost::End);
     let before = give_out(&mut fs);
-    // Its record of the counters ended there.
+    // Older versions wrote the state record without the clean-shutdown byte.
     let mut record = fs.tables.get(keys::STATE).expect("reads").expect("a record");
     assert_eq!(record.len(), 57);
     record.truncate(56);

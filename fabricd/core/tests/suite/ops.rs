@@ -1,4 +1,5 @@
-//! Random commands over a few names and bytes, so that they meet; most succeed.
+//! Generates random commands, most of which are valid. They use few names and small offsets, so that they
+//! often interact.
 
 use kos_types::{
     Cred, ExtentPut, FileKind, Geometry, Ino, Op, Policy, ROOT, RenameMode, SetAttr, SetSize, StripeId, Time,
@@ -8,7 +9,7 @@ use kos_types::{
 use crate::rng::Rng;
 use crate::spec::Spec;
 
-/// Writes are below this byte.
+/// The upper bound for the offsets of ordinary writes.
 const BYTES: u64 = 64;
 const KINDS: [FileKind; 11] = [
     FileKind::File,
@@ -41,11 +42,11 @@ const XATTRS: [(&[u8], &[u8]); 12] = [
 #[derive(Debug)]
 pub(crate) struct Ops {
     rng: Rng,
-    /// Inodes that ever were.
+    /// All inodes created so far, including deleted ones.
     inos: Vec<Ino>,
-    /// Stripes of the id batches so far.
+    /// The counter from which new stripe IDs are made.
     counter: u64,
-    /// A snapshot was dropped.
+    /// True if the last command dropped a snapshot, so the next must prune the history.
     prune: bool,
 }
 
@@ -96,7 +97,8 @@ impl Ops {
         }
     }
 
-    /// Few at a time, or everything is kept for ever.
+    /// Takes or drops a snapshot. Only a few exist at a time, because otherwise no stripe would ever be
+    /// freed.
     fn snapshot(&mut self, spec: &Spec) -> Op {
         self.prune = spec.snapshots.len() > 2 || self.rng.one_in(3);
         if self.prune {
@@ -112,7 +114,7 @@ impl Ops {
         *self.rng.pick(from).expect("something to choose from")
     }
 
-    /// A directory at most two below the root, or whatever once was.
+    /// Picks a directory at most two levels below the root, or occasionally an arbitrary or deleted inode.
     fn dir(&mut self, spec: &Spec) -> Ino {
         if self.rng.one_in(15) {
             return if self.rng.one_in(2) { self.orphan(spec) } else { self.of(&self.inos.clone()) };
@@ -137,7 +139,7 @@ impl Ops {
         vec![self.of(b"abcde")]
     }
 
-    /// A directory and a name, mostly one in it.
+    /// Picks a directory and a name, which usually exists in that directory.
     fn entry(&mut self, spec: &Spec) -> (Ino, Vec<u8>) {
         let dir = self.dir(spec);
         let names = spec.nodes.get(&dir).map_or(&[][..], |dir| &dir.names);
@@ -195,7 +197,7 @@ impl Ops {
         if dirs.is_empty() { self.dir(spec) } else { self.of(&dirs) }
     }
 
-    /// Something to be linked: often what has no name.
+    /// Picks the target of a hard link, which is often an orphan.
     fn linked(&mut self, spec: &Spec) -> Ino {
         if self.rng.one_in(3) { self.orphan(spec) } else { self.any(spec) }
     }
@@ -223,7 +225,7 @@ impl Ops {
     }
 
     fn xattr(&mut self, spec: &Spec) -> Op {
-        // Mostly the same few, so that names are set twice.
+        // Mostly pick among a few files, so that attributes get overwritten.
         let ino = if self.rng.one_in(3) { self.any(spec) } else { self.file(spec) };
         let (name, value) = self.of(&XATTRS);
         if self.rng.one_in(3) {
@@ -236,8 +238,8 @@ impl Ops {
         Op::SetXattr { ino, name: name.into(), value, mode }
     }
 
-    /// An id never used before: the node hands each out once and lets each be committed once, so
-    /// that one of a dead stripe does not come back. One that lives may.
+    /// Picks an ID for a new stripe: usually an unused one, and occasionally that of a live stripe. It never
+    /// picks a freed stripe's ID, because a node never reissues one.
     fn stripe_id(&mut self, spec: &Spec) -> StripeId {
         let live: Vec<StripeId> = spec.stripes.keys().copied().collect();
         if let (true, Some(id)) = (self.rng.one_in(40), self.rng.pick(&live)) {
@@ -260,7 +262,7 @@ impl Ops {
         let mut extents = Vec::new();
         let old: Vec<_> = spec.stripes.iter().map(|(&id, &len)| (id, len)).collect();
         let new: Vec<_> = stripes.iter().map(|&(id, _, len)| (id, len)).collect();
-        // Once for each new stripe, rarely without, then any.
+        // Give almost every new stripe one extent, and then add extents for random stripes.
         for (id, len) in &new {
             if !self.rng.one_in(40) {
                 extents.push(self.extent(*id, *len));
@@ -282,7 +284,7 @@ impl Ops {
         Op::Commit { ino, stripes, holes, extents, inline, size_min, mtime, promised: false }
     }
 
-    /// A part of a stripe somewhere in a file; rarely more than the stripe has.
+    /// Maps a random part of a stripe to a random file offset. Occasionally the extent is invalid.
     fn extent(&mut self, stripe: StripeId, stripe_len: u64) -> ExtentPut {
         let at = self.rng.within(0..stripe_len);
         let beyond = u64::from(self.rng.one_in(60));
@@ -291,7 +293,7 @@ impl Ops {
         ExtentPut { off, len, stripe, at }
     }
 
-    /// Bytes for the metadata; rarely none, or beyond what may be there.
+    /// Generates an inline write. Occasionally it is empty or lands at the 4 KiB boundary.
     fn inline(&mut self) -> (u64, Vec<u8>) {
         let off = if self.rng.one_in(60) { 4090 } else { self.rng.within(0..BYTES) };
         let len = if self.rng.one_in(100) { 0 } else { self.rng.within(1..20) };

@@ -1,17 +1,17 @@
-//! An overlay reads as the tables do once its changes are written.
+//! Tests that reading through an overlay gives the same results as writing its changes first.
 
 use kos_core::{Changes, MemTables, Overlay, Tables};
 
 use crate::rng::{self, Rng};
 
-/// Few bytes, those around a carry among them, so that keys meet.
+/// The bytes used in keys. There are few so that keys collide, and they include the values around a carry.
 const ALPHABET: [u8; 5] = [0, 1, 2, 0xfe, 0xff];
 
 fn key(rng: &mut Rng, len: u64) -> Vec<u8> {
     (0..len).map(|_| *rng.pick(&ALPHABET).expect("not empty")).collect()
 }
 
-/// Random tables, and random changes on top of them.
+/// Returns a random store and a random set of changes to it.
 fn some(rng: &mut Rng, mut key: impl FnMut(&mut Rng) -> Vec<u8>) -> (MemTables, Changes) {
     let mut tables = MemTables::default();
     let full = rng.within(0..40);
@@ -36,7 +36,7 @@ fn overlay<'a>(base: &'a MemTables, changes: &Changes) -> Overlay<'a, MemTables>
 fn scan_and_get_read_as_after_the_write() {
     rng::for_seeds(5000, |seed| {
         let rng = &mut Rng::new(seed);
-        // As of names and attributes: one may be the beginning of another.
+        // Vary the key length, as names do, so that one key can be a prefix of another.
         let any = |rng: &mut Rng| {
             let len = rng.within(1..4);
             key(rng, len)
@@ -57,7 +57,7 @@ fn scan_and_get_read_as_after_the_write() {
     });
 }
 
-/// Of keys of one length, as extents have: `last` is for no others.
+/// Uses keys of equal length, like extent keys, because `last` supports only those.
 #[test]
 fn last_reads_as_after_the_write() {
     rng::for_seeds(5000, |seed| {
@@ -76,7 +76,7 @@ fn last_reads_as_after_the_write() {
     });
 }
 
-/// A command reads through the changes of the one before it, and so on.
+/// Overlays can be nested, so that a command sees the unwritten changes of earlier commands.
 #[test]
 fn overlays_stack() {
     rng::for_seeds(500, |seed| {

@@ -1,4 +1,5 @@
-//! Which nodes have a stripe's shards: one node alone writes what it always wrote.
+//! Tests of shard placement in stripe records. A standalone node must keep writing the format without
+//! placements.
 
 use kos_core::record::{State, Stripe};
 use kos_core::{MemTables, Tables, keys, read};
@@ -8,7 +9,7 @@ use crate::fs::Fs;
 
 const STRIPE: StripeId = StripeId(1);
 
-/// The number at the front of the state's record, which other programs compare.
+/// Returns the format version in the state record, which older binaries check.
 fn format(tables: &MemTables) -> u8 {
     tables.get(keys::STATE).expect("reads").expect("a state")[0]
 }
@@ -46,7 +47,7 @@ fn shards_on_other_nodes_are_named_and_earlier_programs_refuse_the_state() {
     assert_eq!(Stripe::decode(&record.encode()), Ok(record));
     let state = read::state(&fs.tables).expect("a state");
     assert!(state.is_cluster && State::decode(&state.encode()) == Ok(state));
-    // A share stands before the nodes.
+    // The memory share is encoded before the placement.
     let shared = Stripe { policy: Policy { share: Share(3), ..record.policy }, ..record };
     assert_eq!(Stripe::decode(&shared.encode()), Ok(shared));
     assert!(Stripe::decode(&record.encode()[..30]).is_err(), "cut short");

@@ -1,4 +1,4 @@
-//! What new stripes are written with: an inode's own attributes, else its nearest ancestor's.
+//! Tests that an inode's policy comes from its own attributes, or else from its nearest ancestor's.
 
 use kos_core::policy::{self, COMPRESS, CONSISTENCY, DURABILITY, EC, PIN, SEAL, TIER, TYPE};
 use kos_core::read;
@@ -17,7 +17,7 @@ fn of(fs: &Fs, ino: Ino) -> Policy {
     policy::of(&fs.tables, ino).expect("policy")
 }
 
-/// `/a/b/f`: the inodes of a, b and f.
+/// Creates `/a/b/f`, and returns the inodes of `a`, `b` and `f`.
 fn path(fs: &mut Fs) -> [Ino; 3] {
     let a = fs.create(ROOT, "a", FileKind::Dir);
     let b = fs.create(a, "b", FileKind::Dir);
@@ -111,7 +111,7 @@ fn a_file_that_moves_follows_its_new_directory() {
     assert_eq!(fs.set_xattr(other, DURABILITY, b"memory"), Ok(Reply::Done));
     fs.rename((a, "b"), (other, "b"), RenameMode::Replace).expect("rename");
     assert_eq!(of(&fs, file), is(Class::Memory, 4, 2));
-    // Open and without a name, it has its own word left.
+    // An unlinked file keeps its own settings, but no longer inherits any.
     assert_eq!(fs.set_xattr(file, EC, b"1+1"), Ok(Reply::Done));
     fs.unlink(b, "f").expect("unlink");
     assert_eq!(of(&fs, file), is(Class::Disk, 1, 1));
@@ -160,7 +160,7 @@ fn a_seal_is_the_inodes_own_and_on_close_is_inherited() {
     assert_eq!(fs.set_xattr(a, SEAL, b"on-close"), Ok(Reply::Done));
     assert!(on_close(&fs, b) && on_close(&fs, file));
     assert_eq!(fs.set_xattr(file, SEAL, b"0"), Ok(Reply::Done));
-    assert!(!on_close(&fs, file), "its own word comes first");
+    assert!(!on_close(&fs, file), "the file's setting wins");
     let sealed = |fs: &Fs| read::inode(&fs.tables, file).expect("alive").attr.sealed;
     assert!(!sealed(&fs));
     assert_eq!(fs.set_xattr(file, SEAL, b"1"), Ok(Reply::Done));
@@ -192,7 +192,7 @@ fn what_is_to_lie_on_gpus_is_sealed_at_its_close() {
     assert_eq!(fs.set_xattr(a, TIER, b"gpu"), Ok(Reply::Done));
     assert_eq!(of(&fs, file), (true, true));
     assert_eq!(fs.set_xattr(file, SEAL, b"0"), Ok(Reply::Done));
-    assert_eq!(of(&fs, file), (true, false), "its own word comes first");
+    assert_eq!(of(&fs, file), (true, false), "the file's setting wins");
     assert_eq!(fs.set_xattr(b, TIER, b"none"), Ok(Reply::Done));
     assert_eq!((of(&fs, b), of(&fs, a)), ((false, false), (true, true)));
     assert_eq!(fs.set_xattr(a, TIER, b"ram").expect_err("accepted").kind(), Kind::Invalid);

@@ -1,5 +1,5 @@
-//! Quotas: what is counted is what is there, and growth beyond a limit is refused. That the counts are
-//! exact after every command is an invariant, so the model checks it too.
+//! Tests that storage usage is exact and cannot grow beyond a quota. Exact usage is also an invariant, so the
+//! model tests check it after every command.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ fn limits(tables: &MemTables) -> BTreeMap<Account, quota::Usage> {
         .collect()
 }
 
-/// Random commands and quotas: the counts are exact, and nothing grows over its limit.
+/// Under random commands and quotas, usage stays exact and never grows beyond its limit.
 #[test]
 fn nothing_grows_beyond_its_limit() {
     rng::for_seeds(150, |seed| {
@@ -51,7 +51,7 @@ fn nothing_grows_beyond_its_limit() {
                 kos_types::Reply::Attr(attr) => attr.ino,
                 _ => Ino(0),
             };
-            // The model has no quotas; it follows so that the commands mean something.
+            // The model has no quotas. It is updated only so that the generator picks existing files.
             let followed = spec.apply(&command, fresh);
             ops.created(fresh);
             fs.tables.write(applied.changes);
@@ -98,7 +98,7 @@ fn limits_are_exact() {
     fs.set_xattr(dir, QUOTA, b"bytes=1K inodes=3").expect("quota");
     let file = fs.create(dir, "f", FileKind::File);
     fs.commit(file, StripeId(1), 1024, &[(0, 1024, 0)]).expect("all of it");
-    // Over what is there: no growth.
+    // Overwriting existing data does not increase the usage.
     fs.commit(file, StripeId(2), 1024, &[(0, 1024, 0)]).expect("overwrite");
     let more = fs.commit(file, StripeId(3), 1, &[(1024, 1, 0)]);
     assert_eq!(more.map_err(|e| e.kind()), Err(Kind::QuotaExceeded));
@@ -117,7 +117,7 @@ fn limits_are_exact() {
     let aside = fs.create(ROOT, "aside", FileKind::File);
     let into = fs.rename((ROOT, "aside"), (sub, "aside"), RenameMode::Replace);
     assert_eq!(into.map_err(|e| e.kind()), Err(Kind::QuotaExceeded));
-    // An open file without a name counts until it is let go.
+    // An unlinked file counts against the quota until it is reaped.
     fs.unlink(dir, "f").expect("unlink");
     assert_eq!(fs.run(create(sub)).map_err(|e| e.kind()), Err(Kind::QuotaExceeded));
     fs.run(Op::Reap { ino: file }).expect("reap");
@@ -146,7 +146,7 @@ fn a_users_files_count_wherever_they_are() {
     assert_eq!(taken.map_err(|e| e.kind()), Err(Kind::QuotaExceeded));
     fs.run(Op::SetAttr { ino: file, set: give(8) }).expect("given away");
     fs.run(Op::SetAttr { ino: theirs, set: give(7) }).expect("there is room");
-    // Linking is no new inode.
+    // A hard link uses no additional inode.
     fs.run(Op::Link { ino: theirs, parent: ROOT, name: b"l".into() }).expect("link");
 }
 
@@ -163,7 +163,7 @@ fn links_and_renames_between_quotas() {
     let over = fs.rename((a, "deep"), (b, "deep"), RenameMode::Replace);
     assert_eq!(over.map_err(|e| e.kind()), Err(Kind::QuotaExceeded));
     fs.set_xattr(b, QUOTA, b"bytes=10").expect("quota of b");
-    // A tree in a tree moves as a whole, and what it has counts in both.
+    // A nested quota tree moves as a whole, and its usage counts against both quotas.
     fs.set_xattr(deep, QUOTA, b"inodes=2").expect("quota of deep");
     fs.rename((a, "deep"), (b, "deep"), RenameMode::Replace).expect("rename");
     let usage = |fs: &Fs, dir| quota::usage(&fs.tables, Account::Tree(dir)).expect("usage").expect("a tree");

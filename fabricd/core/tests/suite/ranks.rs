@@ -1,4 +1,4 @@
-//! Parts of one program: what becomes of the others when one ends.
+//! Tests of distributed jobs: what happens to the other ranks when one rank ends.
 
 use kos_core::job::sched::{NodeView, Request, Resources, least_nodes};
 use kos_core::job::{job, spec, spec_of, task};
@@ -53,7 +53,7 @@ fn all_begin_anew_with_one_that_is_lost_or_tried_again() {
         ends(&mut fs, id, (2, 1), 0, Cause::Itself);
         let lost = ends(&mut fs, id, (1, 1), 1, cause);
         assert_eq!((lost.tasks.again, lost.tasks.done, lost.tasks.running), (2, 0, 1));
-        // However it ends now, with the others or for them.
+        // The remaining rank restarts with the others, and its exit does not count as a failure.
         let rest = ends(&mut fs, id, (0, 1), 1, Cause::Itself);
         assert_eq!(
             (rest.tasks.again, rest.state, rest.failures),

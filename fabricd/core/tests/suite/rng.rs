@@ -1,19 +1,19 @@
-//! Randomness from a seed, and the line that repeats a failure.
+//! A seeded random number generator, and test runners that print the seed of a failure.
 
 use std::fmt::Display;
 use std::ops::Range;
 use std::thread;
 
-/// Simulations run side by side, so that thousands of seeds take minutes.
+/// The number of simulations that run in parallel, so that thousands of seeds take only minutes.
 const THREADS: u64 = 4;
 
-/// xorshift64*.
+/// A xorshift64* pseudorandom number generator.
 #[derive(Debug)]
 pub(crate) struct Rng(u64);
 
 impl Rng {
     pub(crate) const fn new(seed: u64) -> Self {
-        // Spread small seeds over all bits; zero would stay zero.
+        // Spread small seeds over all bits, and avoid the state 0, which xorshift never leaves.
         Self(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
@@ -28,7 +28,7 @@ impl Rng {
         range.start + self.next() % (range.end - range.start)
     }
 
-    /// True once in `n`.
+    /// Returns true with a probability of `1 / n`.
     pub(crate) fn one_in(&mut self, n: u64) -> bool {
         self.within(0..n) == 0
     }
@@ -38,7 +38,7 @@ impl Rng {
     }
 }
 
-/// Run `test` for each seed, or for that in KOS_SEED alone.
+/// Runs `test` for the seeds `0..count`, or only for `KOS_SEED` if it is set.
 pub(crate) fn for_seeds(count: u64, mut test: impl FnMut(u64)) {
     let only = std::env::var("KOS_SEED").ok().and_then(|seed| seed.parse().ok());
     let seeds = only.map_or(0..count, |seed| seed..seed + 1);
@@ -48,7 +48,7 @@ pub(crate) fn for_seeds(count: u64, mut test: impl FnMut(u64)) {
     }
 }
 
-/// Simulate so many seeds, or as many as KOS_SEEDS says, and add up what was seen.
+/// Runs `count` seeds (or `KOS_SEEDS`, if set) in parallel, and sums their statistics with `add`.
 pub(crate) fn sum_of_seeds<S: Default + Send, E: Display>(
     count: u64,
     run: impl Fn(u64) -> Result<S, E> + Sync,

@@ -1,4 +1,4 @@
-//! Services: what they may say, their addresses, and how versions follow each other.
+//! Tests of services: their specifications, their addresses, and rolling updates.
 
 use kos_core::job::rolling::{Running, Standing, Turn, Version, turns};
 use kos_core::job::{SERVICES_MAX, port, spec, task};
@@ -95,7 +95,7 @@ fn version(wanted: usize, copies: &[Standing]) -> Version {
     Version { wanted, copies: (0..).zip(copies).map(running).collect() }
 }
 
-/// Do what is decided; copies begin silent.
+/// Applies a rollout step to a version. New instances start out unhealthy.
 fn follow(version: &mut Version, turn: &Turn) {
     for copy in version.copies.iter_mut().filter(|copy| turn.leave.contains(&copy.task)) {
         copy.standing = Standing::Leaving;
@@ -143,12 +143,12 @@ fn old_copies_stay_while_new_ones_are_not_healthy_or_not_known() {
     let whole = version(3, &[Healthy; 3]);
     assert_eq!(turns(&[whole.clone(), version(3, &[Silent])], 0), [nothing(), nothing()]);
     assert_eq!(turns(&[version(3, &[Healthy]), version(3, &[Unknown, Healthy])], 0), [nothing(), nothing()]);
-    // One comes back for a new one that has failed, but not into the room that it has left.
+    // An old instance restarts when a new one is unhealthy, unless it was stopped to free resources.
     let half = [version(3, &[Healthy; 2]), version(3, &[Silent])];
     assert_eq!([0, 1].map(|gone| turns(&half, gone)[0].may_start), [1, 0]);
-    // One that does not answer leaves first.
+    // An unhealthy old instance is stopped first.
     assert_eq!(turns(&[version(3, &[Healthy, Silent, Healthy]), version(3, &[Healthy])], 0)[0].leave, [1]);
-    // A version between that never answered goes at once.
+    // An intermediate version that never became healthy is stopped immediately.
     let three = turns(&[whole.clone(), version(3, &[Silent]), version(3, &[])], 0);
     assert_eq!(three, [nothing(), Turn { leave: vec![0], ..nothing() }, Turn { may_start: 1, ..nothing() }]);
     assert!(turns(&[whole, version(3, &[]), version(3, &[])], 0)[1].is_over);

@@ -1,4 +1,4 @@
-//! Sessions: fenced ones are refused, and what is repeated is not done twice.
+//! Tests that commands of fenced sessions are rejected, and that retried commands are applied only once.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -26,12 +26,13 @@ fn create(name: &str) -> Op {
     Op::Create { parent: ROOT, name, kind: FileKind::File, mode: 0o644, umask: 0, cred, rdev: 0, target }
 }
 
-/// Answers in the tables.
+/// Returns the number of stored replies.
 fn answers(fs: &Fs) -> usize {
     fs.tables.scan(b"K", b"L", usize::MAX).expect("scan").len()
 }
 
-/// Of the fabric's own mount, whose process was killed before it could answer.
+/// Models the daemon's own mount, whose process is killed after it has applied a request but before it
+/// replies.
 #[test]
 fn a_request_that_the_next_process_is_asked_again_is_not_done_twice() {
     let mut fs = Fs::new();
@@ -79,9 +80,9 @@ fn a_repeated_command_is_answered_and_not_done_again() {
         assert_eq!(fs.run_as(at, op), Ok(first));
         assert_eq!(fs.tables, before, "command {seq} was done twice");
     }
-    // Another session's numbers are its own.
+    // Each session numbers its commands independently.
     fs.run_as(Origin { seq: 1, ..other }, create("mine")).expect("create");
-    // What was refused is tried again.
+    // A failed command stores no reply, so a retry runs it again.
     assert_eq!(fs.run_as(Origin { seq: 8, ..origin }, create("f")).map_err(|e| e.kind()), Err(Kind::Exists));
     fs.unlink(ROOT, "f").expect("unlink");
     fs.run_as(Origin { seq: 8, ..origin }, create("f")).expect("create");
@@ -112,7 +113,7 @@ fn a_fenced_or_ended_session_changes_nothing() {
     let raised = fs.run(Op::FenceSession { session: origin.session }).expect("fence");
     assert_eq!(raised, Reply::Session(origin.session, origin.epoch + 1));
     assert_eq!(fs.run_as(at(origin, 2), create("b")).map_err(|e| e.kind()), Err(Kind::Fenced));
-    // What it did before is still answered.
+    // A command from before the fence still returns its stored reply.
     assert_eq!(fs.run_as(at(origin, 1), create("a")), Ok(made.clone()));
     let origin = Origin { epoch: origin.epoch + 1, ..origin };
     fs.run_as(at(origin, 2), create("b")).expect("create under the new epoch");
@@ -208,7 +209,8 @@ fn a_gap_in_the_content_versions_is_a_conflict() {
     assert!(!is_unchanged(&fs, interrupted, file) && is_unchanged(&fs, latest, file));
 }
 
-/// Tables that keep what was deleted until they are written anew, as those on disks do: a scan walks over it.
+/// A store that keeps tombstones of deleted keys, as RocksDB does, and counts how many of them scans pass
+/// over.
 #[derive(Default)]
 struct Worn {
     tables: MemTables,
@@ -257,7 +259,7 @@ fn a_command_costs_the_same_however_many_came_before() {
     };
     let mut most = 0;
     for seq in 1..2000_u64 {
-        // Sometimes answers come late, and more together than one command drops.
+        // Sometimes the client confirms replies late, and more at once than one command deletes.
         let answered = if seq % 500 < 100 { (seq / 500 * 500).saturating_sub(1) } else { seq - 1 };
         let origin = Origin { session, epoch, seq, answered, ..Origin::default() };
         let op = if seq % 2 == 1 { create("a") } else { Op::Unlink { parent: ROOT, name: b"a".into() } };

@@ -1,4 +1,5 @@
-//! Shares of memory: who counts for which, and numbers that stay with their names.
+//! Tests of the memory tier's shares: which share a file counts against, and that share numbers are
+//! permanent.
 
 use kos_core::job::sched::{PRESETS, Quotas};
 use kos_core::policy::{self, DURABILITY, TYPE};
@@ -12,7 +13,7 @@ fn write(fs: &mut Fs, table: &str) -> Result<Reply> {
     fs.run(Op::Job(JobOp::Quotas(table.into())))
 }
 
-/// The shares in force, each with its number, where the tier has 1000 bytes.
+/// Returns the name, number and size of each current share, for a memory tier of 1000 bytes.
 fn all(fs: &Fs) -> Vec<(String, u8, u64)> {
     let shares = shares(&fs.tables, 1000).expect("shares");
     shares.into_iter().map(|(share, name, bytes)| (name, share.0, bytes)).collect()
@@ -59,7 +60,7 @@ fn a_type_has_its_share_where_it_is_in_memory() {
     assert_eq!(fs.set_xattr(dir, TYPE, b"AI_DATA"), Ok(Reply::Done));
     assert_eq!(share(&fs), Share(2));
     assert_eq!(fs.set_xattr(file, TYPE, b"CACHE"), Ok(Reply::Done));
-    assert_eq!(share(&fs), Share(5), "the nearest type says");
+    assert_eq!(share(&fs), Share(5), "the nearest type wins");
     assert_eq!(fs.set_xattr(file, DURABILITY, b"disk"), Ok(Reply::Done));
     assert_eq!(share(&fs), Share::NONE, "nothing of it is in memory");
 }
@@ -75,7 +76,7 @@ fn a_name_keeps_its_number_whatever_becomes_of_the_table() {
     assert_eq!(all(&fs), []);
     assert_eq!(write(&mut fs, "shares = { a = '1%', d = '0%' }"), Ok(Reply::Done));
     assert_eq!(all(&fs), [is("a", 6, 10), is("d", 9, 0)]);
-    // They are bounded, and what is refused takes none.
+    // The number of names is limited, and a rejected file uses up no numbers.
     let table = |names: std::ops::Range<u32>| {
         let names: String = names.map(|name| format!("n{name} = '1%'\n")).collect();
         format!("[shares]\n{names}")

@@ -1,4 +1,5 @@
-//! What jobs of Slurm's users have beside others: numbers of their tasks, their end one by one, and their submitter's environment.
+//! Tests of the features for Slurm users: job IDs for array tasks, cancelling and requeueing single tasks,
+//! exported environments, and accounting.
 
 use kos_core::job::{Account, environment, job, newest_open, spec, task, text, unmet, used};
 use kos_core::{Tables, keys};
@@ -34,7 +35,8 @@ fn tasks_of_an_array_have_numbers_of_their_own() {
     assert!(refused.contains("no such job"), "{refused}");
 }
 
-/// Shells close a file after its first lines, too.
+/// A shell can close a job file after writing only its first lines, so a job can become an array on
+/// resubmission.
 #[test]
 fn an_array_whose_file_is_written_again_has_numbers_as_well() {
     let mut fs = start();
@@ -129,12 +131,12 @@ fn a_task_begins_again_where_somebody_asks_for_it() {
     }
     requeue(&mut fs, Some(1)).expect("runs");
     assert!(task(&fs.tables, id, 1).expect("reads").expect("runs").cancel, "its attempt is to end");
-    // However it ended.
+    // A requeued task runs again even if it exits successfully.
     let job = end_task(&mut fs, id, (1, 1), 0, Cause::Itself).expect("ends");
     assert_eq!((job.state, job.tasks.again, job.tasks.done), (JobState::Running, 1, 0));
     assert_eq!(begin_task(&mut fs, id, 1).map(|job| job.attempt), Ok(2));
     assert_eq!(end_task(&mut fs, id, (1, 2), 0, Cause::Itself).map(|job| job.tasks.done), Ok(1));
-    // Who cancels it afterwards means that.
+    // A later cancellation overrides the requeue.
     requeue(&mut fs, None).expect("one runs");
     run(&mut fs, JobOp::CancelTask(id, 0)).expect("runs");
     let over = end_task(&mut fs, id, (0, 1), 143, Cause::Itself).expect("ends");
@@ -161,7 +163,7 @@ fn what_tasks_had_is_known_when_their_job_is_gone() {
         (sums.attempts, hours(sums.core_ms), hours(sums.gpu_ms), hours(sums.mib_ms >> 10)),
         (2, 5, 2, 8)
     );
-    // Later months come first, and as many as somebody wants; what was lost is nobody's.
+    // Months are listed newest first, up to the requested number. Lost attempts are not charged.
     closed(&mut fs, "z", PLAIN);
     for (attempt, cause) in [(1, Cause::Lost), (2, Cause::Itself)] {
         begin_task(&mut fs, JobId(3), 0).expect("begins");

@@ -1,5 +1,5 @@
-//! Snapshots: what they show while the tree changes is the model's part; here is what they cost and
-//! how they go.
+//! Tests of the cost, limits and pruning of snapshots. The model tests check their contents under random
+//! changes.
 
 use kos_core::{AsOf, read};
 use kos_types::{FileKind, Ino, Kind, Op, ROOT, Reply, StripeId, VIEWS};
@@ -15,7 +15,7 @@ fn take(fs: &mut Fs, name: &str) -> u64 {
     }
 }
 
-/// One step; whether there are more.
+/// Runs one prune command and advances `from`. Returns true if more history remains to be examined.
 fn prune(fs: &mut Fs, from: &mut Vec<u8>, max: u32) -> bool {
     match fs.run(Op::Prune { from: from.clone(), max }) {
         Ok(Reply::Pruned(Some(next))) => {
@@ -31,8 +31,8 @@ fn history(fs: &Fs) -> usize {
     fs.tables.iter().filter(|(key, _)| key[0] == b'H').count()
 }
 
-/// Overwrites, renames and unlinks while snapshots come and go and the pruning of each is
-/// interrupted by others: in the end nothing is left of any.
+/// Overwrites and unlinks files while snapshots are taken, dropped and partly pruned. The history must be
+/// empty at the end.
 #[test]
 fn nothing_is_left_of_dropped_snapshots() {
     rng::for_seeds(100, |seed| {
@@ -78,7 +78,7 @@ fn nothing_is_left_of_dropped_snapshots() {
     });
 }
 
-/// Without a snapshot nothing is kept, and one keeps each record at most once.
+/// Without a snapshot no history is written, and each snapshot preserves a record at most once.
 #[test]
 fn only_what_a_snapshot_shows_is_kept() {
     let mut fs = Fs::new();
@@ -115,7 +115,7 @@ fn names_and_views_are_bounded() {
     assert_eq!(none.map_err(|e| e.kind()), Err(Kind::NotFound));
 }
 
-/// Pages of listings and maps of extents are longer than one step of a read.
+/// Uses listings and extent maps that are larger than one scan of a snapshot view.
 #[test]
 fn large_directories_and_files_are_shown_as_they_were() {
     let mut fs = Fs::new();

@@ -1,4 +1,4 @@
-//! Files that are made without a name: who may give them one, what they are until then, and how they go.
+//! Tests of files created without a name (`O_TMPFILE`): linking, inheritance, quotas and deletion.
 
 use kos_core::policy::{self, DURABILITY};
 use kos_core::quota::{self, Account, QUOTA};
@@ -20,7 +20,7 @@ fn attr(fs: &Fs, ino: Ino) -> Attr {
     read::inode(&fs.tables, ino).expect("inode").attr
 }
 
-/// Everything but the counters, and ids of dead stripes that are not given out again.
+/// Returns all records except the global counters and the tombstones of freed stripes.
 fn records(tables: &MemTables) -> Vec<(Vec<u8>, Vec<u8>)> {
     let records = tables.iter().filter(|(key, _)| *key != keys::STATE && key[0] != b'T');
     records.map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
@@ -63,14 +63,14 @@ fn a_first_name_is_one_like_any_other() {
     assert_eq!(link(&mut fs, file, dir, "taken"), Err(Kind::Exists));
     assert_eq!(link(&mut fs, file, dir, ""), Err(Kind::Invalid));
     assert_eq!(attr(&fs, file).nlink, 0);
-    // Anywhere, not only where it was made.
+    // The file can be linked outside the directory in which it was created.
     link(&mut fs, file, ROOT, "first").expect("link");
     assert_eq!((attr(&fs, file).nlink, read::orphans(&fs.tables).expect("orphans")), (1, vec![]));
     link(&mut fs, file, dir, "second").expect("link");
     assert_eq!(attr(&fs, file).nlink, 2);
     fs.run(Op::Reap { ino: file }).expect("a late one is harmless");
     assert_eq!(attr(&fs, file).size, 5);
-    // What is removed is removed, however it came to its name.
+    // Once its last name is removed, a file cannot be linked again, however it was created.
     fs.unlink(ROOT, "first").expect("unlink");
     fs.unlink(dir, "second").expect("unlink");
     assert_eq!(link(&mut fs, file, dir, "again"), Err(Kind::NotFound));
@@ -86,7 +86,7 @@ fn it_is_made_as_a_named_one_is() {
     let dir = fs.create(ROOT, "d", FileKind::Dir);
     let set = SetAttr { mode: Some(0o2775), gid: Some(50), ..SetAttr::default() };
     fs.run(Op::SetAttr { ino: dir, set }).expect("setgid");
-    // user::rwx, user:9:rwx, group::r-x, mask::rwx, other::---
+    // This encodes the ACL `user::rwx, user:9:rwx, group::r-x, mask::rwx, other::---`.
     let entries: [(u16, u16, u32); 5] = [(1, 7, !0), (2, 7, 9), (4, 5, !0), (0x10, 7, !0), (0x20, 0, !0)];
     let mut list = 2u32.to_le_bytes().to_vec();
     for (tag, bits, id) in entries {
@@ -124,7 +124,7 @@ fn its_policies_are_those_of_where_it_was_made_and_then_of_its_name() {
     assert_eq!(class(&fs, file), Class::Scratch);
     link(&mut fs, file, disk, "f").expect("link");
     assert_eq!(class(&fs, file), Class::Disk);
-    // What was removed inherits nothing, and so does what was made in a directory that is gone.
+    // An unlinked file inherits nothing, nor does an unnamed file whose directory has been reaped.
     fs.unlink(disk, "f").expect("unlink");
     assert_eq!(class(&fs, file), Class::Disk);
     let other = fs.attr_of(unnamed(memory)).ino;

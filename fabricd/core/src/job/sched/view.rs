@@ -93,9 +93,7 @@ pub enum State {
         since_ms: u64,
     },
     /// The task is suspended on a node, where it keeps its memory and GPUs.
-    Frozen {
-        node: usize,
-    },
+    Frozen { node: usize },
 }
 
 /// An available node, as the scheduler sees it.

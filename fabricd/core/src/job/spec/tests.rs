@@ -1,3 +1,5 @@
+//! Tests of parsing and validating job files in every format.
+
 use alloc::borrow::ToOwned;
 use alloc::string::{String, ToString};
 use alloc::vec;

@@ -11,7 +11,7 @@ impl World {
             // A machine must never lose its whole replica, because a recovery may need it if all other
             // machines are lost.
             if disk.had_copy && disk.log.is_empty() {
-                self.check(Err(format!("a power cut leaves no copy on {}", node(m).name())));
+                self.check(Err(format!("a power failure left no replica on {}", node(m).name())));
             }
             self.machines[m].start(self.now, self.plant);
             let life = self.life(m);
@@ -146,7 +146,7 @@ impl World {
     pub(super) fn lose(&mut self, m: usize) {
         self.stats.lossy += 1;
         if self.stats.cuts == 0 {
-            self.check(Err("a copy is taken for old without a power cut".to_owned()));
+            self.check(Err("a takeover is lossy without a power failure".to_owned()));
         }
         let lost = self.truth.lose(self.now, &self.machines[m].disk.log);
         self.check(lost);

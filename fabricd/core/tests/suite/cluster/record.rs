@@ -1,4 +1,5 @@
-//! What all machines agree on: which entries fit, who has copies, and the text that later versions have to read.
+//! Tests of the cluster state: which entries it accepts, replica placement, and the stability of its
+//! encoding.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +24,7 @@ fn join(key: &str, about: About) -> Entry {
     Entry::Join { hash: "t".to_owned(), key: key.to_owned(), about, now: 5 }
 }
 
-/// Machines in these racks, of which the first leads.
+/// Returns a cluster with one machine for each item of `racks`, in which node 1 is the leader.
 fn cluster(racks: &[Option<&str>]) -> Record {
     let mut record = Record::new(1, NodeId::FIRST, "key 1".to_owned(), about(racks[0], 1));
     record.apply(Entry::Token { hash: "t".to_owned(), token: token(9) }).expect("a token");
@@ -35,7 +36,7 @@ fn cluster(racks: &[Option<&str>]) -> Record {
     record
 }
 
-/// An entry is refused, and changes nothing.
+/// Asserts that `entry` is rejected without changing the state, and returns the error kind.
 fn refused(record: &Record, entry: Entry) -> Kind {
     let mut next = record.clone();
     let kind = next.apply(entry).expect_err("it does not fit").kind();
@@ -97,12 +98,12 @@ fn the_version_rises_once_all_could_speak_it() {
     let mut record = cluster(&[None; 3]);
     let starts = |node, speaks, now| Entry::Starts { node: NodeId(node), about: about(None, speaks), now };
     record.apply(Entry::Copies { term: 3, nodes: nodes(&[1, 2]) }).expect("it leads");
-    record.apply(starts(1, 2, 0)).expect("it speaks both");
-    assert_eq!(refused(&record, Entry::Raise { version: 2 }), Kind::Unsupported, "a copy could not read it");
+    record.apply(starts(1, 2, 0)).expect("both versions work");
+    assert_eq!(refused(&record, Entry::Raise { version: 2 }), Kind::Unsupported, "a replica is too old");
     assert_eq!(refused(&record, starts(3, 3, 0)), Kind::Unsupported, "two versions ahead");
-    record.apply(starts(2, 2, DAY)).expect("it speaks both");
-    assert_eq!(record.raises(90 * DAY), None, "one sleeps");
-    record.apply(starts(3, 2, 2 * DAY)).expect("it speaks both");
+    record.apply(starts(2, 2, DAY)).expect("both versions work");
+    assert_eq!(record.raises(90 * DAY), None, "one machine is not upgraded");
+    record.apply(starts(3, 2, 2 * DAY)).expect("both versions work");
     record.apply(starts(3, 2, 3 * DAY)).expect("it starts again");
     assert_eq!(record.raises(9 * DAY - 1), None);
     let raise = record.raises(9 * DAY).expect("a week has passed");
@@ -111,7 +112,7 @@ fn the_version_rises_once_all_could_speak_it() {
     assert_eq!(refused(&record, starts(3, 1, 90 * DAY)), Kind::Unsupported, "there is no way back");
 }
 
-/// As if all that are to have copies were in sync.
+/// Runs replica placement until it converges, assuming that every reachable replica gets in sync.
 fn next(record: &mut Record, silent: &[u16]) -> BTreeSet<NodeId> {
     for _ in 0..3 {
         record.copies = place::copies(record, &nodes(silent));
@@ -129,7 +130,7 @@ fn copies_are_where_the_next_loss_stops_nothing() {
     assert_eq!([copies(5, &[]), copies(9, &[])], [nodes(&[1, 2, 3, 4, 5]), nodes(&[1, 2, 3, 4, 5])]);
     assert_eq!(copies(4, &[2]), nodes(&[1, 3, 4]), "another one takes its place");
     assert_eq!(copies(5, &[2]), nodes(&[1, 3, 4]), "five become three");
-    assert_eq!(copies(3, &[2]), nodes(&[1, 2, 3]), "of three the silent one stays");
+    assert_eq!(copies(3, &[2]), nodes(&[1, 2, 3]), "three replicas never shrink to two");
     assert_eq!(copies(2, &[2]), nodes(&[1, 2]));
 
     let mut four = cluster(&[None; 4]);
@@ -164,7 +165,8 @@ fn one_of_two_machines_votes_and_three_of_three() {
     assert_eq!(place::voters(&record, &nodes(&[1]), &record.copies), nodes(&[1, 2, 3]));
 }
 
-/// What version 1 writes: later ones have to read it, and write the same as long as the record has this version.
+/// The encodings of cluster version 1. Later binaries must read them, and write them identically while the
+/// cluster has that version.
 const ENTRIES: &str = include_str!("entries-1.txt");
 const RECORD: &str = include_str!("record-1.toml");
 
@@ -182,7 +184,7 @@ fn texts_of_version_1_are_read_and_written() {
 #[test]
 fn what_a_later_version_adds_is_refused_with_what_to_type() {
     for later in ["[leads]\nterm = 3\nnode = 1\nsince = 5\n", "[sings]\nnode = 1\n"] {
-        let refused = Entry::of_text(later).expect_err("this machine cannot go on without it");
+        let refused = Entry::of_text(later).expect_err("unknown entries must be rejected");
         assert!(refused.kind() == Kind::Unsupported && refused.step().contains("kos upgrade"), "{refused}");
     }
     let later = Record::of_text(&RECORD.replace("version = 1", "version = 3")).expect_err("too new");

@@ -1,4 +1,4 @@
-//! Runs in which clusters have lost data or had two leaders, step by step.
+//! Scripted failure scenarios that could lose data or produce two leaders.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::plants::Plant;
 use super::raft::Raft;
 use super::world::{Do, MS, SECOND, World};
 
-/// Machines that have agreed on who leads, and have copies that are in sync.
+/// Returns a simulated cluster in which machine 0 leads and all replicas are in sync.
 fn settled(count: usize, plant: Option<Plant>) -> World {
     let mut world = World::new(7, count, plant);
     world.slow_record = 20 * MS;
@@ -22,20 +22,20 @@ fn settled(count: usize, plant: Option<Plant>) -> World {
     world
 }
 
-/// It comes to rest, and nothing is lost.
+/// Runs the simulation for ten more seconds, and checks that it converges without losing changes.
 fn ends_well(world: &mut World) -> Result<(), String> {
     world.until(world.now + 10 * SECOND)?;
     world.has_converged()
 }
 
-/// The machine has a power cut, and only what was synced is left.
+/// Cuts the power of machine `m`, which loses all of its unsynced changes.
 fn cut_all(world: &mut World, m: usize) {
     world.cut(m);
     let Disk { log, synced, .. } = &mut world.machines[m].disk;
     log.truncate(*synced);
 }
 
-/// Somebody says that all others are gone for good.
+/// Simulates `kos recover`: machine `m` continues as a new cluster without the other machines.
 fn go_on_alone(world: &mut World, m: usize) {
     world.kill(m);
     let disk = &mut world.machines[m].disk;
@@ -50,7 +50,7 @@ fn go_on_alone(world: &mut World, m: usize) {
 fn the_leaders_machine_alone_has_a_power_cut_and_is_back_at_once() {
     for count in [2, 3, 5] {
         let mut world = settled(count, None);
-        // Others have more, and know the numbers of files.
+        // The leader loses changes that the followers have, and whose inode numbers clients already know.
         cut_all(&mut world, 0);
         world.after(50 * MS, Do::Start(0));
         assert_eq!(world.program(1, 0, Op::Change), Ok(true), "{count}");
@@ -83,7 +83,7 @@ fn two_of_three_copies_are_gone_for_good() {
     assert_eq!(world.program(1, 0, Op::Sync), Ok(true));
     (0..3).for_each(|m| world.cut(m));
     world.start(2);
-    assert_eq!(world.program(1, 2, Op::Read), Ok(false), "nobody goes on alone by himself");
+    assert_eq!(world.program(1, 2, Op::Read), Ok(false), "no recovery happens automatically");
     go_on_alone(&mut world, 2);
     assert_eq!(world.program(1, 2, Op::Change), Ok(true));
     assert_eq!(world.program(1, 2, Op::Sync), Ok(true));
@@ -96,14 +96,14 @@ fn a_leader_that_is_back_without_knowing_of_its_last_set_does_not_lead() {
     world.begin(1, 0, Op::Change);
     let known = world.raft.log.len();
     while world.raft.log.len() == known {
-        world.until(world.now + 100).expect("it goes on without the third copy");
+        world.until(world.now + 100).expect("the leader drops the third replica");
     }
     assert_eq!(world.machines[0].disk.applied, known, "its own disk does not have it yet");
     world.kill(0);
     world.machines[0].side = 1;
     world.machines[2].disk.pace = Pace::Works;
     world.start(0);
-    assert_eq!(world.program(1, 1, Op::Change), Ok(true), "the others go on");
+    assert_eq!(world.program(1, 1, Op::Change), Ok(true), "the followers fail over");
     assert_eq!(world.leader(), Some(1));
     let leads = world.machines[0].run.as_ref().is_some_and(|run| run.leader.is_some());
     assert!(!leads, "it is cut off");
@@ -111,7 +111,8 @@ fn a_leader_that_is_back_without_knowing_of_its_last_set_does_not_lead() {
     assert_eq!(ends_well(&mut world), Ok(()));
 }
 
-/// The leader is cut off, and another one has made a change; then a program asks it that knows of nothing.
+/// Partitions the leader, makes a change on its successor, and then has an unaware client read from the old
+/// leader.
 fn asks_the_old_leader(plant: Option<Plant>, stands_still: bool) -> Result<(), String> {
     let mut world = settled(3, plant);
     world.machines[0].side = 1;
@@ -160,7 +161,8 @@ fn a_sync_right_behind_a_change_waits_for_all_copies() {
     assert!(world.machines[1].disk.log.len() > len);
 }
 
-/// The leader wants to go on without the others, and its machine is gone before that is in force.
+/// The leader proposes to drop both followers from the in-sync set, and crashes before Raft commits the
+/// proposal.
 fn answers_alone(plant: Option<Plant>) -> Result<(), String> {
     let mut world = settled(3, plant);
     (1..3).for_each(|m| world.machines[m].disk.pace = Pace::Hangs);
@@ -173,7 +175,7 @@ fn answers_alone(plant: Option<Plant>) -> Result<(), String> {
     world.kill(0);
     (world.raft.due, world.raft.proposed) = (0, Vec::new());
     for m in 1..3 {
-        // What their disks had not taken never comes.
+        // Restart the follower, so that its stalled writes are lost.
         world.kill(m);
         world.machines[m].disk.pace = Pace::Works;
         world.start(m);
@@ -189,7 +191,8 @@ fn nobody_is_answered_without_a_copy_that_may_still_count() {
     assert!(answers_alone(Some(Plant::CountsEarly)).is_err());
 }
 
-/// A copy comes in sync behind files that were synced, and is soon the only one left.
+/// A replica joins the in-sync set after a sync was acknowledged without it, and then becomes the only
+/// survivor of a power failure.
 fn comes_in_sync(plant: Option<Plant>) -> Result<(), String> {
     let mut world = settled(2, plant);
     world.kill(1);

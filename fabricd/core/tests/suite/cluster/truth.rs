@@ -1,41 +1,43 @@
-//! What all programs together may rely on: the changes that any answer has shown, in their order.
+//! The simulation's oracle. It records the ordered changes that clients have observed, and checks every
+//! response against them.
 
 use std::collections::BTreeMap;
 
 use super::machine::Change;
 
-/// What was answered.
+/// Everything that leaders have acknowledged to clients so far.
 #[derive(Debug, Default)]
 pub(super) struct Truth {
-    /// All changes that any answer has shown.
+    /// All changes that any response has reflected, in order.
     log: Vec<Change>,
-    /// So many of them were on disk when a sync was answered.
+    /// The length of the prefix of `log` that a sync has acknowledged as durable.
     kept: usize,
-    /// The answers to changes, by who made them.
+    /// The acknowledged changes, keyed by client and request number.
     changes: BTreeMap<(usize, u64), Change>,
-    /// Numbers that are given out once.
+    /// The request to which each inode number was issued, for detecting reuse.
     inodes: BTreeMap<u64, (usize, u64)>,
-    /// When a leader of this term, or a later one, answered first.
+    /// For each term, the time of its leader's first response.
     terms: BTreeMap<u64, u64>,
-    /// When changes were lost, and how many were left.
+    /// For each lossy takeover, its time and the number of changes that survived.
     losses: Vec<(u64, usize)>,
 }
 
-/// An answer, as it leaves the leader.
+/// A response at the moment when the leader sends it.
 #[derive(Debug)]
 pub(super) struct Answer<'a> {
     pub(super) term: u64,
-    /// When somebody asked, and what had been answered by then.
+    /// The time at which the client started the request. `floor` is the number of changes acknowledged by
+    /// then.
     pub(super) asked: u64,
     pub(super) floor: usize,
-    /// The leader's changes, as far as it shows them.
+    /// The prefix of the leader's log that the response reflects.
     pub(super) shows: &'a [Change],
     pub(super) change: Option<&'a Change>,
     pub(super) is_sync: bool,
 }
 
 impl Truth {
-    /// How many changes were shown.
+    /// Returns the number of changes observed so far, which every later request must see.
     pub(super) const fn floor(&self) -> usize {
         self.log.len()
     }
@@ -69,7 +71,8 @@ impl Truth {
         }
     }
 
-    /// A power cut took what was not synced on all copies, and a leader begins with these.
+    /// Records that a leader took over with only the changes `left` after a power failure. Fails if a synced
+    /// change was lost.
     pub(super) fn lose(&mut self, now: u64, left: &[Change]) -> Result<(), String> {
         let same = self.log.iter().zip(left).take_while(|(one, other)| one == other).count();
         if same < self.kept {
@@ -82,7 +85,7 @@ impl Truth {
         Ok(())
     }
 
-    /// Whether a copy has all of it.
+    /// Returns true if a replica's `log` contains every observed change.
     pub(super) fn is_in(&self, log: &[Change]) -> bool {
         log.starts_with(&self.log)
     }

@@ -1,11 +1,12 @@
-//! How long programs wait when something fails.
+//! Tests of how long clients wait when a machine or a disk fails.
 
 use super::machine::Pace;
 use super::world::{MS, SECOND, World};
 
 const SEEDS: u64 = 5;
 
-/// The longest wait of any program where this happens to one of so many machines, which leads or not.
+/// Returns the longest client wait in milliseconds when `fault` hits the leader (if `leads`) or a follower
+/// among `count` machines.
 fn longest(count: usize, leads: bool, fault: impl Fn(&mut World, usize)) -> u64 {
     let wait = |seed| {
         let mut world = World::new(seed, count, None);

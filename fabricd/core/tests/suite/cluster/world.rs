@@ -1,4 +1,5 @@
-//! Up to five machines with copies, programs that use them, a network, and faults, all from one seed.
+//! The event loop of the cluster simulation: up to five machines, their clients, a network and faults, all
+//! derived from one seed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -16,22 +17,22 @@ use crate::rng::Rng;
 
 pub(super) const MS: u64 = 1000;
 pub(super) const SECOND: u64 = 1000 * MS;
-/// Faults end here; from then on everything must end too.
+/// The time at which faults stop, after which the cluster must converge.
 pub(super) const HEAL: u64 = 12 * SECOND;
-/// Programs begin nothing from here on.
+/// The time after which clients start no new requests.
 pub(super) const REST: u64 = HEAL + 2 * SECOND;
-/// Longer than the wait for a copy that may have everything.
+/// The deadline for convergence. It is later than a new leader's longest wait for an up-to-date replica.
 const END: u64 = HEAL + 70 * SECOND;
-/// So long a machine may stay away from the others, when all had a power cut.
+/// How long one machine may stay down after all machines have lost power.
 pub(super) const AWAY: u64 = 50 * SECOND;
 const CLIENTS: usize = 3;
 
-/// A machine's own clock.
+/// A machine's local clock, with its own offset and drift.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Clock {
     offset: u64,
     ppm: u64,
-    /// For how long it stood still, and since when it does.
+    /// The total length of this clock's past pauses. `stands` is the start of the current pause.
     pub(super) stood: u64,
     pub(super) stands: Option<u64>,
 }
@@ -47,7 +48,8 @@ impl Clock {
     }
 }
 
-/// What is to happen at some time; on a machine only in the life in which it was begun.
+/// A scheduled simulation event. An event for a machine is dropped if its process has restarted in the
+/// meantime.
 #[derive(Debug, Clone)]
 pub(super) enum Do {
     Tick(usize, u64),
@@ -59,14 +61,14 @@ pub(super) enum Do {
     Done(usize, u64, Job, Task),
     GiveUp(usize, u64, u64),
     Elected(usize, u64, u64),
-    /// It is to lead, as the leader of this term said.
+    /// A machine receives a leadership transfer from the leader of the given term.
     Take(usize, u64, u64),
     Reach(usize),
     Learn(usize, u64),
     Think(usize),
-    /// The same program, unless it has tried since.
+    /// A client retries its request, unless it has made another attempt since.
     Again(usize, u64),
-    /// Nobody has answered it since it tried so often.
+    /// A client's attempt with this number times out.
     Silent(usize, u64),
     Fault,
     Start(usize),
@@ -76,12 +78,12 @@ pub(super) enum Do {
     Join,
 }
 
-/// What a seed came to.
+/// Counters that show what a simulation run exercised.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Stats {
     pub(super) answers: u64,
     pub(super) begun: u64,
-    /// Copies that were made anew.
+    /// The number of replica resyncs.
     pub(super) anew: u64,
     pub(super) lossy: u64,
     pub(super) entries: u64,
@@ -113,17 +115,17 @@ pub(super) struct World {
     pub(super) stats: Stats,
     pub(super) asked: u64,
     pub(super) clients: Vec<Client>,
-    /// Between two faults at most, and between a program's calls.
+    /// The maximum time between two faults. `idle` is the maximum time between a client's requests.
     pub(super) calm: u64,
     pub(super) idle: u64,
-    /// One program in so many asks anybody first.
+    /// One in this many requests is first sent to a random machine.
     pub(super) wander: u64,
-    /// For an entry of the record to be in force.
+    /// The maximum time that Raft takes to commit an entry.
     pub(super) slow_record: u64,
-    /// One message in so many is lost, and one is late.
+    /// One in this many messages is lost. Likewise, one in `late` is delayed.
     pub(super) lost: u64,
     pub(super) late: u64,
-    /// When the last message arrives of one machine to another.
+    /// The latest arrival time for each sender and receiver, which keeps their messages in order.
     last: BTreeMap<(usize, usize), u64>,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
     events: BTreeMap<u64, Do>,
@@ -142,7 +144,7 @@ fn record(count: usize) -> Record {
 }
 
 impl World {
-    /// Machines that have just been installed, and programs that use them.
+    /// Creates a new cluster of `count` machines, with idle clients.
     pub(super) fn new(seed: u64, count: usize, plant: Option<Plant>) -> Self {
         let mut rng = Rng::new(seed);
         let machines = (0..count).map(|_| Machine::new(Clock::new(&mut rng), record(count))).collect();
@@ -174,7 +176,7 @@ impl World {
         world
     }
 
-    /// Have programs work, with no longer than this between two calls.
+    /// Starts the clients, which wait at most `idle` between requests.
     pub(super) fn work_on(&mut self, idle: u64) {
         self.idle = idle;
         for c in 0..CLIENTS {
@@ -182,7 +184,7 @@ impl World {
         }
     }
 
-    /// Run one seed to its end.
+    /// Runs the complete simulation for one seed. Returns its counters, or the first violation found.
     pub(super) fn run(seed: u64, plant: Option<Plant>) -> Result<Stats, String> {
         let count = 1 + (seed % 5) as usize;
         let mut world = Self::new(seed, count, plant);
@@ -203,7 +205,7 @@ impl World {
         Ok(world.stats)
     }
 
-    /// Let time pass.
+    /// Processes all events up to time `end`, stopping at the first violation.
     pub(super) fn until(&mut self, end: u64) -> Result<(), String> {
         while let Some(&Reverse((at, number))) = self.queue.peek()
             && at <= end
@@ -241,7 +243,7 @@ impl World {
         self.machines.get(at).map_or(0, |machine| machine.life)
     }
 
-    /// Machines that this one can speak with now, itself among them.
+    /// Returns the machines that machine `m` can currently reach, including itself.
     pub(super) fn there(&self, m: usize) -> BTreeSet<NodeId> {
         let meets = |other: &usize| {
             let other = &self.machines[*other];
@@ -264,7 +266,7 @@ impl World {
         self.after(at - self.now, Do::Receive { from, to, message });
     }
 
-    /// Do something on a disk.
+    /// Schedules the completion of a disk task after a random latency.
     pub(super) fn work(&mut self, m: usize, job: Job, task: Task) {
         let pace = self.machines[m].disk.pace;
         let delay = match task {
@@ -338,7 +340,7 @@ impl World {
         }
     }
 
-    /// The machine that leads, if one does.
+    /// Returns the leader's index, if a leader is serving.
     pub(super) fn leader(&self) -> Option<usize> {
         let leads = |m: &usize| {
             let run = self.machines[*m].run.as_ref();
@@ -351,22 +353,22 @@ impl World {
         self.now > REST + SECOND && self.has_converged().is_ok()
     }
 
-    /// All programs have their answers, and all copies are equal and in sync.
+    /// Checks that every client has its response, and that all replicas are identical and in sync.
     pub(super) fn has_converged(&self) -> Result<(), String> {
-        let Some(leader) = self.leader() else { return Err("nobody leads".to_owned()) };
+        let Some(leader) = self.leader() else { return Err("there is no leader".to_owned()) };
         if let Some(call) = self.clients.iter().find_map(|client| client.waits) {
             return Err(format!("{call:?} has no answer"));
         }
         let Machine { disk, .. } = &self.machines[leader];
         let Record { copies, in_sync, .. } = &disk.record;
         if copies != in_sync {
-            return Err(format!("copies are on {copies:?}, and in sync on {in_sync:?}"));
+            return Err(format!("replicas are on {copies:?}, and in sync on {in_sync:?}"));
         }
         if let Some(other) = copies.iter().find(|copy| self.machines[machine(**copy)].disk.log != disk.log) {
             return Err(format!("{} has other changes than the leader", other.name()));
         }
         if !self.truth.is_in(&disk.log) {
-            return Err("changes that were shown are lost".to_owned());
+            return Err("acknowledged changes were lost".to_owned());
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
-//! A thousand mounts keep a few inodes that change, from a seed: some are cut off and answer on, and the leader is replaced. When
-//! a change is applied, no mount whose session lasts has what was before.
+//! A simulation in which a thousand mounts take read leases on a few changing inodes. Some mounts are
+//! partitioned but keep serving from their caches, and the leader fails over. When a change is applied, no
+//! mount with a valid session may still cache the inode.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,14 +13,15 @@ use crate::rng::{Rng, for_seeds};
 
 const MOUNTS: u64 = 1000;
 const INODES: u64 = 6;
-/// Less than all would have.
+/// Allows read leases on one inode fewer than are in use, so that some requests are refused.
 const LIMITS: Limits = Limits { kept: INODES as usize - 1, ..Limits::DEFAULT };
 const EPOCH: Epoch = Epoch(1);
-/// Microseconds: of a step, and when the next leader comes and the run ends.
+/// The length of a simulation step. All times are in microseconds.
 const STEP: u64 = 10_000;
 const REPLACED: u64 = 6_000_000;
 const END: u64 = 12_000_000;
-/// What a change may wait: for a mount that is cut off, and then for a new leader to miss another.
+/// The longest that a change may wait: one session expiry under the old leader, and another after the
+/// failover.
 const WAIT: u64 = 2 * (LIMITS.ttl + LIMITS.margin) + 500_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,10 +38,10 @@ enum Bug {
 struct Mount {
     valid_until: u64,
     kept: BTreeSet<Ino>,
-    /// The term of the leader that it has greeted.
+    /// The term of the leader to which the mount last sent `Hello`.
     term: u64,
     is_cut_off: bool,
-    /// When its last message arrives: a connection keeps the order.
+    /// The arrival time of the mount's last message, which keeps its messages in order.
     arrival: u64,
 }
 
@@ -50,12 +52,12 @@ struct Crowd {
     term: u64,
     table: Table,
     mounts: Vec<Mount>,
-    /// Sessions that the log has.
+    /// The sessions stored in the simulated metadata.
     logged: BTreeSet<SessionId>,
-    /// By their arrival.
+    /// The events in transit to the leader, ordered by arrival time.
     events: BTreeMap<(u64, u64), Event>,
     sent: u64,
-    /// Under way, and since when.
+    /// The pending changes, each with its start time.
     changes: BTreeMap<Ino, u64>,
     applied: u64,
     recalls: u64,
@@ -170,7 +172,8 @@ impl Crowd {
         }
     }
 
-    /// Apply what may be, and begin another change at times.
+    /// Applies the changes that the leader allows, checking for stale caches, and occasionally starts
+    /// another.
     fn change(&mut self) -> Result<(), String> {
         self.step(Event::Tick);
         for (ino, since) in self.changes.clone() {

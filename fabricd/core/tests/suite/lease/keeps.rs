@@ -1,4 +1,4 @@
-//! Keeps, which the leader recalls itself before it changes an inode.
+//! Tests of read leases, which the leader recalls before it changes an inode.
 
 use kos_core::lease::{Action, Epoch, Event, GrantId, Lane, Limits, TREE, Table, ToClient, ToLeader, Want};
 use kos_types::{Ino, SessionId};
@@ -9,7 +9,7 @@ const LIMITS: Limits = Limits::DEFAULT;
 const FILE: Ino = Ino(90);
 const OTHER: Ino = Ino(91);
 
-/// Whether it is granted; else it is refused, and never waits.
+/// Requests a read lease and returns true if it is granted. Asserts that the response is immediate.
 fn keep(leader: &mut Leader, session: u64, ino: Ino) -> bool {
     let actions = leader.ask(session, &[Want::keep(ino)]);
     let is_refused = matches!(actions[..], [Action::Send { message: ToClient::Refused { .. }, .. }]);
@@ -43,7 +43,7 @@ fn a_change_waits_for_all_who_keep_its_inodes_and_none_is_granted_meanwhile() {
     }
     assert!(keep(&mut leader, 0, FILE));
     leader.say(0, ToLeader::Ack { recall: asked[0].1, seq: 0 });
-    assert!(!leader.table.may_change(&[FILE]), "that was of the keep before");
+    assert!(!leader.table.may_change(&[FILE]), "the ack was for the previous lease");
     leader.say(0, hello());
     assert!(leader.table.may_change(&[FILE]), "it went with its connection");
 }
@@ -64,7 +64,7 @@ fn who_is_fenced_keeps_until_its_time_is_over() {
 fn a_new_leader_changes_nothing_before_all_have_left_the_last_one() {
     let mut leader = Leader::new(0, LIMITS);
     leader.table = Table::new(0, 2, LIMITS, [0, 1].map(|session| (SessionId(session), Epoch(1))));
-    assert!(leader.table.may_change(&[FILE]), "its start would wait for those who wait for its start");
+    assert!(leader.table.may_change(&[FILE]), "startup changes must not wait for sessions");
     leader.step(Event::Listening);
     for session in [0, 1] {
         assert!(!leader.table.may_change(&[FILE]));

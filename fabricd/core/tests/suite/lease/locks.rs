@@ -1,4 +1,4 @@
-//! Locks against a model that knows one byte at a time, and rings of waiting owners.
+//! Tests of file locks against a per-byte reference model, and of deadlock detection.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ fn span(rng: &mut Rng) -> Span {
     Span { start, end: rng.within(start + 1..BYTES + 1) }
 }
 
-/// What each owner has on each byte.
+/// The reference model: the kind of lock that each owner holds on each byte.
 #[derive(Default)]
 struct Model(BTreeMap<(Ino, u64, Owner), LockKind>);
 
@@ -46,7 +46,7 @@ impl Model {
             for lock in locks.of(ino) {
                 for byte in lock.span.start..lock.span.end {
                     let twice = found.insert((ino, byte, lock.owner), lock.kind);
-                    assert_eq!(twice, None, "{lock:?} lies over another of its owner");
+                    assert_eq!(twice, None, "{lock:?} overlaps a lock of the same owner");
                 }
             }
         }
@@ -115,7 +115,7 @@ fn ranges_split_merge_and_wait_as_in_the_model() {
                 model.set(ino, &lock);
             }
             model.check(&locks);
-            // Nobody waits for what is free.
+            // No request may still be waiting for a lock that could be granted.
             assert!(waiting.iter().all(|(_, ino, lock)| !model.is_free(*ino, lock)));
         }
     });
@@ -133,7 +133,7 @@ fn waiter(request: u64) -> Option<Waiter> {
 #[test]
 fn a_ring_of_owners_is_a_deadlock() {
     let mut locks = Locks::default();
-    // Each has its own byte and waits for the next one's; the last would close the ring.
+    // Each owner locks its own file and waits for the next owner's. The last request would close the cycle.
     for n in 0..5 {
         assert_eq!(locks.set(Ino(n), write(n, 0, 1), None).0, Answer::Granted);
     }
@@ -141,7 +141,7 @@ fn a_ring_of_owners_is_a_deadlock() {
         assert_eq!(locks.set(Ino(n + 1), write(n, 0, 1), waiter(n)).0, Answer::Waiting);
     }
     assert_eq!(locks.set(Ino(0), write(4, 0, 1), waiter(4)).0, Answer::Deadlock);
-    // Without one of them it is only a queue.
+    // Cancelling one waiter breaks the cycle, so the same request can now wait.
     assert!(locks.cancel(Waiter { session: SessionId(2), request: 2 }));
     assert_eq!(locks.set(Ino(0), write(4, 0, 1), waiter(4)).0, Answer::Waiting);
 }
@@ -153,7 +153,7 @@ fn a_waiter_gets_its_lock_when_the_holders_session_ends() {
     assert_eq!(locks.set(Ino(1), write(2, 5, 6), waiter(2)).0, Answer::Waiting);
     assert_eq!(locks.set(Ino(1), write(3, 5, 6), waiter(3)).0, Answer::Waiting);
     assert_eq!(locks.test(Ino(1), &write(2, 5, 6)).map(|lock| lock.owner.owner), Some(1));
-    // First come, first served.
+    // The earlier of the two waiters gets the lock.
     assert_eq!(locks.end_session(SessionId(1)), vec![Waiter { session: SessionId(2), request: 2 }]);
 }
 
@@ -171,10 +171,10 @@ fn a_session_has_a_bounded_number_of_locks() {
     let mut locks = Locks::default();
     let mut last = Answer::Granted;
     for n in 0..70_000 {
-        // On different files, so that the search in one stays short.
+        // Use a different file each time, to keep the conflict search fast.
         last = locks.set(Ino(n), write(1, 0, 1), None).0;
     }
     assert_eq!(last, Answer::Full);
-    // Others have their own.
+    // The limit is per session, so another session can still take locks.
     assert_eq!(locks.set(Ino(1), write(2, 5, 6), None).0, Answer::Granted);
 }

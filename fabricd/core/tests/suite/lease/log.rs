@@ -1,4 +1,4 @@
-//! What the simulated cluster has agreed on, and what must be true of it.
+//! The committed metadata of the lease simulation, and the checks for lost or stale writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use kos_core::lease::{Epoch, Lane, Mode, Want};
 use kos_types::limits::STRIPE_BYTES_MAX;
 use kos_types::{Ino, SessionId};
 
-/// The smallest thing a lease is about: a stripe of a file, its size, or a directory's entries.
+/// The smallest leased unit in the simulation: a stripe of a file, a file's size, or a directory's entries.
 pub(super) type Cell = (u64, Lane, u64);
 
 pub(super) fn want(cell: Cell, mode: Mode) -> Want {
@@ -18,7 +18,7 @@ pub(super) fn want(cell: Cell, mode: Mode) -> Want {
     }
 }
 
-/// A change as a mount sends it: in its session, and numbered, so that it is applied once.
+/// Identifies a mount's commit by its session and number, so that a retry is applied only once.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Commit {
     pub(super) session: SessionId,
@@ -26,7 +26,7 @@ pub(super) struct Commit {
     pub(super) seq: u64,
 }
 
-/// A version and the session that wrote it.
+/// A version of a cell and, while it is only buffered, the session that wrote it.
 type Version = (u64, Option<SessionId>);
 
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ pub(super) struct Log {
     open: BTreeSet<SessionId>,
     replies: BTreeSet<(SessionId, u64)>,
     committed: BTreeMap<Cell, u64>,
-    /// What every mount must read: committed, or buffered by the one that may.
+    /// The version that every read must return. It is either committed or buffered by the lease holder.
     current: BTreeMap<Cell, Version>,
     versions: u64,
 }
@@ -49,7 +49,7 @@ impl Log {
         self.epochs.get(&session).copied().unwrap_or(Epoch(0))
     }
 
-    /// Nothing of the old epoch is applied any more, so what it buffered is lost.
+    /// Raises a session's epoch, which loses the writes that it had buffered.
     pub(super) fn raise(&mut self, session: SessionId) -> Epoch {
         let epoch = Epoch(self.epoch(session).0 + 1);
         self.epochs.insert(session, epoch);
@@ -81,12 +81,12 @@ impl Log {
         self.versions
     }
 
-    /// A program's write has returned.
+    /// Records that a write has returned to its program, so all later reads must see it.
     pub(super) fn written(&mut self, cell: Cell, version: u64, by: SessionId) {
         self.current.insert(cell, (version, Some(by)));
     }
 
-    /// A mount has discarded what it had buffered.
+    /// Records that a mount has discarded a buffered write.
     pub(super) fn discarded(&mut self, cell: Cell, version: u64) {
         if self.current(cell) == version {
             self.current.insert(cell, (self.committed(cell), None));
@@ -97,7 +97,8 @@ impl Log {
         self.replies.contains(&(commit.session, commit.seq))
     }
 
-    /// Apply a commit. `others` believe to hold a lease on the cell.
+    /// Applies and validates a commit. `others` is true if another mount believes that it holds a lease on
+    /// the cell.
     pub(super) fn apply(
         &mut self,
         commit: &Commit,
@@ -120,7 +121,7 @@ impl Log {
         Ok(())
     }
 
-    /// At the end, when all is flushed.
+    /// Checks at the end of a run that every write which was not discarded has been committed.
     pub(super) fn settled(&self) -> Result<(), String> {
         let lost = self.current.iter().find(|(cell, current)| self.committed(**cell) != current.0);
         lost.map_or(Ok(()), |(cell, current)| Err(format!("{cell:?}: version {} was lost", current.0)))

@@ -1,4 +1,8 @@
-//! Leases, simulated from a seed: mounts that stop, connections that break, leaders that change.
+//! Tests of the lease protocol.
+//!
+//! `world` is a deterministic simulation with paused mounts, broken connections and failovers, which checks
+//! that no read is stale and no request hangs. `crowd` simulates a thousand mounts. `rules`, `keeps`,
+//! `readers` and `locks` test individual rules.
 
 mod crowd;
 mod keeps;
@@ -14,14 +18,14 @@ use world::{Bug, Stats, World};
 
 use crate::rng::sum_of_seeds;
 
-/// Seeds of `make test`; KOS_SEEDS asks for more.
+/// The default number of seeds. Set `KOS_SEEDS` to run more.
 const SEEDS: u64 = 2000;
 
 #[test]
 fn no_seed_breaks_coherence_or_hangs() {
     let sum = sum_of_seeds(SEEDS, |seed| World::run(seed, None), Stats::add);
     println!("{sum:?}");
-    // The run has seen what it is about.
+    // Check that the seeds exercised enough recalls, fences and other rare paths.
     if std::env::var_os("KOS_SEED").is_none() {
         assert!(sum.recalls > 1000 && sum.fences > 100 && sum.lost > 10 && sum.trees > 100, "{sum:?}");
         assert!(sum.upgrades > 1000 && sum.refused > 10, "{sum:?}");

@@ -9,7 +9,7 @@ use super::log::{Cell, Commit, want};
 use super::world::Event;
 use kos_core::lease::Mode;
 
-/// A clock that is wrong, and runs a little too fast or too slow.
+/// A local clock with an arbitrary offset and a small drift.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Clock {
     pub(super) offset: u64,
@@ -22,24 +22,26 @@ impl Clock {
         (i128::from(self.offset) + i128::from(now) + drift) as u64
     }
 
-    /// When this clock shows `local`, or a moment later.
+    /// Returns a simulation time at or just after which this clock reads `local`.
     pub(super) fn until(self, now: u64, local: u64) -> u64 {
         let left = local.saturating_sub(self.at(now));
         now + left + left / 500 + 1
     }
 }
 
-/// What a program does.
+/// The kind of operation that a simulated program performs.
 #[derive(Debug, Clone)]
 pub(super) enum Kind {
     Read(Vec<Cell>),
-    /// The same by a kernel that holds the pages meanwhile: nobody throws them out.
+    /// A read into the page cache. The kernel keeps the pages locked meanwhile, so they cannot be
+    /// invalidated.
     Fill(Vec<Cell>),
     Write(Vec<Cell>),
 }
 
 impl Kind {
-    /// What holds several may fail without a fault: each cell is asked for by itself then.
+    /// Returns the pages that the operation keeps locked. A read of several cells may fail even without a
+    /// fault, and is then retried with a single cell.
     pub(super) fn holds(&self) -> Holds {
         match self {
             Self::Fill(cells) => {
@@ -57,17 +59,18 @@ impl Kind {
 #[derive(Debug)]
 pub(super) struct Op {
     pub(super) kind: Kind,
-    /// Read, then write the same: an upgrade.
+    /// A write that follows this read of the same cell, which upgrades the lease.
     pub(super) then: Option<Kind>,
     pub(super) task: u64,
     pub(super) began: u64,
-    /// A request that must not end before this one does. A mistake, planted.
+    /// An earlier request that stays running until this operation ends. Only the injected bug `UpgradeHolds`
+    /// sets it.
     pub(super) holds: Option<RequestId>,
-    /// It was let in during a recall of this inode.
+    /// Set if the operation was allowed to run during a recall of this inode.
     pub(super) admitted: Option<Ino>,
 }
 
-/// A commit without an answer.
+/// A commit that is waiting for its response.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Flight {
     pub(super) cell: Cell,
@@ -89,12 +92,13 @@ pub(super) struct Mount {
     pub(super) epoch: Epoch,
     pub(super) connection: Option<Connection>,
     pub(super) connections: u64,
-    /// The last arrivals each way: connections keep their order.
+    /// The latest arrival time of a message to the leader, which keeps messages in order. `down` is for the
+    /// other direction.
     pub(super) up: u64,
     pub(super) down: u64,
     pub(super) mute: bool,
     pub(super) stopped: bool,
-    /// What came while it was stopped.
+    /// The events that arrived while the mount was paused.
     pub(super) backlog: Vec<Event>,
     pub(super) opening: Option<u64>,
     pub(super) tick: u64,
@@ -136,7 +140,7 @@ impl Mount {
         RequestId(self.requests)
     }
 
-    /// Whether it believes that it may do this now.
+    /// Returns true if the mount believes that it may use a lease of `mode` on `cell` now.
     pub(super) fn believes(&self, now: u64, cell: Cell, mode: Mode) -> bool {
         self.client.may(self.clock.at(now), &want(cell, mode))
     }
@@ -150,23 +154,23 @@ impl Mount {
         }
     }
 
-    /// What is dirty in a range.
+    /// Returns the cells in a range that have buffered writes.
     pub(super) fn dirty_in(&self, ino: Ino, lane: Lane, span: Span) -> Vec<Cell> {
         self.dirty.keys().copied().filter(|cell| is_in(*cell, ino, lane, span)).collect()
     }
 
-    /// Whether its session lives by its own clock.
+    /// Returns true if the mount's session is valid according to its own clock.
     pub(super) fn is_live(&self, now: u64) -> bool {
         self.client.valid_until().is_some_and(|until| self.clock.at(now) < until)
     }
 
-    /// The first of these that is not in memory.
+    /// Returns the first of `cells` that is neither cached nor buffered.
     pub(super) fn missing(&self, cells: &[Cell]) -> Option<Cell> {
         let there = |cell: &Cell| self.cache.contains_key(cell) || self.dirty.contains_key(cell);
         cells.iter().copied().find(|cell| !there(cell))
     }
 
-    /// Whether the kernel waits for something before it throws this out.
+    /// Returns true if invalidating this range must wait for a request that has locked its pages.
     pub(super) fn is_stuck(&self, ino: Ino, lane: Lane, span: Span) -> bool {
         self.ops.values().any(|op| {
             let held = matches!(&op.kind, Kind::Fill(cells) if cells.iter().any(|&cell| is_in(cell, ino, lane, span)));
@@ -178,7 +182,7 @@ impl Mount {
         self.cache.retain(|cell, _| !is_in(*cell, ino, lane, span));
     }
 
-    /// Recalls with nothing left to flush.
+    /// Returns the recalls that have nothing left to flush.
     pub(super) fn flushed(&self) -> Vec<GrantId> {
         let done = |area: &(Ino, Lane, Span)| self.dirty_in(area.0, area.1, area.2).is_empty();
         self.flushing.iter().filter(|(_, area)| done(area)).map(|(&id, _)| id).collect()

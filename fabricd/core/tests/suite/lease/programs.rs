@@ -1,4 +1,4 @@
-//! What the mounts and their programs do in the simulation, and what they check.
+//! The behaviour of the simulated mounts and their programs, including the check that reads are never stale.
 
 use kos_core::lease::{Epoch, Holds, Input, Lane, Mode, Output, RequestId, TREE, ToClient, ToLeader};
 use kos_types::Ino;
@@ -8,12 +8,12 @@ use super::mount::{Flight, Kind, Mount, Op};
 use super::world::{Bug, Event, REST, WAIT_MAX, World};
 
 const MS: u64 = 1000;
-/// Far above what a request may take.
+/// The deadline of each request, far longer than any request should take.
 const DEADLINE: u64 = 4000 * MS;
-/// Between looks whether the kernel waits for a request.
+/// The interval at which a blocked invalidation or request is retried.
 const STUCK: u64 = MS;
 
-/// Two files of three stripes, and two directories.
+/// Returns all simulated cells: two files with three stripes and a size each, and two directories.
 pub(super) fn cells() -> impl Iterator<Item = Cell> {
     let files =
         (10..12).flat_map(|ino| (0..3).map(move |n| (ino, Lane::Data, n)).chain([(ino, Lane::Attr, 0)]));
@@ -21,7 +21,7 @@ pub(super) fn cells() -> impl Iterator<Item = Cell> {
 }
 
 impl World {
-    /// Something happens at a mount that runs.
+    /// Handles an event on a mount that is not paused.
     pub(super) fn act(&mut self, event: Event) {
         match event {
             Event::Down(c, connection, epoch, message) => {
@@ -41,7 +41,7 @@ impl World {
                 }
             }
             Event::Tick(c) => {
-                // Others were overtaken by an earlier one.
+                // Ignore timers that an earlier deadline has superseded.
                 if self.mounts[c].tick <= self.now {
                     self.mounts[c].tick = u64::MAX;
                     self.call(c, Input::Tick);
@@ -74,7 +74,7 @@ impl World {
                         .into_iter()
                         .for_each(|ino| self.call(c, Input::Admit { recalls: vec![recall], ino, span }));
                 }
-                // What was let in may have left something.
+                // A request that ran during the recall may have buffered new writes.
                 let dirty = self.mounts[c].dirty_in(ino, lane, span);
                 if !dirty.is_empty() && self.mounts[c].is_live(self.now) && self.bug != Some(Bug::NotFlushed)
                 {
@@ -109,7 +109,7 @@ impl World {
         self.check_beliefs(c);
     }
 
-    /// Give a mount's machine an input, and do what it says.
+    /// Passes an input to the lease state machine of mount `c`, and carries out its outputs.
     pub(super) fn call(&mut self, c: usize, input: Input) {
         let mount = &mut self.mounts[c];
         let outputs = mount.client.step(mount.clock.at(self.now), input);
@@ -210,13 +210,13 @@ impl World {
         }
     }
 
-    /// A program's request does what it came for.
+    /// Executes a request that has its leases, and checks the values that it reads.
     fn work(&mut self, c: usize, request: RequestId, fetched: Option<(Cell, u64)>) {
-        // It may have stood still for long.
+        // Update the mount's timers first, because it may have been paused for a long time.
         self.call(c, Input::Tick);
         let Some(op) = self.mounts[c].ops.get(&request) else { return };
         if self.mounts[c].client.is_frozen() {
-            // Whether it may be answered the leader says.
+            // Retry later: only the leader can confirm that the session is still valid.
             return self.at(self.now + STUCK, Event::Work(c, request, None));
         }
         let (kind, then) = (op.kind.clone(), op.then.clone());
@@ -228,12 +228,13 @@ impl World {
                 versions.push((cell, version));
             }
         }
-        // The session's end cannot have come and gone: a new one waits for all that runs.
+        // A valid session must be the one under which the request started, because a new session waits for
+        // all running requests.
         let mount = &self.mounts[c];
         let held = mount.client.valid_until().is_some_and(|until| mount.clock.at(self.now) < until);
-        // What a fenced session writes is lost, and nobody else has to see it.
+        // A fenced session's writes are lost, so other mounts need not see them.
         let is_fenced = self.log.epoch(mount.session) > mount.epoch;
-        // The end may begin a flush, so what all must see from now on is told first.
+        // Record the writes before ending the request, because ending it can trigger a flush.
         for &(cell, version) in versions.iter().filter(|_| held && !is_fenced) {
             self.log.written(cell, version, self.mounts[c].session);
         }
@@ -245,10 +246,12 @@ impl World {
                 mount.cache.insert(cell, version);
             }
             if mount.missing(cells).is_some() {
-                // There are more, or an old recall has emptied the cache meanwhile.
+                // More cells remain to be fetched, or an earlier recall has emptied the cache in the
+                // meantime.
                 return self.ready(c, request);
             }
-            // Until it hears of that, or its time is over, it reads its own: nobody else is granted anything of it before.
+            // A fenced mount may read its own lost writes until it learns of the fence or expires. No other
+            // mount gets those leases before then.
             for &cell in cells.iter().filter(|cell| !is_fenced || !mount.dirty.contains_key(cell)) {
                 let seen = mount.dirty.get(&cell).or_else(|| mount.cache.get(&cell)).copied();
                 let current = self.log.current(cell);
@@ -261,7 +264,7 @@ impl World {
         if !holds {
             self.call(c, Input::End { request });
         }
-        // Otherwise it was lost.
+        // If the operation is gone, it has already failed because the session was lost.
         if self.mounts[c].ops.contains_key(&request) {
             self.finish(c, request, holds);
         }
@@ -316,13 +319,13 @@ impl World {
             0..3 => (Kind::Read(vec![cell]), None),
             3..5 => (Kind::Write(vec![cell]), None),
             5 => (Kind::Read(vec![cell]), Some(Kind::Write(vec![cell]))),
-            // Pages of one stripe or two.
+            // Read the pages of one or two stripes into the page cache.
             8 => {
                 let first = self.rng.within(0..3);
                 let last = (first + self.rng.within(0..2)).min(2);
                 (Kind::Fill((first..=last).map(|nth| (10, Lane::Data, nth)).collect()), None)
             }
-            // An append needs the size and a stripe, a rename two directories: in either order.
+            // An append leases the size and a stripe. A rename leases two directories, in either order.
             6 => (Kind::Write(vec![(10, Lane::Attr, 0), (10, Lane::Data, self.rng.within(0..3))]), None),
             _ => {
                 let (from, to) = if self.rng.one_in(2) { (20, 21) } else { (21, 20) };
@@ -345,7 +348,7 @@ impl World {
         self.call(c, Input::Begin { request, wants, deadline, holds: holds_pages });
     }
 
-    /// Commit what is dirty of a cell, unless a commit of it is on its way.
+    /// Commits a cell's buffered write, unless a commit of that cell is already in flight.
     pub(super) fn flush(&mut self, c: usize, cell: Cell) {
         let mount = &mut self.mounts[c];
         let Some(&version) = mount.dirty.get(&cell) else { return };
@@ -355,7 +358,7 @@ impl World {
         if mount.is_live(self.now) && !mount.client.holds(&want(cell, Mode::Exclusive)) {
             self.wrong = Some(format!("mount {c}: {cell:?} is dirty without a lease"));
         }
-        // Also while nobody knows whether the session lives: the log does.
+        // Commit even if the session may have expired, because the leader checks the epoch.
         let commit = Commit { session: mount.session, epoch: mount.epoch, seq: mount.next_request().0 };
         let flight = Flight { cell, version, commit };
         mount.flights.insert(commit.seq, flight);

@@ -1,4 +1,5 @@
-//! Many mounts that read the same: what the leader has of them, and what goes back when that is too much.
+//! Tests of the leader's memory use when many mounts read the same files, and of lease eviction at its
+//! limits.
 
 use std::collections::BTreeSet;
 
@@ -7,14 +8,15 @@ use kos_types::{Ino, SessionId};
 
 use super::rules::{Leader, grants, recalls};
 
-/// No session's time is over meanwhile.
+/// Limits with timeouts so long that no session expires during a test.
 const LIMITS: Limits = Limits { ttl: u64::MAX / 4, recall: u64::MAX / 4, ..Limits::DEFAULT };
 
 const fn read(ino: u64) -> Want {
     Want::data(Ino(ino), 0, 1, Mode::Shared)
 }
 
-/// Acknowledge each recall. Answers whose they were, and who was granted something for it.
+/// Acknowledges each recall in `actions`. Returns the recalled sessions, and the sessions that got a lease as
+/// a result.
 fn give_back(leader: &mut Leader, actions: &[Action]) -> (BTreeSet<u64>, Vec<u64>) {
     let (mut asked, mut granted) = (BTreeSet::new(), Vec::new());
     for (who, recall, _) in recalls(actions) {
@@ -33,7 +35,7 @@ fn a_thousand_mounts_that_read_the_same_files_take_one_entry_each_file_and_a_wri
         assert_eq!(grants(&leader.ask(session, &files)).len(), 1);
     }
     assert_eq!(leader.table.leased(), files.len());
-    // The next one gets its bit, and nothing of what it held.
+    // The new session reuses the closed session's bit, but must not inherit its leases.
     leader.step(Event::Closed { session: SessionId(70) });
     leader.step(Event::Opened { session: SessionId(2000), epoch: Epoch(1) });
     let asked = leader.ask(1000, &[Want { mode: Mode::Exclusive, ..read(100) }]);
@@ -58,7 +60,7 @@ fn who_holds_most_gives_back_when_all_hold_too_much_and_nobody_waits_for_that() 
     assert_eq!(gave, BTreeSet::from([0]));
 }
 
-/// A connection is closed where too many messages wait.
+/// Recalls must come in bounded batches, because a connection is closed if too many messages queue up.
 #[test]
 fn a_mount_that_has_read_a_large_tree_gives_back_a_thousand_at_a_time() {
     let mut leader = Leader::new(1, LIMITS);

@@ -1,4 +1,4 @@
-//! Single rules of the leases, told step by step.
+//! Step-by-step tests of individual rules of the lease protocol.
 
 use kos_core::lease::{
     Action, Client, Epoch, Event, GrantId, Holds, Input, Limits, Mode, Output, RequestId, Site, Span, Table,
@@ -9,7 +9,7 @@ use kos_types::{Ino, SessionId};
 
 const LIMITS: Limits = Limits::DEFAULT;
 const FILE: Ino = Ino(9);
-/// Two stripes.
+/// The byte range of a file's first two stripes.
 const BOTH: Span = Span { start: 0, end: 2 * STRIPE_BYTES_MAX as u64 };
 
 pub(super) struct Leader {
@@ -42,7 +42,7 @@ impl Leader {
     }
 }
 
-/// The grants in some actions: to whom, and their id.
+/// Returns the session and ID of each grant in `actions`.
 pub(super) fn grants(actions: &[Action]) -> Vec<(u64, GrantId)> {
     let grant = |action: &Action| match action {
         Action::Send { session, message: ToClient::Granted { id, .. }, .. } => Some((session.0, *id)),
@@ -75,7 +75,8 @@ fn a_silent_holder_is_fenced_and_its_caches_outlive_nothing() {
         assert!(leader.now < 2 * LIMITS.recall);
     }
     assert_eq!(fence, [Action::Fence { session: SessionId(0), epoch: Epoch(1) }]);
-    // Its epoch is raised, but it may still answer from its caches until its own clock says no.
+    // The holder is fenced, but may serve from its caches until its session expires, so nothing is granted
+    // yet.
     let fenced = leader.step(Event::Fenced { session: SessionId(0), epoch: Epoch(2) });
     assert!(grants(&fenced).is_empty());
     let from = leader.now;
@@ -96,7 +97,7 @@ fn crossed_upgrades_and_renames_end() {
     }
     let (who, recall, _) = recalls(&leader.ask(0, &[exclusive]))[0];
     assert_eq!(who, 1);
-    // The other wants the same: it is behind, and gives up what it has.
+    // Session 1 also wants to upgrade. It queues behind session 0, and returns its shared lease.
     assert!(recalls(&leader.ask(1, &[exclusive])).is_empty());
     assert_eq!(grants(&leader.say(1, ToLeader::Ack { recall, seq: 0 }))[0].0, 0);
 
@@ -125,7 +126,7 @@ fn a_new_lease_is_held_for_a_moment() {
 fn a_new_part_is_held_for_a_moment_beside_an_old_one() {
     let mut leader = Leader::new(2, LIMITS);
     let part = |nth: u64| Want::data(FILE, nth * STRIPE_BYTES_MAX as u64, 1, Mode::Exclusive);
-    // Nobody minds, so it has all of the file, of which the other takes two parts.
+    // Without contention, session 0 gets the whole file. Session 1 then takes two ranges from it.
     leader.ask(0, &[part(0)]);
     for nth in [1, 2] {
         let asked = recalls(&leader.ask(1, &[part(nth)]));
@@ -156,7 +157,7 @@ fn one_session_has_the_tree_until_another_asks() {
     let asked = recalls(&leader.ask(1, &[Want::attr(FILE, Mode::Shared)]));
     assert_eq!((asked.len(), asked[0].0), (1, 0));
     assert_eq!(grants(&leader.say(0, ToLeader::Ack { recall: asked[0].1, seq: 0 }))[0].0, 1);
-    // It is not alone any more.
+    // With a second session, the lease on the whole filesystem is refused.
     let refused = leader.ask(0, &[Want::TREE]);
     assert!(matches!(refused[0], Action::Send { message: ToClient::Refused { .. }, .. }));
 }
@@ -171,7 +172,7 @@ fn a_session_holds_a_bounded_number_of_leases() {
         let actions = leader.ask(0, &[Want::attr(Ino(100 + ino), mode)]);
         held += grants(&actions).len() as u64;
         for (_, recall, given) in recalls(&actions) {
-            // What is buffered stays while there are others.
+            // The exclusive lease is not evicted while shared leases remain.
             assert!(given > Ino(100));
             held -= 1;
             held += grants(&leader.say(0, ToLeader::Ack { recall, seq: 0 })).len() as u64;
@@ -221,7 +222,7 @@ fn a_lost_session_is_abandoned_before_the_next() {
     assert_eq!(client.step(20, begin(1)).len(), 1);
     let ready = client.step(30, Input::Message { epoch: Epoch(1), message: granted });
     assert_eq!(ready, [Output::Ready { request: RequestId(1) }]);
-    // Counted from when the session was asked for.
+    // The session's lifetime counts from the time at which it was requested.
     let over = 5 + LIMITS.ttl;
     assert_eq!(client.valid_until(), Some(over));
     assert!(client.may(over - 1, &Want::attr(Ino(0), Mode::Shared)));
@@ -230,12 +231,12 @@ fn a_lost_session_is_abandoned_before_the_next() {
     let gone = Input::Message { epoch: Epoch(1), message: ToClient::Gone };
     assert_eq!(client.step(over, gone), [Output::Abandon]);
     assert!(client.step(over, begin(2)).is_empty());
-    // The request may have left something after the first look.
+    // The running request may cache data after the first cleanup, so a second cleanup must follow.
     assert!(client.step(over, Input::Abandoned).is_empty());
     let end = client.step(over, Input::End { request: RequestId(1) });
     assert_eq!(end, [Output::Lost { request: RequestId(1) }, Output::Abandon]);
     assert_eq!(client.step(over, Input::Abandoned), [Output::Open]);
-    // The new session asks for what still waits.
+    // The new session requests the leases of the parked request.
     let again = client.step(over + 9, opened(2, over));
     assert!(again.iter().any(|out| matches!(
         out,
@@ -243,7 +244,7 @@ fn a_lost_session_is_abandoned_before_the_next() {
     )));
 }
 
-/// A mount with a session, and what it holds.
+/// Returns a mount that has a session and holds the leases `wants`.
 fn holding(wants: &[Want]) -> Client {
     let mut client = Client::new(LIMITS);
     assert_eq!(client.step(0, Input::Tick), [Output::Open]);
@@ -276,12 +277,13 @@ fn what_waits_for_a_recall_is_let_in_if_its_leases_are_held_still() {
         tell(&mut client, ToClient::Recall { id: recall, ino: FILE, lane: want.lane, span: want.span });
     assert!(matches!(asked[..], [Output::Flush { .. }]));
     assert!(matches!(client.step(2, Input::Flushed { recall })[..], [Output::Invalidate { .. }]));
-    // Nothing begins any more.
+    // New requests are parked during the recall.
     for (request, wants) in [(2, vec![want]), (3, vec![want, other]), (4, vec![other])] {
         let parked = begin(&mut client, request, &wants);
         assert!(matches!(parked[..], [Output::Send { message: ToLeader::Ask { .. }, .. }]), "{parked:?}");
     }
-    // One needs what was never held, one is of another inode.
+    // Only request 2 is admitted. Request 3 also needs a lease that is not held, and request 4 is for another
+    // inode.
     let (epoch, request) = (Epoch(1), RequestId(2));
     let let_in = client.step(2, Input::Admit { recalls: vec![recall], ino: FILE, span: want.span });
     let cancel = Output::Send { epoch, message: ToLeader::Cancel { request } };
@@ -291,7 +293,7 @@ fn what_waits_for_a_recall_is_let_in_if_its_leases_are_held_still() {
         "once"
     );
     assert!(client.holds(&want), "what it changes is committed under the lease");
-    // Others go on.
+    // Requests for other inodes proceed during the recall.
     let both = GrantId { term: 1, counter: 3 };
     tell(&mut client, ToClient::Granted { request: RequestId(4), id: both, grants: vec![other] });
     assert!(client.step(2, Input::End { request: RequestId(4) }).is_empty());
@@ -305,7 +307,8 @@ fn what_waits_for_a_recall_is_let_in_if_its_leases_are_held_still() {
 fn a_recall_that_comes_again_means_what_was_joined_to_newer_leases_too() {
     let part = |nth: u64, mode| Want::data(FILE, nth * STRIPE_BYTES_MAX as u64, 1, mode);
     let mut client = holding(&[part(0, Mode::Shared), part(1, Mode::Shared)]);
-    // The recall went down with a connection that broke. What is granted over the next one overtakes it.
+    // The recall was lost with a broken connection, and a grant on the new connection arrives before the
+    // resent recall.
     let (recall, newer) = (GrantId { term: 1, counter: 2 }, GrantId { term: 1, counter: 3 });
     let grants = vec![part(2, Mode::Shared)];
     tell(&mut client, ToClient::Granted { request: RequestId(9), id: newer, grants });
@@ -328,7 +331,7 @@ fn what_yields_and_wants_more_than_is_held_fails_for_a_recall() {
     ));
     begin_that(&mut client, 2, &parts, Holds::Several(BOTH));
     begin_that(&mut client, 3, &parts, Holds::Pages(BOTH));
-    // Nobody waits for what does not touch the part.
+    // This request's pages are outside the recalled range, so it does not block the recall.
     begin_that(&mut client, 4, &parts[1..], Holds::Several(parts[1].span));
     let (epoch, request) = (Epoch(1), RequestId(2));
     let cancel = Output::Send { epoch, message: ToLeader::Cancel { request } };
@@ -353,7 +356,7 @@ fn what_has_no_pages_waits_until_a_recall_is_done() {
     assert_eq!(granted, [Output::Ready { request }]);
 }
 
-/// Two parts of a file, each under a recall of its own.
+/// Returns a mount in which two ranges of a file are being invalidated by separate recalls.
 fn two_recalls() -> (Client, [Want; 2], [GrantId; 2]) {
     let parts = [0, 1].map(|nth| Want::data(FILE, nth * STRIPE_BYTES_MAX as u64, 1, Mode::Exclusive));
     let mut client = holding(&parts);
@@ -385,7 +388,7 @@ fn what_went_with_an_earlier_recall_is_given_back_after_it() {
     let mut client = holding(&parts);
     let [first, second] = [2, 3].map(|counter| GrantId { term: 1, counter });
     let recall = |id, span| ToClient::Recall { id, ino: FILE, lane: parts[0].lane, span };
-    // The mount takes it for all of the file, which is undivided there; the leader knows nothing of that.
+    // On the mount, the first recall marks the whole file, including the range of the second recall.
     assert!(matches!(tell(&mut client, recall(first, Span::ALL))[..], [Output::Flush { .. }]));
     assert!(tell(&mut client, recall(second, parts[1].span)).is_empty(), "it is still in the caches");
     assert!(matches!(client.step(2, Input::Flushed { recall: first })[..], [Output::Invalidate { .. }]));
@@ -406,13 +409,13 @@ fn a_recall_waits_for_what_was_let_in_before_it() {
     assert!(matches!(tell(&mut client, recall(0))[..], [Output::Flush { .. }]));
     begin(&mut client, 2, &halves);
     assert_eq!(client.step(2, Input::Admit { recalls: vec![ids[0]], ino: FILE, span: Span::ALL }).len(), 2);
-    // It began after the grants that are recalled, and may touch them all the same.
+    // The admitted request also uses the second lease, so the second recall must wait for it.
     assert!(tell(&mut client, recall(1)).is_empty());
     let ended = client.step(2, Input::End { request: RequestId(2) });
     assert!(matches!(ended[..], [Output::Flush { recall, .. }] if recall == ids[1]), "{ended:?}");
 }
 
-/// As programs that touch pages of a mapping while the leader is silent: an error would end them.
+/// Models page faults on a mapped file while the leader is unreachable. Failing them would kill the programs.
 #[test]
 fn what_has_pages_waits_until_the_leader_says_whether_the_session_lives() {
     let want = Want::data(FILE, 0, 1, Mode::Exclusive);
@@ -428,11 +431,12 @@ fn what_has_pages_waits_until_the_leader_says_whether_the_session_lives() {
     assert!(client.step(over, Input::Tick).contains(&Output::Freeze));
     assert_eq!(touch(&mut client, 1), []);
     begin_that(&mut client, 9, &[want], Holds::Written(span));
-    // The caches are emptied around them.
+    // The locked pages are reported, so that emptying the cache can skip them.
     assert_eq!(client.pages_held(FILE), [pages[1], pages[0]]);
     let rest = Span { start: pages[2].start, end: pages[2].end };
     assert_eq!(touch(&mut client, 2), []);
-    // Also those that the kernel waits for: one that runs, and one that came just when the caches were emptied.
+    // Requests keep waiting even if they block the invalidation, whether they were running or arrived while
+    // it started.
     assert_eq!(client.step(over, Input::Admit { recalls: vec![], ino, span }), []);
     assert_eq!(client.step(over, Input::Admit { recalls: vec![], ino, span: rest }), []);
     let renewed = ToClient::Renewed { sent: over, alone: false };
@@ -440,7 +444,8 @@ fn what_has_pages_waits_until_the_leader_says_whether_the_session_lives() {
     assert!([3, 4, 9].iter().all(|&request| thawed.contains(&ready(request))), "{thawed:?}");
 }
 
-/// The answer to a flush may come sooner than the one to a renewal.
+/// A flush can complete before the session's renewal is acknowledged. The recall must then not fail parked
+/// page faults.
 #[test]
 fn a_recall_that_goes_on_before_the_session_does_ends_no_program() {
     let want = Want::data(FILE, 0, 1, Mode::Exclusive);
@@ -480,7 +485,7 @@ fn a_recall_of_all_is_over_when_each_has_answered() {
     leader.ask(0, &[buffered[0]]);
     leader.ask(1, &[buffered[1]]);
     leader.ask(2, &[Want::attr(Ino(11), Mode::Shared)]);
-    // One is recalled already, for somebody.
+    // One lease is already being recalled for another session.
     let (_, earlier, _) = recalls(&leader.ask(1, &[buffered[0]]))[0];
     let asked = recalls(&leader.step(Event::RecallAll { retire: false }));
     assert_eq!(
@@ -493,7 +498,7 @@ fn a_recall_of_all_is_over_when_each_has_answered() {
     leader.say(1, ToLeader::Ack { recall: asked[0].1, seq: 0 });
     assert!(!leader.table.recalled(Some(since)).0, "the earlier one is open");
     leader.say(0, ToLeader::Ack { recall: earlier, seq: 0 });
-    // One that begins later is not waited for.
+    // A recall that starts after the marker is not waited for.
     assert_eq!(recalls(&leader.ask(2, &[buffered[0]])).len(), 1);
     assert!(leader.table.recalled(Some(since)).0);
 }
@@ -565,7 +570,7 @@ fn a_mount_of_another_machine_is_waited_for_less_and_stands_as_long_a_pause() {
     let (mut leader, session) = (Leader::new(2, LIMITS), SessionId(0));
     leader.step(Event::Connected { session, site: Site::Far });
     let mut client = holding(&[]);
-    // It may not hear the first answer: what it was given at its start stands.
+    // The mount may miss the first renewal's response, so its initial, longer lifetime still applies.
     leader.say(0, ToLeader::Renew { sent: 1 });
     assert_eq!(leader.table.next_deadline(), Some(10_000 + LIMITS.ttl + LIMITS.margin));
 
@@ -590,7 +595,8 @@ fn a_mount_of_another_machine_is_waited_for_less_and_stands_as_long_a_pause() {
 fn while_nobody_leads_a_session_stays() {
     let mut client = holding(&[Want::attr(FILE, Mode::Exclusive)]);
     let later = 10 * LIMITS.ttl;
-    // Connected: that somebody leads and does not answer is no excuse.
+    // While the mount is connected, `Leaderless` does not extend the session, because the leader may only be
+    // slow.
     assert!(client.step(3, Input::Leaderless { at: 3 }).is_empty());
     assert_eq!(client.valid_until(), Some(1 + LIMITS.ttl));
     assert!(client.step(3, Input::Disconnected).is_empty());

@@ -1,4 +1,5 @@
-//! Several mounts, one leader at a time, a network and a log, all from one seed.
+//! The event loop of the lease simulation: several mounts, successive leaders, a network and the metadata,
+//! all derived from one seed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -13,7 +14,7 @@ use super::mount::{Clock, Connection, Mount};
 use crate::rng::Rng;
 
 const MS: u64 = 1000;
-/// Ten times shorter than in use, so that a seed is soon done.
+/// Timeouts of about a tenth of the production values, so that each run is short, and small size limits.
 pub(super) const LIMITS: Limits = Limits {
     ttl: 300 * MS,
     ttl_far: 225 * MS,
@@ -29,40 +30,41 @@ pub(super) const LIMITS: Limits = Limits {
     request_wants: 4,
     ..Limits::DEFAULT
 };
-/// Faults end here; from then on everything must end too.
+/// The time at which faults stop, after which every request must complete.
 const HEAL: u64 = 1500 * MS;
-/// No program begins anything from here on.
+/// The time after which programs start no new operations.
 pub(super) const REST: u64 = 1800 * MS;
 const END: u64 = 6000 * MS;
-/// A program waits no longer than this when nothing fails.
+/// The longest that an operation may take in a run without faults.
 pub(super) const WAIT_MAX: u64 = 700 * MS;
 
-/// A mistake, planted to see that it is found.
+/// A deliberate protocol bug that the simulation must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Bug {
-    /// The leader is told of fences that the log does not have.
+    /// A fence is reported to the leader without raising the epoch in the metadata.
     FenceNotLogged,
-    /// Late commits are not known to be repeated.
+    /// Delayed duplicates of commits are applied again.
     LateCommits,
-    /// What a lost session has buffered goes out in the next one, which a connection got first.
+    /// A lost session's buffered writes are accepted, as if they had been sent in the next session.
     NextSession,
-    /// The leader counts less than the sessions do.
+    /// The leader expires sessions sooner than the mounts do.
     NoMargin,
-    /// Sessions count from the arrival of an answer.
+    /// Mounts count a session's lifetime from when a renewal's response arrives, not from when it was sent.
     CountedFromArrival,
     /// Recalls are acknowledged before the flush.
     NotFlushed,
-    /// Recalls leave the cache as it is.
+    /// Recalls do not invalidate the cache.
     NotInvalidated,
-    /// A new leader forgets the sessions.
+    /// A new leader does not wait for the previous leader's sessions.
     NoGrace,
-    /// A deposed leader still answers.
+    /// A deposed leader keeps granting and renewing leases.
     NoReadIndex,
     /// An upgrade keeps its shared lease in use while it waits.
     UpgradeHolds,
-    /// Recalls are never acknowledged, and nobody is fenced for it.
+    /// Mounts never acknowledge recalls.
     NeverAcknowledged,
-    /// What holds pages of several stripes waits for all of them.
+    /// A read that has locked pages of several stripes keeps waiting instead of failing when it blocks a
+    /// recall.
     NeverYields,
 }
 
@@ -70,15 +72,16 @@ pub(super) enum Bug {
 pub(super) enum Event {
     Up(usize, u64, Epoch, ToLeader),
     Down(usize, u64, Epoch, ToClient),
-    /// The log has a session for the mount, which asked for it at that time of its own clock.
+    /// A mount learns of its new session. The fields are the mount, the connection, the request's send time
+    /// and the epoch.
     Opened(usize, u64, u64, Epoch),
-    /// A leader has shown that it still was one.
+    /// The leader of this term has finished confirming its leadership, so its actions can take effect.
     Confirmed(u64, Vec<Action>),
     Fence(u64, SessionId, Epoch),
     LeaderTick(u64),
     Tick(usize),
     Commit(usize, u64, Commit, Cell, u64),
-    /// Whether it was applied; else its session is over.
+    /// The response to a commit: true if it was applied, and false if its session was fenced.
     Committed(usize, u64, bool),
     Again(usize, u64),
     Open(usize, u64),
@@ -88,11 +91,11 @@ pub(super) enum Event {
     Think(usize, u64),
     Flush(usize),
     Invalidated(usize, GrantId, (Ino, Lane, Span)),
-    /// What was thrown out is out, and the mount comes to say so.
+    /// A recall's invalidation has finished, and the mount reports that to its lease state machine.
     Gone(usize, GrantId),
     Abandoned(usize),
     Break(usize),
-    /// Nothing that a mount sends arrives any more, until its connection breaks.
+    /// All messages from a mount are lost from now until it reconnects.
     Mute(usize),
     Connect(usize),
     Stop(usize),
@@ -105,11 +108,11 @@ struct Leader {
     table: Table,
     clock: Clock,
     tick: u64,
-    /// Its answers keep their order.
+    /// The time of the latest leadership confirmation, which keeps the leader's actions in order.
     confirmed: u64,
 }
 
-/// What a seed came to.
+/// Counters that show what a simulation run exercised.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Stats {
     pub(super) ops: u64,
@@ -124,7 +127,7 @@ pub(super) struct Stats {
     pub(super) yielded: u64,
     pub(super) admitted: u64,
     pub(super) frozen: u64,
-    /// Of these, sessions that went on.
+    /// The number of frozen sessions that became valid again.
     pub(super) thawed: u64,
 }
 
@@ -153,7 +156,7 @@ pub(super) struct World {
     pub(super) now: u64,
     pub(super) bug: Option<Bug>,
     pub(super) faults: bool,
-    /// One message in so many is slow.
+    /// One in this many messages is delayed.
     slow: u64,
     pub(super) mounts: Vec<Mount>,
     pub(super) log: Log,
@@ -166,7 +169,7 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Run one seed to its end.
+    /// Runs the complete simulation for one seed. Returns its counters, or the first violation found.
     pub(super) fn run(seed: u64, bug: Option<Bug>) -> Result<Stats, String> {
         let mut rng = Rng::new(seed);
         let faults = !rng.one_in(4);
@@ -195,7 +198,7 @@ impl World {
         };
         world.elect();
         for c in 0..world.mounts.len() {
-            // The first is alone for a while.
+            // Mount 0 starts early, so that it is the only mount for a while.
             let begin = if c == 0 { 0 } else { world.rng.within(0..600 * MS) };
             world.at(begin, Event::Tick(c));
             world.at(begin, Event::Connect(c));
@@ -215,16 +218,16 @@ impl World {
         for c in 0..self.mounts.len() {
             for _ in 0..self.rng.within(0..5) {
                 let at = self.rng.within(0..HEAL);
-                // Often about as long as a session lives.
+                // Choose durations around the session lifetime, where races are most likely.
                 let end = (at + self.rng.within(1..600 * MS)).min(HEAL);
                 if self.rng.one_in(2) {
                     self.at(at, Event::Stop(c));
                     self.at(end, Event::Resume(c));
                 }
                 if self.rng.one_in(2) {
-                    // Perhaps right after it goes on.
+                    // Break the connection at the moment when a paused mount would resume.
                     self.at(end, Event::Break(c));
-                    // Half of it may be dead before the whole is.
+                    // Sometimes the connection fails in one direction before it breaks.
                     if self.rng.one_in(2) {
                         self.at(at, Event::Mute(c));
                     }
@@ -339,7 +342,7 @@ impl World {
         self.leaders.push(Leader { table, clock, tick: u64::MAX, confirmed: 0 });
         self.lead(term, lease::Event::Tick);
         for c in (0..self.mounts.len()).filter(|_| term > 1) {
-            // Some learn it late.
+            // Mounts notice the failover after different delays.
             self.after(0..200 * MS, Event::Break(c));
         }
     }
@@ -353,7 +356,7 @@ impl World {
         }
     }
 
-    /// Give a leader an event, also a deposed one: it does not know.
+    /// Passes an event to the leader of `term`, which may have been deposed without knowing it.
     fn lead(&mut self, term: u64, event: lease::Event) {
         let now = self.now;
         let leader = &mut self.leaders[term as usize - 1];
@@ -399,7 +402,8 @@ impl World {
         self.at(at, Event::Down(c, own.number, epoch, message));
     }
 
-    /// When what is sent now arrives, behind what was sent before.
+    /// Returns the arrival time of a message sent now, which is never before that of earlier messages in the
+    /// same direction.
     pub(super) fn arrival(&mut self, way: impl FnOnce(&mut Mount) -> &mut u64, c: usize) -> u64 {
         let delay = if self.faults && self.rng.one_in(self.slow) { 1..200 * MS } else { 10..500 };
         let at = self.now + self.rng.within(delay);
@@ -433,7 +437,7 @@ impl World {
         }
     }
 
-    /// A commit arrives at the leader; it comes late, twice or not at all.
+    /// Handles a commit at the leader. Commits may be delayed, duplicated or lost on the way.
     fn commit(&mut self, c: usize, term: u64, commit: &Commit, cell: Cell, version: u64) {
         if term != self.term() {
             return;
@@ -451,7 +455,7 @@ impl World {
         self.after(10..2 * MS, Event::Committed(c, commit.seq, lives || is_repeated));
     }
 
-    /// Connect a mount to whoever leads now.
+    /// Connects mount `c` to the current leader.
     pub(super) fn connect(&mut self, c: usize) {
         let term = self.term();
         let mount = &mut self.mounts[c];
@@ -464,7 +468,7 @@ impl World {
         }
     }
 
-    /// No two mounts may believe at one moment what does not go together.
+    /// Checks that mount `c` and another mount do not both believe that they hold conflicting leases.
     pub(super) fn check_beliefs(&mut self, c: usize) {
         for cell in super::programs::cells() {
             let shared = self.mounts[c].believes(self.now, cell, Mode::Shared);

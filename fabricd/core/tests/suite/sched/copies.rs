@@ -1,5 +1,5 @@
-//! Jobs read the same files again and again, one each, in another order every time. Machines keep copies of what they read: how much
-//! moves, if jobs begin where these are, and if they begin anywhere.
+//! Measures network transfers with and without locality-aware scheduling. In each round, every file is read
+//! by one job, in random order, and machines cache what they read.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,16 @@ use kos_types::{Ino, JobId, NodeId, Seal, Seq};
 use super::world::{node, request};
 use crate::rng::{Rng, for_seeds};
 
-/// Bytes of each file.
+/// The size of each file in bytes.
 const SIZE: u64 = 6_000_000;
 const ROUNDS: usize = 10;
 
-/// What there is.
+/// The size of the simulated cluster and data set.
 struct Site {
     machines: u16,
     cores: u32,
     files: u64,
-    /// Copies for which each machine has room.
+    /// The number of files that fit in each machine's cache.
     room: u64,
 }
 
@@ -32,7 +32,7 @@ fn has(near: &Near, node: NodeId, ino: u64) -> bool {
     near.copies(Ino(ino)).any(|(other, _)| other == node)
 }
 
-/// A job on this machine reads a file. Answers how many files move for that.
+/// Simulates a job on `node` reading a file. Returns 1 for a cache miss and 0 for a hit.
 fn read(near: &mut Near, node: NodeId, ino: u64) -> u64 {
     let is_new = !has(near, node, ino);
     near.want(file(ino), node, Why::Opened);
@@ -41,7 +41,7 @@ fn read(near: &mut Near, node: NodeId, ino: u64) -> u64 {
 }
 
 impl Site {
-    /// For each round one job for each file, in any order.
+    /// Generates one job per file and round, in random order. Also returns the file that each job reads.
     fn loads(&self, rng: &mut Rng) -> (Vec<Load>, BTreeMap<JobId, u64>) {
         let (mut loads, mut reads) = (Vec::new(), BTreeMap::new());
         for round in 0..ROUNDS as u64 {
@@ -57,7 +57,8 @@ impl Site {
         (loads, reads)
     }
 
-    /// How many files move in each round.
+    /// Returns the number of files transferred in each round. If `is_blind`, the scheduler ignores data
+    /// locality.
     fn run(&self, seed: u64, is_blind: bool) -> [u64; ROUNDS] {
         let (loads, reads) = self.loads(&mut Rng::new(seed));
         let nodes: Vec<_> = (1..=self.machines).map(NodeId).collect();

@@ -1,4 +1,4 @@
-//! Where tasks begin that have data, and for how long they wait for it.
+//! Tests of data locality: where tasks with cached input start, and how long they wait for a busy node.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -14,10 +14,10 @@ use super::world::{held, node, request};
 use crate::rng::{Rng, for_seeds};
 
 const GB: u64 = 1_000_000_000;
-/// What a node needs to copy so much.
+/// The time to transfer one gigabyte at the default rate.
 const GB_MS: u64 = 10_000;
 
-/// How many bytes of each job's data the nodes have.
+/// For each job, the bytes of its input that each node has cached.
 type Places = BTreeMap<JobId, Vec<u64>>;
 
 fn places(of: &[(u64, &[u64])]) -> Places {
@@ -38,7 +38,8 @@ fn decide(
     }
 }
 
-/// When each task began, and on which node. Tasks of these names are known to take so long.
+/// Simulates the workload, and returns each task's start time and node. `learned` presets the run-time
+/// estimates.
 fn run(
     policy: &Policy,
     nodes: &[u32],
@@ -67,9 +68,9 @@ fn a_task_begins_where_most_of_its_data_is() {
     let loads: Vec<_> = (1..4).map(|job| load(request(job, 1, 0), 1000)).collect();
     let places = places(&[(1, &[0, GB, 2 * GB]), (2, &[0, GB, 0])]);
     let began = run(&fifo(), &[8, 4, 4], &loads, &places, &[]);
-    assert_eq!(began, [(0, 2), (0, 1), (0, 0)], "who has none goes where most is free");
+    assert_eq!(began, [(0, 2), (0, 1), (0, 0)], "a job without data takes the emptiest node");
     let little = self::places(&[(1, &[0, GB / 2000, 0])]);
-    assert_eq!(run(&fifo(), &[8, 4, 4], &loads[..1], &little, &[]), [(0, 0)], "so little draws nobody");
+    assert_eq!(run(&fifo(), &[8, 4, 4], &loads[..1], &little, &[]), [(0, 0)], "small inputs are ignored");
 }
 
 #[test]
@@ -108,7 +109,7 @@ fn nobody_waits_where_it_is_not_known_when_there_will_be_room() {
 
 #[test]
 fn one_queue_stands_before_each_node() {
-    // Each takes 4 s, and copying 10: there is time for two behind the first.
+    // Each task runs for 4 s and a transfer takes 10 s, so waiting pays off for two tasks after the first.
     let loads: Vec<_> =
         (1..6).map(|job| load(Request { workload: "same".into(), ..request(job, 1, 0) }, 4000)).collect();
     let bytes: &[u64] = &[0, GB, 0];
@@ -180,19 +181,19 @@ fn a_long_queue_is_not_asked_for_its_data() {
         (started, count.get())
     };
     assert_eq!(asked([GB, GB], &mut memory.clone()), (2, 2));
-    // There is time for all of them behind the first one, and only some are let wait.
+    // Waiting would pay off for every task, but the number of waiting tasks is limited.
     assert_eq!(asked([1000 * GB, 0], &mut memory), (2, 258));
 }
 
-/// What a seed came to: bytes that nodes had to copy, with and without a word about data.
+/// The bytes that nodes had to transfer, with and without locality-aware scheduling.
 #[derive(Default)]
 struct Copied {
     near: u64,
     blind: u64,
 }
 
-/// Run jobs of one core each, and see after each round that no core is free while somebody waits who has no data, and that nobody
-/// waits longer for data than its copy takes.
+/// Runs random single-core jobs. Checks after each round that a job waits while a core is free only for its
+/// data, and no longer than the transfer would take.
 fn run_seed(seed: u64, copied: &mut Copied) {
     let rng = &mut Rng::new(seed);
     let nodes: Vec<_> = ["a", "b", "c", "d"].map(|name| node(name, rng.within(1..5) as u32)).into();
@@ -213,7 +214,7 @@ fn run_seed(seed: u64, copied: &mut Copied) {
         let (policy, none) = (fifo(), Places::new());
         let mut decide = decide(&policy, if is_blind { &none } else { &places });
         let mut sim = Sim::new(&loads, nodes.clone());
-        // When each could first have begun.
+        // The time at which each waiting job could first have started.
         let mut chances = BTreeMap::new();
         while sim.step(u64::MAX, &mut decide) {
             let running =

@@ -1,4 +1,4 @@
-//! Nodes that jobs ask for by the names of their machines.
+//! Tests of selecting nodes by their machines' host names.
 
 use kos_core::job::sched::{Item, Memory, NodeView, Policy, State, is_nowhere, name_by_host, why};
 
@@ -26,7 +26,7 @@ fn a_machine_with_a_name_of_its_own_is_a_node_by_that_name() {
     assert_eq!(said, "no node is uniquely identified by the name twin: use node-3 or node-4");
     assert!(is_nowhere(&said));
 
-    // One that another node is called by is that one's.
+    // A host name that is already another node's name does not become an alias.
     let mut nodes = [on("box1", "box1"), on("node-2", "box1")];
     name_by_host(&mut nodes);
     assert!(!nodes[1].labels.contains(&"node=box1".to_owned()));

@@ -1,4 +1,8 @@
-//! Scheduling, simulated from a seed: every policy under arrivals, failing nodes and a scheduler that forgets.
+//! Tests of the scheduler.
+//!
+//! `world` is a deterministic simulation of every policy with random jobs, failing nodes and loss of the
+//! scheduler's state. It checks that every task finishes and no node or quota is overcommitted. The other
+//! modules test individual rules.
 
 mod copies;
 mod data;
@@ -13,7 +17,7 @@ pub(crate) use world::request;
 
 use crate::rng::for_seeds;
 
-/// Seeds of `make test`; KOS_SEEDS asks for more.
+/// The default number of seeds. Set `KOS_SEEDS` to run more.
 const SEEDS: u64 = 200;
 const JOBS: u64 = 300;
 
@@ -32,7 +36,7 @@ fn every_task_ends_once_and_no_node_is_overbooked() {
         sum.lost += stats.lost;
     });
     println!("{sum:?}");
-    // The run has seen what it is about.
+    // Check that the seeds exercised enough preemptions and gangs.
     if std::env::var_os("KOS_SEED").is_none() {
         assert!(sum.freezes > 1000 && sum.requeues > 100 && sum.gangs > 1000, "{sum:?}");
     }

@@ -1,4 +1,4 @@
-//! What each policy promises, in small worlds.
+//! Tests of each scheduling policy's guarantees, on small simulated clusters.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,12 +21,13 @@ fn limited(text: &str, quotas: &str) -> Policy {
     Policy { quotas: Arc::new(quotas), ..policy(text) }
 }
 
-/// A job of one task.
+/// Returns a job with a single task.
 fn load(request: Request, run_ms: u64) -> Load {
     Load { request, tasks: 1, run_ms }
 }
 
-/// When each task first ran and when it ended, by job.
+/// Simulates the jobs on one node under the policy `text`. Returns each task's start and end time, in job
+/// order.
 fn run(text: &str, cpus: u32, loads: &[Load]) -> Vec<(u64, u64)> {
     run_by(&policy(text), cpus, loads)
 }
@@ -72,7 +73,8 @@ fn fair_share_does_not_let_one_user_shut_out_another() {
     assert!(run("policy = 'fifo'", 4, &loads)[1000].0 >= 200_000);
 }
 
-/// Seconds that each user ran in the first hundred, on one core where everybody always has work.
+/// Returns how many of the first 100 seconds each user gets on one core, when all users always have queued
+/// work.
 fn shares(terms: &str, uids: &[u32]) -> Vec<usize> {
     let mut loads = Vec::new();
     for &uid in uids {
@@ -187,12 +189,12 @@ fn a_gang_holds_room_for_a_while_and_then_lets_others_by() {
     let times = run("gang_timeout = '10s'", 4, &loads);
     assert!(times[1..5].iter().all(|times| *times == (60_000, 61_000)), "{times:?}");
     assert_eq!(times[5].0, 11_000);
-    // One that is too large waits for ever, and in nobody's way.
+    // A gang that is too large for the cluster waits forever, without blocking other jobs.
     let loads = [Load { tasks: 5, ..loads[1].clone() }, load(request(3, 4, 2000), 1000)];
     let mut sim = Sim::new(&loads, vec![node("n", 4)]);
     assert!(!sim.run(&Policy::default()));
     assert_eq!((sim.active.len(), sim.tasks[5].ended_ms), (5, Some(3000)));
-    // As a policy it binds the tasks of all jobs.
+    // The `gang` policy makes every job's tasks start together.
     let array = Load { tasks: 4, ..load(request(2, 1, 0), 1000) };
     let times = run("policy = 'gang'", 4, &[load(request(1, 1, 0), 5000), array]);
     assert!(times[1..].iter().all(|(began, _)| *began == 5000), "{times:?}");
@@ -243,14 +245,14 @@ fn who_is_at_his_limit_keeps_nobody_else_waiting() {
         let policy = limited(&format!("policy = '{name}'"), "[users.1000]\ncpus = 2");
         let times = run_by(&policy, 4, &loads);
         assert_eq!(times[100].0, 500, "{name}");
-        assert!(times[99].1 >= 50_000, "{name}: his own go two at a time");
+        assert!(times[99].1 >= 50_000, "{name}: the limited user runs two tasks at a time");
     }
 }
 
 #[test]
 fn small_jobs_do_not_pass_a_large_one_of_the_same_owner_for_ever() {
     let quotas = ["[users.1000]\ncpus = 3", "[groups.100]\ncpus = '75%'", "[jobs.USER]\ncpus = '75%'"];
-    // There is always a small one that could take the core which has just become free.
+    // A small job is always waiting to take any core that becomes free.
     let mut loads: Vec<_> = (1..201).map(|job| load(request(job, 1, job * 300), 1000)).collect();
     loads[3].request.need.cpus = 3;
     for (quotas, name) in quotas.iter().flat_map(|quotas| POLICIES.map(|name| (quotas, name))) {
@@ -265,7 +267,7 @@ fn at_a_limit_of_cores_tasks_take_turns_and_none_is_ended() {
     let times = run_by(&limited("policy = 'round-robin'", "[users.1000]\ncpus = 1"), 4, &loads);
     assert!(times.iter().all(|(began, ended)| *began <= 3000 && *ended >= 37_000), "{times:?}");
     let times = run_by(&limited("policy = 'round-robin'", "[users.1000]\nrunning = 1"), 4, &loads);
-    assert_eq!(times[0], (0, 10_000), "who has begun keeps his place");
+    assert_eq!(times[0], (0, 10_000), "a started task is not displaced");
 }
 
 #[test]
@@ -279,7 +281,7 @@ fn what_stands_still_by_its_owners_wish_counts_for_him() {
         |text| round(&limited("", text), &mut Memory::default(), 0, &items, &nodes).decisions.len();
     assert_eq!((decisions("[users.1000]\ncpus = 2"), decisions("[users.1000]\ncpus = 3")), (0, 1));
     assert_eq!((decisions("[users.1000]\nrunning = 1"), decisions("[users.1000]\nrunning = 2")), (0, 1));
-    // A part is of all that there is: of six cores.
+    // Percentages refer to all six cores: the node's four and the two that the paused task holds.
     assert_eq!((decisions("[users.1000]\ncpus = '33%'"), decisions("[users.1000]\ncpus = '50%'")), (0, 1));
 }
 
@@ -311,7 +313,7 @@ fn the_presets_say_what_types_there_are_and_bound_nobody() {
     assert_eq!(types, wanted);
     assert_eq!((quotas.priority("AI_INFERENCE"), quotas.priority("USER")), (Some(7), Some(5)));
     assert_eq!(quotas.queued(Owner::User(0)), None);
-    // What is said there in comments can be used as it is.
+    // The commented-out example in the default file must be valid when uncommented.
     let example: String =
         PRESETS.lines().skip_while(|line| !line.starts_with("# [users")).collect::<Vec<_>>().join("\n");
     let example = with_numbers(&example.replace("# ", ""), |part, name| {
@@ -448,7 +450,7 @@ fn carry_out(items: &mut [Item<'_>], decisions: &[Decision], now_ms: u64) {
     }
 }
 
-/// Prints what a round takes; the aim is 50 ms.
+/// Prints the duration of each scheduling round. The target is 50 ms.
 #[test]
 fn ten_thousand_tasks_on_a_thousand_nodes() {
     for (cpus, largest) in [(8, 8), (16, 1)] {
@@ -467,7 +469,7 @@ fn rounds(cpus: u32, largest: u64) {
             ..request(job, rng.within(1..largest + 1) as u32, job)
         })
         .collect();
-    // Limits that are looked at for each task, and bind a few.
+    // These quotas are checked for every task, but restrict only a few.
     let quotas = "[users.'*']\ncpus = '50%'\n[users.7]\ncpus = 10\n[jobs.USER]\nmem = '90%'";
     for (name, quotas) in POLICIES.into_iter().flat_map(|name| [(name, ""), (name, quotas)]) {
         let policy = limited(&format!("policy = '{name}'"), quotas);

@@ -1,4 +1,4 @@
-//! Tasks that are to be on as many nodes as there are.
+//! Tests that `scatter` distributes a job's tasks evenly across all nodes.
 
 use kos_core::job::sched::{Act, Item, Memory, Placement, Policy, State, round};
 

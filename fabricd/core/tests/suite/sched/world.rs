@@ -1,4 +1,5 @@
-//! A cluster whose nodes fail, a workload and a policy, all from one seed, and what must hold after each round.
+//! The scheduler simulation: generates a cluster, a workload, a policy and node failures from one seed, and
+//! checks invariants after each round.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,33 +13,33 @@ use kos_types::JobId;
 
 use crate::rng::Rng;
 
-/// Nodes fail until then.
+/// The time after which no more nodes fail.
 const HEAL_MS: u64 = 200_000;
-/// All work is done long before.
+/// The simulation's deadline, long after all tasks should have finished.
 const END_MS: u64 = 3_000_000;
-/// Rounds at one moment: more would be a loop.
+/// The maximum number of rounds at one instant. More indicate a livelock.
 const ROUNDS_MAX: u32 = 20;
 
-/// A mistake, planted to see that it is found.
+/// A deliberate scheduler bug that the simulation must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Bug {
-    /// The scheduler believes that nodes have a core more.
+    /// The scheduler sees one core too many on each node.
     Overbooks,
-    /// The last task of a gang is forgotten.
+    /// The last task of a gang is not started with the others.
     HalfGang,
     /// Low priorities go first.
     UpsideDown,
-    /// Nobody says which nodes drain.
+    /// The scheduler is not told which nodes are draining.
     StartsOnDraining,
-    /// What gave way is never asked for again.
+    /// Frozen tasks are never resumed.
     ForgetsFrozen,
-    /// It remembers nothing from one round to the next.
+    /// The scheduler loses its state before every round.
     ForgetsAll,
-    /// Nobody says who may have how much.
+    /// The scheduler ignores quotas.
     ForgetsQuotas,
 }
 
-/// What a seed came to.
+/// Counters that show what a simulation run exercised.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Stats {
     pub(super) tasks: usize,
@@ -47,7 +48,7 @@ pub(super) struct Stats {
     pub(super) requeues: u64,
     pub(super) gangs: u64,
     pub(super) lost: u64,
-    /// How often each task was ended for others.
+    /// How often each task was preempted and requeued.
     ended: BTreeMap<(JobId, u32), u32>,
 }
 
@@ -55,25 +56,25 @@ pub(super) struct World {
     pub(super) policy: Policy,
     loads: Vec<Load>,
     nodes: Vec<NodeView>,
-    /// Of some jobs, what each node has of their data.
+    /// For the jobs that have input data, how much each node has cached.
     data: BTreeMap<JobId, Vec<Held>>,
-    /// When which node goes, and when it comes back.
+    /// The node failures and recoveries, as `(time, node, is up)`.
     faults: Vec<(u64, usize, bool)>,
-    /// The memory is lost once in so many rounds.
+    /// The scheduler's state is reset once in this many rounds.
     forgets: u64,
-    /// What may be held at once.
+    /// The quotas, in the form that the checks use.
     limits: Vec<Limit>,
 }
 
 type Which = fn(&Request) -> bool;
 
-/// Of some requests, how many cores, GPUs and tasks.
+/// A limit on the `[cores, GPUs, tasks]` of all requests that match `of`.
 struct Limit {
     of: Which,
     most: [u32; 3],
 }
 
-/// Some owners are limited to what the largest gang needs, or a little more.
+/// Generates quotas for some owners. Each is just large enough for the largest gang, or slightly larger.
 fn quotas(rng: &mut Rng) -> (Quotas, Vec<Limit>) {
     let all: [(&str, Which); 4] = [
         ("users.1000", |request| request.uid == 1000),
@@ -172,7 +173,7 @@ fn load(rng: &mut Rng, job: u64, submitted_ms: u64) -> Load {
 impl World {
     pub(super) fn new(seed: u64, jobs: u64) -> Self {
         let rng = &mut Rng::new(seed);
-        // The first node takes everything, so that nothing waits in vain.
+        // Node 0 is large enough for any job, so that every job can eventually run.
         let mut nodes = vec![node("n0", 16)];
         nodes[0].capacity.gpus = 2;
         for at in 1..rng.within(2..8) {
@@ -212,7 +213,7 @@ impl World {
         Self { policy, loads, nodes, data, faults, forgets, limits }
     }
 
-    /// Run to the end; an error is what was found wrong.
+    /// Runs the simulation to completion. An error describes the first violated invariant.
     pub(super) fn run(&self, bug: Option<Bug>) -> Result<(Stats, Vec<Span>), String> {
         let mut sim = Sim::new(&self.loads, self.nodes.clone());
         let mut faults = self.faults.iter().peekable();
@@ -307,7 +308,7 @@ impl World {
         round
     }
 
-    /// What must hold of the decisions of a round.
+    /// Checks a round's decisions against draining nodes, the requeue limit and priority order.
     fn judge(
         &self,
         stats: &mut Stats,
@@ -349,7 +350,7 @@ impl World {
         };
         for decision in decisions.iter().filter(|decision| matches!(decision.act, Act::Start { .. })) {
             let begun = items[decision.item].request;
-            // One of higher priority could have had its place.
+            // Look for a waiting task of higher priority that would have fitted instead.
             let passed = (0..).zip(items).find(|(at, item)| {
                 let (request, need) = (item.request, item.request.need);
                 waits[*at]
@@ -361,7 +362,7 @@ impl World {
                     && need.gpus <= begun.need.gpus
             });
             let Some((_, passed)) = passed else { continue };
-            // Its limit may have let it go ahead.
+            // Backfill legitimately lets a task with a time limit overtake.
             if !(self.policy.backfill && begun.limit_ms.is_some()) {
                 return Err(format!("{begun:?} went before {:?}", passed.request));
             }
@@ -369,7 +370,7 @@ impl World {
         Ok(())
     }
 
-    /// What must hold after a round.
+    /// Checks after a round that no node or quota is overcommitted, and that no gang runs only in part.
     fn check(&self, sim: &Sim<'_>) -> Result<(), String> {
         let mut used = vec![Resources::default(); sim.nodes.len()];
         let mut held = vec![[0; 3]; self.limits.len()];

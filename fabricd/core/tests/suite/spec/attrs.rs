@@ -1,4 +1,4 @@
-//! Attributes, extended ones too.
+//! The reference model's `setattr` and extended attributes.
 
 use kos_types::{Attr, FileKind, Ino, Kind, SetAttr, TimeChange, XattrMode};
 
@@ -27,7 +27,7 @@ impl Spec {
         let attr = &mut node.attr;
         let owner_changes = set.uid.is_some() || set.gid.is_some();
         if (owner_changes || set.kill_suidgid) && attr.kind != FileKind::Dir {
-            // Setgid without group execution once meant mandatory locking, so it stays.
+            // Setgid without group execute permission marks mandatory locking, so Linux does not clear it.
             let setgid = if attr.mode & 0o010 != 0 { 0o2000 } else { 0 };
             attr.mode &= !(0o4000 | setgid);
         }

@@ -1,4 +1,4 @@
-//! Bytes: commits, holes, shared ranges, and what stripes die of it.
+//! The reference model's file contents: commits, holes, clones, and the freeing of stripes.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use kos_types::{Attr, ExtentPut, FileKind, Ino, Kind, Policy, StripeId, Time};
 
 use super::{Byte, Node, Result, Spec};
 
-/// Holes, extents and inline bytes.
+/// The holes, extents and inline writes of a commit.
 type Puts<'a> = (&'a [(u64, u64)], &'a [ExtentPut], &'a [(u64, Vec<u8>)]);
 
 fn end_of(off: u64, len: u64) -> Result<u64> {
@@ -72,11 +72,11 @@ impl Spec {
         let attr = &mut self.writable(ino)?.attr;
         attr.size = attr.size.max(size_min);
         if let Some(mtime) = mtime {
-            // Back only from what somebody set to come.
+            // The mtime moves backwards only if it had been set to a future time.
             if attr.mtime > now || mtime > attr.mtime {
                 attr.mtime = mtime;
             }
-            // The write's time too, but for one that a newer write has overtaken.
+            // The ctime is the write's time too, unless a newer write was committed first.
             let changed = if attr.mtime == mtime { mtime } else { now };
             attr.ctime = attr.ctime.max(changed);
         }
@@ -123,7 +123,7 @@ impl Spec {
         }
     }
 
-    /// A file whose bytes may change.
+    /// Returns a regular file, failing if it is sealed.
     pub(super) fn writable(&mut self, ino: Ino) -> Result<&mut Node> {
         let node = self.file(ino)?;
         if node.attr.sealed { Err(Kind::NotPermitted) } else { Ok(node) }
@@ -138,7 +138,8 @@ impl Spec {
         self.stat(ino)
     }
 
-    /// Stripes no byte is in, now or in a snapshot, are dead, but for those a commit has yet to name.
+    /// Frees the stripes that no file or snapshot references, except the `unnamed` ones that the current
+    /// commit has yet to map.
     pub(super) fn bury(&mut self, unnamed: &BTreeSet<StripeId>) {
         let past = self.snapshots.values().flat_map(|(_, nodes)| nodes.values());
         let bytes = self.nodes.values().chain(past).flat_map(|node| node.data.values());

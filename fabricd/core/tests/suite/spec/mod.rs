@@ -1,5 +1,7 @@
-//! The model: a tree in memory that is obviously right and never fast. It counts instead of keeping
-//! counters, and knows a file as the place of each byte that is mapped.
+//! The reference model: an in-memory filesystem that favours obvious correctness over speed.
+//!
+//! It recomputes link and reference counts instead of storing them, and stores the location of every single
+//! byte of a file. `names`, `attrs` and `data` implement the commands.
 
 mod attrs;
 mod data;
@@ -9,44 +11,44 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kos_types::{Attr, Command, FileKind, Ino, Kind, Op, ROOT, Reply, Snapshot, StripeId, Time};
 
-/// An error is its kind.
+/// The model's result type. Errors are compared only by their kind.
 pub(crate) type Result<T> = std::result::Result<T, Kind>;
 
-/// Where one byte of a file is.
+/// Where one byte of a file is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Byte {
-    /// This byte of a stripe.
+    /// At this offset in a stripe.
     In(StripeId, u64),
-    /// With the metadata: the byte.
+    /// Inline in the metadata, with this value.
     Inline(u8),
 }
 
-/// An inode.
+/// An inode in the reference model.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
-    /// As stat shows it but for `nlink` and `bytes`: [`Spec::stat`] counts them.
+    /// The inode's attributes, except `nlink` and `bytes`, which [`Spec::stat`] computes.
     pub(crate) attr: Attr,
     pub(crate) target: Vec<u8>,
-    /// A directory's entries, in the order of listings.
+    /// A directory's entries, in readdir order.
     pub(crate) names: Vec<(Vec<u8>, Ino)>,
     pub(crate) data: BTreeMap<u64, Byte>,
     pub(crate) xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// It never had a name.
+    /// True for an `O_TMPFILE` file that has never had a name.
     pub(crate) is_new: bool,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct Spec {
     pub(crate) nodes: BTreeMap<Ino, Node>,
-    /// Stripes that a file points at, and their bytes.
+    /// The referenced stripes, with their lengths.
     pub(crate) stripes: BTreeMap<StripeId, u64>,
-    /// Stripes that no file points at any more, and the second that was so.
+    /// The unreferenced stripes, each with the Unix time at which it lost its last reference.
     pub(crate) garbage: BTreeSet<(u64, StripeId)>,
-    /// Stripes that died in the last command.
+    /// The stripes that the last command freed.
     pub(crate) freed: BTreeSet<StripeId>,
-    /// Ids that were ever committed.
+    /// All stripe IDs that were ever committed.
     pub(crate) ever: BTreeSet<StripeId>,
-    /// Snapshots by their views: name, and the nodes as they were.
+    /// For each snapshot's view ID, its name and a copy of all inodes.
     pub(crate) snapshots: BTreeMap<u64, (Vec<u8>, BTreeMap<Ino, Node>)>,
     views: u64,
     pub(crate) batch: u64,
@@ -61,7 +63,7 @@ impl Spec {
         Self { nodes, stripes, garbage, freed, ever, snapshots, views: 0, batch: 0, now: Time::default() }
     }
 
-    /// `fresh` is the number of an inode that this command creates.
+    /// Applies a command to the model. `fresh` is the number to use if it creates an inode.
     pub(crate) fn apply(&mut self, command: &Command, fresh: Ino) -> Result<Reply> {
         self.now = command.now;
         self.freed.clear();
@@ -118,7 +120,7 @@ impl Spec {
                 self.snapshots.remove(&view);
                 Ok(Reply::Done)
             }
-            // All of it: the commands ask for no less after a snapshot is dropped.
+            // Always prune completely, because the generator issues only unbounded prunes.
             Op::Prune { .. } => {
                 self.bury(&BTreeSet::new());
                 Ok(Reply::Pruned(None))
@@ -143,7 +145,7 @@ impl Spec {
         }
     }
 
-    /// As the snapshot shows it.
+    /// Returns the model as it was when snapshot `view` was taken.
     pub(crate) fn seen_in(&self, view: u64) -> Self {
         Self { nodes: self.snapshots[&view].1.clone(), ..self.clone() }
     }
@@ -161,8 +163,8 @@ impl Spec {
         Ok(Attr { nlink: self.nlink(ino), bytes: node.data.len() as u64, ..node.attr.clone() })
     }
 
-    /// Names of `ino` for what is no directory; `.`, its name, and `..` of each directory in it
-    /// for one.
+    /// Computes an inode's link count. For a directory, it counts its name, `.`, and the `..` of each
+    /// subdirectory.
     pub(crate) fn nlink(&self, ino: Ino) -> u32 {
         let names = self.nodes.values().flat_map(|dir| &dir.names).filter(|name| name.1 == ino).count();
         if !self.is_dir(ino) {

@@ -1,4 +1,4 @@
-//! Names: create, link, unlink, rmdir, rename.
+//! The reference model's directory operations: create, link, unlink, rmdir and rename.
 
 use kos_types::{Attr, Cred, FileKind, Ino, Kind, Op, RenameMode, Reply};
 
@@ -33,7 +33,7 @@ impl Spec {
         self.stat(fresh)
     }
 
-    /// As a file is created, but for the name.
+    /// Creates a file without a directory entry, as for `O_TMPFILE`.
     pub(super) fn create_unnamed(&mut self, parent: Ino, mode: u32, cred: Cred, fresh: Ino) -> Result<Attr> {
         self.make(parent, (FileKind::File, mode), cred, fresh)?;
         self.node_mut(fresh)?.is_new = true;
@@ -145,7 +145,7 @@ impl Spec {
         Ok(Reply::Renamed { moved: self.changed(moved)?, replaced })
     }
 
-    /// Let an entry that exists name `ino`, in the position it has.
+    /// Makes an existing directory entry refer to `ino`, keeping its readdir position.
     fn point(&mut self, dir: Ino, name: &[u8], ino: Ino) {
         for entry in &mut self.dir_mut(dir).names {
             if entry.0 == name {
@@ -181,7 +181,7 @@ impl Spec {
         Ok(dir)
     }
 
-    /// A directory whose names are about to change.
+    /// Returns a directory whose entries are about to change, and updates its timestamps.
     fn dir_mut(&mut self, ino: Ino) -> &mut Node {
         let now = self.now;
         let dir = self.nodes.get_mut(&ino).expect("checked before");
