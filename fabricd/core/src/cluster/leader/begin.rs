@@ -95,6 +95,6 @@ mod tests {
             "{answered:?}"
         );
         let again = leader.step(2_000_000, &own, Event::Tick);
-        assert!(again.contains(&Effect::HandOver(one)), "it leads anew, in another term: {again:?}");
+        assert!(again.contains(&Effect::HandOver(one)), "it must lead in a new term: {again:?}");
     }
 }
