@@ -289,7 +289,9 @@ fn damage_a_lost_disk_and_a_node_that_hangs_cost_no_byte() {
     cluster.is_whole(1);
     // Poll, because `kos status` can be up to a second out of date.
     let word = Value::from("node 4 is drained and can be removed");
-    wait_for("the remark", || cluster.status()["remarks"].as_array().is_some_and(|said| said.contains(&word)));
+    wait_for("the remark", || {
+        cluster.status()["remarks"].as_array().is_some_and(|said| said.contains(&word))
+    });
     place.expect(&["up"], 0);
     fs::write(about.join("ctl"), "undrain\n").expect("undrains");
     cluster.is_whole(2);

@@ -75,7 +75,8 @@ fn the_end_of_a_job_is_posted_to_who_asked_for_it() {
     // Brackets and braces in the URL must be sent literally, not expanded as a pattern.
     let path = "/ended[1-2]{a,b}";
     let url = format!("http://{}{path}", server.local_addr().expect("its address"));
-    fs::write(jobs.dir.join("told"), format!("#!/bin/sh\n#KOS --callback={url}\nexit 4\n")).expect("submitted");
+    fs::write(jobs.dir.join("told"), format!("#!/bin/sh\n#KOS --callback={url}\nexit 4\n"))
+        .expect("submitted");
     // The callback must follow a redirect.
     for (path, answer) in [(path, "301 Moved\r\nLocation: /there"), ("/there", "204 No Content")] {
         let (mut caller, _) = server.accept().expect("a call");

@@ -56,7 +56,10 @@ fn a_disk_filled_by_others_stops_nothing_for_ever() {
     file.write_all(&contents(2)).expect("free space");
     let foreign = fill(&daemon);
     assert_eq!(file.sync_all().expect_err("the disk is full").kind(), ErrorKind::StorageFull);
-    assert_eq!(put(&daemon.mem().join("new"), b"x").expect_err("the disk is full").kind(), ErrorKind::StorageFull);
+    assert_eq!(
+        put(&daemon.mem().join("new"), b"x").expect_err("the disk is full").kind(),
+        ErrorKind::StorageFull
+    );
     assert!(fs::read(&kept).expect("reads need none") == contents(1));
     assert!(fs::read(&late).expect("from memory") == contents(2));
     // Set large extended attributes until the metadata store runs out of space.

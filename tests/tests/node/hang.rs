@@ -218,7 +218,8 @@ fn when_the_metadata_does_not_sync_changes_end_and_go_on_later() {
     assert!(matches!(open.0.map_err(|e| e.raw_os_error()), Err(Some(libc::EIO | libc::ETIMEDOUT))));
     for number in 0..3 {
         let dir = mem.join(format!("dir{number}"));
-        let refused = within("mkdir", move || fs::create_dir(dir)).expect_err("the metadata is stalled").raw_os_error();
+        let refused =
+            within("mkdir", move || fs::create_dir(dir)).expect_err("the metadata is stalled").raw_os_error();
         assert!(matches!(refused, Some(libc::EIO | libc::ETIMEDOUT)), "{refused:?}");
     }
     assert!(hang.requests() > 0, "it hangs");

@@ -74,7 +74,8 @@ impl Store {
     /// Returns the sum of `of` over the node's segment files.
     fn segments(&self, of: fn(&Metadata) -> u64) -> u64 {
         let places = fs::read_dir(self.state().join("shards")).expect("shard directories");
-        let files = places.flat_map(|place| fs::read_dir(place.expect("shard directory").path()).expect("shard directory"));
+        let files = places
+            .flat_map(|place| fs::read_dir(place.expect("shard directory").path()).expect("shard directory"));
         let segments = files.map(|file| file.expect("file").path());
         let segments = segments.filter(|path| path.extension().is_some_and(|e| e == "kos"));
         // An empty segment may be deleted concurrently.
@@ -236,9 +237,7 @@ impl Nodes {
         self.are_away("2");
         self.node.start(faults);
         // The injected fault can fire before the cluster is healthy: a returning node frees its surplus shards.
-        wait_for("good health", || {
-            !faults.is_empty() && self.node.has_ended() || self.health() == "ok\n"
-        });
+        wait_for("good health", || !faults.is_empty() && self.node.has_ended() || self.health() == "ok\n");
     }
 
     /// Cuts and restores the power of node 2, and waits until the cluster is healthy.

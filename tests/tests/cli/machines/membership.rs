@@ -32,9 +32,7 @@ fn a_machine_that_joined_says_how_the_cluster_is() {
         "{said}"
     );
     second.kos(&["up"]);
-    wait_for("good health", || {
-        third.status()["leader_may_fail"] == true && third.status()["health"] == "ok"
-    });
+    wait_for("good health", || third.status()["leader_may_fail"] == true && third.status()["health"] == "ok");
     assert!(second.kos(&["status"]).contains("1 of the nodes (leader included) can fail"));
     assert!(third.expect(&["cat", "/kos/nodes/node-1/status"]).contains("\nleads yes\ncopy in sync\n"));
     assert_eq!(third.kos(&["status", "--mount", "/kos"]).lines().next(), Some("health   ok"));

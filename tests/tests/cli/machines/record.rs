@@ -46,9 +46,7 @@ fn longest(machines: &[Machine], happens: impl FnOnce(&Machine)) -> f64 {
     let said = || fs::read_to_string(other.root().join("var/lib/longest")).unwrap_or_default();
     wait_for("the first output", || !said().is_empty());
     happens(&machines[first]);
-    wait_for("a new leader", || {
-        machines.iter().enumerate().any(|(nth, one)| nth != first && one.leads())
-    });
+    wait_for("a new leader", || machines.iter().enumerate().any(|(nth, one)| nth != first && one.leads()));
     // Wait for a new file, which shows that the blocked operation has finished and its latency was printed.
     let more = "touch /var/lib/now; until [ /kos/mem/made-8 -nt /var/lib/now ]; do sleep 0.1; done";
     other.expect(&["timeout", "60", "sh", "-c", more]);

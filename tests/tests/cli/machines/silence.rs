@@ -150,9 +150,7 @@ fn write_past_a_hung_disk(count: usize) {
     wait_for("the status", || writer.try_kos(&["status"]).1.contains(&told));
     drop(frozen);
     let is_back = |after: &str| after.contains(" is reachable");
-    wait_for("the disk to recover", || {
-        events().rsplit("receives no new shards").next().is_some_and(is_back)
-    });
+    wait_for("the disk to recover", || events().rsplit("receives no new shards").next().is_some_and(is_back));
     assert!(files().all(|(name, bytes)| hung.read(&name) == bytes));
 }
 

@@ -46,9 +46,7 @@ impl Machine {
     /// Waits until the status shows the one-week countdown to finalizing the upgrade, which starts when all
     /// machines run the new version.
     fn await_week(&self) {
-        wait_for("the countdown", || {
-            self.status()["upgrade"]["seconds_left"].as_u64() > Some(6 * 24 * 3600)
-        });
+        wait_for("the countdown", || self.status()["upgrade"]["seconds_left"].as_u64() > Some(6 * 24 * 3600));
     }
 }
 
