@@ -186,7 +186,7 @@ soak: build
 	@$(STEP) faults cargo build --release --locked --workspace --features fabricd/faults --bin fabricd-faults
 	@$(STEP) licences tools/deny.sh
 	@$(STEP) fuzz tests/fuzz/run.sh 300
-	@$(STEP) seeds env KOS_SEEDS=10000 $(TEST) --lib --test suite -- metadata::election lease:: leases::times
+	@$(STEP) seeds env KOS_SEEDS=10000 $(TEST) --lib --test suite -- lease:: leases::times
 	@$(STEP) seeds-record env KOS_SEEDS=20000 $(TEST) --test suite -- cluster::no_seed
 	@$(STEP) seeds-driver env KOS_SEEDS=200 $(TEST) --test simulation -- seeded
 	@$(STEP) cuts env KOS_CUTS=50 $(TEST) --test power

@@ -1,15 +1,13 @@
-//! Measures the leader's metadata throughput under concurrent callers, without a mount, both unreplicated and
-//! with replicas on two other nodes. All nodes run in this process and store their data on tmpfs.
+//! Measures a standalone node's metadata throughput under concurrent callers, without a mount. The node runs
+//! in this process and stores its data on tmpfs.
 
-use std::net::TcpListener;
 use std::path::Path;
-use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-use fabricd::{Node, Options, ShardStore};
-use kos_rpc::{Authority, Cluster, Identity, Member};
-use kos_types::{Cred, Fabric as _, FileKind, NodeId, Op, ROOT};
+use fabricd::{Node, Options};
+use kos_rpc::Cluster;
+use kos_types::{Cred, Fabric as _, FileKind, Op, ROOT};
 
 use crate::{ROUNDS, cpu_of, is_wanted};
 
@@ -18,25 +16,6 @@ const FILES: usize = 16_000;
 
 fn options(state: &Path, cluster: Cluster) -> Options {
     Options { state: vec![state.to_owned()], ram_bytes: 0, resumes: false, accepts_loss: false, cluster }
-}
-
-/// Starts two nodes that hold metadata replicas for the leader, whose data directory is the second argument.
-fn others(root: &Path, first: &Path) -> (Vec<ShardStore>, Cluster) {
-    let authority = Authority::of(first).expect("an authority");
-    authority.admit(NodeId::FIRST, first).expect("a certificate");
-    let begin = |id: u16| {
-        let state = root.join(id.to_string());
-        authority.admit(NodeId(id), &state).expect("a certificate");
-        let mut store = ShardStore::open(&options(&state, Cluster::default())).expect("a node");
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let addr = listener.local_addr().expect("an address");
-        store.serve(listener, &Identity::of(&state).expect("a certificate")).expect("serves");
-        (store, Member { id, addr, state: None })
-    };
-    let (stores, members) = [2, 3].map(begin).into_iter().unzip();
-    let cluster = Cluster { members, ..Cluster::default() };
-    cluster.write(first).expect("writes");
-    (stores, cluster)
 }
 
 fn create(name: String) -> Op {
@@ -70,25 +49,12 @@ pub(crate) fn table() {
         return;
     }
     println!("\n### Files made without a mount\n");
-    println!("| metadata on | callers | /s | CPU, us |\n|---|---|---|---|");
-    for copies in [false, true] {
-        let root = tempfile::tempdir_in("/dev/shm").expect("tmpfs at /dev/shm");
-        let first = root.path().join("1");
-        let (stores, cluster) =
-            if copies { others(root.path(), &first) } else { (Vec::new(), Cluster::default()) };
-        let node = Arc::new(Node::open(&options(&first, cluster)).expect("a node"));
-        if copies {
-            node.metadata().serves();
-            kos_tests::wait_for_copies(&first);
-        }
-        for callers in [1, 8, 64] {
-            let (rate, cpu) = measure(&node, callers);
-            println!(
-                "| {} | {callers} | {rate:.0} | {cpu:.0} |",
-                if copies { "three nodes" } else { "one node" }
-            );
-        }
-        Arc::into_inner(node).expect("the only one").close().expect("close");
-        stores.into_iter().for_each(|store| store.close().expect("close"));
+    println!("| callers | /s | CPU, us |\n|---|---|---|");
+    let root = tempfile::tempdir_in("/dev/shm").expect("tmpfs at /dev/shm");
+    let node = Node::open(&options(root.path(), Cluster::default())).expect("a node");
+    for callers in [1, 8, 64] {
+        let (rate, cpu) = measure(&node, callers);
+        println!("| {callers} | {rate:.0} | {cpu:.0} |");
     }
+    node.close().expect("close");
 }

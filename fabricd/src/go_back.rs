@@ -22,7 +22,6 @@ use kos_types::state_files::{LEADS, RECORD, TABLES, WANTED};
 use kos_types::{Error, Kind, NodeId, Result, StripeId, gone, whole_file};
 
 use crate::committer::now;
-use crate::maintenance::copying;
 use crate::metadata::backup;
 use crate::rescue::shards::{Shards, segment_number};
 use crate::rescue::tables::Frozen;
@@ -91,7 +90,7 @@ impl Bereft {
                 return Err(Error::new(Kind::Exists, format!("the metadata in {} {what}", tables.display())));
             }
         }
-        if let Some(node) = backup::copy_among(&copying::candidates(state, &members)?) {
+        if let Some(node) = crate::migrate::node_with_replica(state, &members)? {
             let what = format!("node {} has a metadata replica; run `kos recover` on that machine", node.0);
             return Err(Error::new(Kind::Exists, what));
         }

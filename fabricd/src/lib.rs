@@ -20,6 +20,7 @@ mod jobs;
 pub mod machine;
 mod maintenance;
 mod metadata;
+pub mod migrate;
 mod node;
 mod rescue;
 mod sessions;
@@ -34,16 +35,13 @@ pub use figures::metric_header;
 pub use go_back::Bereft;
 pub use jobs::workers::{AGENTS_MAX, WorkerStatus, Workers};
 pub use jobs::{Runner, RunnerOptions, agent_connection, agent_lock, agent_protocol};
-pub use metadata::leading::{
-    Programs, begin as begin_cluster, call_others, is_recorded, listen, tell_record,
-};
+pub use metadata::Watched;
+pub use metadata::leading::{begin as begin_cluster, is_recorded, listen, tell_record};
 pub use metadata::recovery::survey as survey_replicas;
-pub use metadata::{Watched, unmount};
 pub use node::{AccountUsage, Begins, Node, Options, Other};
 pub use rescue::{Counts, Wanted, rescue};
 pub use sessions::{KEPT, Local, Session, Sessions, Who};
 pub use shard_store::ShardStore;
-pub use shard_store::older::speak_older;
 pub use status::{Away, DiskStatus, MountStatus, NodeStatus, Space, Status, Upgrade};
 pub use storage::memory_shares::ShareUsage;
 pub use storage::redundancy::Redundancy;

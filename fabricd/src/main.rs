@@ -22,10 +22,10 @@ use kos_fuse::probe;
 use kos_fuse::supervisor::keeps_mount;
 use kos_kernels::launch::Site;
 use kos_rpc::disks::{Disk, FIRST};
-use kos_rpc::{Disks, site};
-use kos_types::{Error, Result};
+use kos_rpc::{Cluster, Disks, site};
+use kos_types::{Error, Kind, Result};
 
-use self::daemon::{agent, control_files, go_back, gpu_memory, rescue, run, store};
+use self::daemon::{agent, control_files, go_back, gpu_memory, migrate, rescue, run, store};
 
 /// The file in the data directory that tells the supervisor which binary to start as the next daemon.
 const UPGRADE: &str = "upgrade";
@@ -52,9 +52,6 @@ struct Args {
     /// Run jobs by so many agents, each with its share of this machine; without, by one that has all of it.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=AGENTS_MAX as i64))]
     agents: u32,
-    /// Run none here: another worker of this machine does.
-    #[arg(long, hide = true)]
-    no_jobs: bool,
     /// Be the supervisor of a daemon with the other arguments: hold its mount, and start it again when it crashes or is
     /// replaced.
     #[arg(long, hide = true, conflicts_with = "supervised")]
@@ -92,6 +89,9 @@ pub(crate) fn main() -> ExitCode {
     if args.get(1).is_some_and(|mode| mode == rescue::MODE) {
         return rescue::run(&rescue::Args::parse());
     }
+    if args.get(1).is_some_and(|mode| mode == migrate::MODE) {
+        return migrate::run(migrate::Args::parse());
+    }
     if args.get(1).is_some_and(|mode| mode == go_back::MODE) {
         return go_back::run(&go_back::Args::parse());
     }
@@ -105,9 +105,7 @@ pub(crate) fn main() -> ExitCode {
     if let Err(e) = all_states(&mut args.state) {
         return ended(Err(e));
     }
-    if args.supervised
-        && let Err(e) = go_on_elsewhere(&args)
-    {
+    if let Err(e) = go_on_elsewhere(&args) {
         return ended(Err(e));
     }
     if args.supervise {
@@ -154,15 +152,16 @@ fn ended(how: Result<()>) -> ExitCode {
 /// and connects it to the cluster's leader. Otherwise returns `Ok`.
 fn go_on_elsewhere(args: &Args) -> Result<()> {
     let Some(state) = args.state.first() else { return Ok(()) };
-    let has = |name| state.join(name).exists();
-    let is_elsewhere = has(site::ALIKE) || has(site::JOINED) || has(site::REPLACED) && args.state.len() == 1;
-    // A `--no-jobs` daemon runs alongside another node, and its mount is unused.
-    if args.no_jobs || !is_elsewhere || !keeps_mount() {
+    if !state.join(site::JOINED).exists() && !Cluster::of(state)?.spans_machines() {
         return Ok(());
+    }
+    if !args.supervised || !keeps_mount() {
+        return Err(Error::new(Kind::Invalid, "this machine belongs to a cluster; start it with `kos up`"));
     }
     let own = std::env::current_exe().map_err(|e| Error::io("cannot find the path of this program", &e))?;
     let mut command = Command::new(own.with_file_name("kos"));
     command.arg("go-on").arg(state).arg(&args.mount).arg(args.tier_ram.to_string());
+    command.arg("--agents").arg(args.agents.to_string());
     Err(Error::io("kos go-on", &command.exec()))
 }
 
@@ -185,7 +184,6 @@ fn supervise(args: &Args, words: Vec<OsString>) -> ExitCode {
 fn agents(args: &Args) -> Vec<String> {
     let host = control_files::host();
     match args.agents {
-        _ if args.no_jobs => Vec::new(),
         0 => vec![host],
         count => (1..=count).map(|number| format!("{host}-{number}")).collect(),
     }

@@ -115,18 +115,6 @@ pub fn faulty_daemon() -> PathBuf {
     BUILT.get_or_init(build).clone()
 }
 
-/// Waits until the leader whose data directory is `state` has two up-to-date metadata replicas on other
-/// nodes.
-pub fn wait_for_copies(state: &Path) {
-    let epochs = state.join("meta/KOSFS-EPOCHS");
-    // Only count the voters, because they are listed in the order in which they caught up.
-    let voters = || {
-        let epochs: serde_json::Value = serde_json::from_slice(&fs::read(&epochs).ok()?).ok()?;
-        epochs["voters"].as_array().map(Vec::len)
-    };
-    wait_for("copies", || voters() == Some(3));
-}
-
 /// Polls until `done` returns true. Panics after `DEADLINE`, naming `what` in the message.
 pub fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();

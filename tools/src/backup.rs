@@ -19,14 +19,7 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// Restores the newest backup, so that the node uses it at its next start. The node must be stopped.
 pub(crate) fn go_back(state: &State) -> Outcome<()> {
-    let program = program()?;
-    let ended = Command::new(&program).args([MODE, "--"]).arg(&state.path).stdout(Stdio::inherit()).output();
-    let ended = ended.map_err(|error| Failure::at("start", &program, &error))?;
-    if ended.status.success() {
-        return Ok(());
-    }
-    let why = String::from_utf8_lossy(&ended.stderr).trim_end().to_owned();
-    Err(Failure::new(if why.is_empty() { format!("{}: {}", program.display(), ended.status) } else { why }))
+    crate::up::run_offline(state, &[MODE])
 }
 
 /// At a terminal, asks before the changes since the newest backup are given up.

@@ -15,7 +15,6 @@ use crate::join::Joined;
 use crate::mounts;
 use crate::nodes;
 use crate::notify::Patience;
-use crate::recover;
 use crate::state::{Condition, LOST_FOUND, MARKER, State};
 use crate::status;
 use crate::up::PROBE_LIMIT;
@@ -54,11 +53,6 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
         // Without a leader there is no status, and nothing left to warn of.
         if let Some(cluster) = status::if_prompt(joined.mount()) {
             risks::warnings(&cluster, &kos_rpc::own_host()).into_iter().for_each(cli::complain);
-        }
-        if let Some(first) = recover::first_here(&node)?
-            && let Some(daemon) = Daemon::find(&first)?
-        {
-            flush_others(&first, &daemon);
         }
         joined.down(&node)?
     } else {
@@ -270,7 +264,7 @@ fn wipe_all(node: &State, given: &[State]) -> Outcome<()> {
                 state.path.display()
             )));
         }
-        for (_, other) in nodes::here(&state)? {
+        for other in nodes::local_dirs(&state)? {
             give_memory_back(&other)?;
         }
         give_memory_back(&state)?;

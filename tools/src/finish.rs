@@ -25,43 +25,31 @@ const POLL: Duration = Duration::from_millis(200);
 struct Upgrade {
     older: Vec<u16>,
     silent: Vec<u16>,
-    /// True in a Raft cluster, where every machine must respond before the cluster version can be raised.
-    #[serde(skip)]
-    is_raft: bool,
 }
 
 impl Upgrade {
     fn at(mount: &Path) -> Outcome<Option<Self>> {
         let status = status::of_cluster(mount)?;
-        let is_raft = status.get("leader_may_fail").is_some();
         let said = status.get("upgrade").map(Self::deserialize).transpose();
-        let said = said.map(|said| said.map(|upgrade| Self { is_raft, ..upgrade }));
         said.map_err(|error| Failure::new(format!("{}/sys/status: {error}", mount.display())))
     }
 
-    /// Returns the reason why the upgrade cannot be finalized yet, if any. `without` lists the unresponsive
-    /// nodes that the user wants to skip.
-    fn refusal(&self, without: &[String]) -> Option<String> {
-        let name = |node: &u16| NodeId(*node).name();
-        if let Some(node) = self.older.first() {
-            return Some(format!("{} runs an older version; run `kos upgrade` on that machine", name(node)));
-        }
-        if self.is_raft {
-            let node = name(self.silent.first()?);
+    /// Returns the reason why the upgrade cannot be finalized yet.
+    fn refusal(&self) -> Option<String> {
+        if let Some(&node) = self.older.first() {
             return Some(format!(
-                "{node} does not answer, and --without cannot skip it: start it, or remove it with `kos forget {node}`"
+                "{} runs an older version; run `kos upgrade` on that machine",
+                NodeId(node).name()
             ));
         }
-        let is_awaited =
-            |node: &&u16| !without.iter().any(|one| *one == name(node) || *one == node.to_string());
-        let node = name(self.silent.iter().find(is_awaited)?);
+        let node = NodeId(*self.silent.first()?).name();
         Some(format!(
-            "{node} does not report its version; start it, or skip it with: kos upgrade --finish --without {node}"
+            "{node} does not answer, and --without cannot skip it: start it, or remove it with `kos forget {node}`"
         ))
     }
 }
 
-pub(crate) fn run(node: &State, without: &[String]) -> Outcome {
+pub(crate) fn run(node: &State) -> Outcome {
     let own = || node.run().ok().flatten().map(|run| run.mount);
     let mount = Joined::of(node)?.map(|joined| joined.mount().to_owned()).or_else(own);
     let mount = mount.ok_or_else(|| not_running(node))?;
@@ -70,31 +58,21 @@ pub(crate) fn run(node: &State, without: &[String]) -> Outcome {
     if !file.exists() {
         return Err(Failure::new("the leader runs an older version; run `kos upgrade` on that machine"));
     }
-    let Some(upgrade) = Upgrade::at(&mount)? else {
+    if Upgrade::at(&mount)?.is_none() {
         say("there is no upgrade to finish");
         return Ok(Exit::Done);
-    };
-    // A cluster of the older protocol first changes to Raft, and then raises its version.
-    if !upgrade.is_raft {
-        finish_step(&mount, without, false)?;
-        if Upgrade::at(&mount)?.is_some() && !without.is_empty() {
-            say("finished the first step, and you can no longer roll back; run this command again when \
-                 all machines respond");
-            return Ok(Exit::Done);
-        }
     }
-    finish_step(&mount, without, true)?;
+    finish_step(&mount)?;
     say("finished the upgrade; you can no longer roll back");
     Ok(Exit::Done)
 }
 
-/// Finalizes one step: the migration to Raft or, if `is_raft`, the increase of the cluster version.
-fn finish_step(mount: &Path, without: &[String], is_raft: bool) -> Outcome<()> {
+/// Asks the leader to raise the cluster version, and waits until it has.
+fn finish_step(mount: &Path) -> Outcome<()> {
     let (file, began) = (mount.join(FILE), Instant::now());
-    let pending = || Upgrade::at(mount).map(|upgrade| upgrade.filter(|upgrade| upgrade.is_raft == is_raft));
     loop {
-        let Some(upgrade) = pending()? else { return Ok(()) };
-        let why = match upgrade.refusal(without) {
+        let Some(upgrade) = Upgrade::at(mount)? else { return Ok(()) };
+        let why = match upgrade.refusal() {
             Some(why) => why,
             None => match std::fs::write(&file, "finish\n") {
                 Ok(()) => break,
@@ -111,7 +89,7 @@ fn finish_step(mount: &Path, without: &[String], is_raft: bool) -> Outcome<()> {
         std::thread::sleep(POLL);
     }
     // Retry on errors, because the mount may be waiting for a new leader.
-    while !matches!(pending(), Ok(None)) {
+    while !matches!(Upgrade::at(mount), Ok(None)) {
         if began.elapsed() > LIMIT {
             let limit = LIMIT.as_secs();
             return Err(Failure::new(format!(

@@ -21,10 +21,7 @@ pub(crate) fn run(args: &cli::Forget) -> Outcome {
     let node = State::of_node(&args.place)?;
     let first = match Joined::of(&node)? {
         Some(joined) if recover::keeps_record(&node) => return ask_leader(args, &node, &joined),
-        Some(joined) => match recover::first_here(&node)? {
-            Some(first) => first,
-            None => return joined.refuse(&node, "forget"),
-        },
+        Some(joined) => return joined.refuse(&node, "forget"),
         None => node,
     };
     let cluster = nodes::cluster(&first)?;

@@ -5,8 +5,7 @@
 //! mount, so programs keep their open files.
 
 use crate::cli::{self, Exit, Failure, Outcome};
-use crate::join::Joined;
-use crate::nodes;
+use crate::join::{Conversion, Joined};
 use crate::rejoin;
 use crate::state::State;
 use std::process::{Command, Stdio};
@@ -22,11 +21,6 @@ pub(crate) fn run(args: &cli::GoOn) -> Outcome {
         .map_err(|error| Failure::at("find the data directory", &args.state, &error))?;
     if args.prepare {
         return prepare(args, &state);
-    }
-    if !rustix::process::geteuid().is_root() {
-        return Err(Failure::new(
-            "another machine is now the leader, and only root can join this machine to it",
-        ));
     }
     // Join in a subprocess, so that the node and agent that it starts are not children of the mount process.
     let own = std::env::current_exe();
@@ -51,13 +45,13 @@ fn prepare(args: &cli::GoOn, state: &State) -> Outcome {
     let _lock = state.lock()?;
     let joined = match Joined::of(state)? {
         Some(joined) => joined,
-        None if !rejoin::is_replaced(state) => Joined::of_own(state, args.mount.clone())?,
-        None => {
-            nodes::stop(nodes::here(state)?)?;
-            rejoin::run(state, &args.mount)?
-        }
+        None => Joined::convert(state, &args.mount, Conversion::Mounted)?.with_options(
+            state,
+            args.agents,
+            None,
+        )?,
     };
     joined.begin(state, args.tier_ram)?;
-    joined.work(state)?;
+    joined.start_agents(state)?;
     Ok(Exit::Done)
 }

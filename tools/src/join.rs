@@ -7,10 +7,15 @@
 //! `keep` starts and supervises these processes, and `leave` stops and upgrades them. `mount` manages the
 //! mount, and `leaderless` explains why the cluster has no leader.
 
+mod agents;
+mod convert;
 mod keep;
 mod leaderless;
 mod leave;
 mod mount;
+mod staged_upgrade;
+
+pub(crate) use convert::{Conversion, migrate};
 
 use crate::address;
 use crate::cli::{self, Args, Exit, Failure, Outcome, say, shell_word};
@@ -29,7 +34,8 @@ use crate::rejoin::{self, ELSEWHERE};
 use crate::state::{Condition, State};
 use clap::CommandFactory;
 use clap::error::ErrorKind;
-use kos_rpc::site::{self, JOINED};
+use kos_fuse::SessionKind;
+use kos_rpc::site::JOINED;
 use kos_rpc::{Address, Identity, Member, announce, follow, followed, hosts, join};
 use kos_types::{Kind, NodeId};
 use serde::Deserialize;
@@ -55,7 +61,7 @@ pub(crate) struct Standing {
 }
 
 /// This machine's cluster membership, as stored in its data directory.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub(crate) struct Joined {
     /// The addresses (`HOST:PORT,…`) through which the leader is found.
     host: String,
@@ -67,6 +73,11 @@ pub(crate) struct Joined {
     /// Whether the node listens on all addresses of the machine.
     #[serde(default)]
     everywhere: bool,
+    /// The remembered value of `--agents`.
+    #[serde(default)]
+    agents: u32,
+    /// The remembered value of `--session`.
+    session: Option<String>,
 }
 
 pub(crate) fn run(args: &cli::Join) -> Outcome {
@@ -125,7 +136,7 @@ fn join_cluster(args: &cli::Join) -> Outcome {
     let joined = join(&host, token, &state.path, !args.only_mount);
     let (node, seen_as) = joined.map_err(|error| Failure::new(format!("cannot join {host}: {error}")))?;
     let addr = node.map(|_| address::free(args.listen, seen_as.ip())).transpose()?;
-    let joined = Joined { host, mount, node: node.map(|node| node.0), addr, everywhere: false };
+    let joined = Joined { host, mount, node: node.map(|node| node.0), addr, ..Joined::default() };
     joined.write(&state).map_err(|error| Failure::at("write to", &state.path, &error))?;
     joined.start(&state, tier_ram)
 }
@@ -139,12 +150,6 @@ fn again(state: &State, host: &str, args: &cli::Join) -> Outcome {
         return Err(Failure::new(format!(
             "the node in {dir} is running as a leader; if another machine has replaced it, run `kos down` \
              and repeat this command"
-        )));
-    }
-    if state.members().is_ok_and(|members| members.len() > 1) {
-        return Err(Failure::new(format!(
-            "the node in {dir} has several data directories, but a machine joins with only one; delete \
-             the node's data with `kos down --wipe`, then join with a token"
         )));
     }
     nodes::stop(nodes::here(state)?)?;
@@ -189,29 +194,27 @@ impl Joined {
         toml::from_str(&text).map(Some).map_err(|error| Failure::new(format!("{}: {error}", path.display())))
     }
 
-    /// Converts the standalone node that started the cluster into a regular member. If the conversion is
-    /// interrupted, another call completes it.
-    pub(crate) fn of_own(state: &State, mount: PathBuf) -> Outcome<Self> {
-        let failed = |error: io::Error| Failure::at("create a cluster member from", &state.path, &error);
-        let listen = nodes::cluster(state)?
-            .listen
-            .ok_or_else(|| Failure::new("this node does not accept other machines; run `kos init` first"))?;
-        let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(address::own);
-        let ip =
-            ip.ok_or_else(|| Failure::new("this machine has no address that other machines can reach"))?;
-        // Keep the same address, because the machines that have joined already use it.
-        let addr = SocketAddr::new(ip, listen.port());
-        let mut copy = State::at(&state.path.join(site::COPY)).map_err(failed)?;
-        copy.create()?;
-        copy.write(site::TAKES_OVER, b"")
-            .and_then(|()| site::begin(&state.path, &copy.path))
-            .map_err(failed)?;
-        let everywhere = listen.ip().is_unspecified();
-        let joined =
-            Self { host: addr.to_string(), mount, node: Some(NodeId::FIRST.0), addr: Some(addr), everywhere };
-        joined.write(state).map_err(failed)?;
-        site::leave(&state.path).map_err(failed)?;
-        Ok(joined)
+    /// Remembers `--agents` and `--session`, if they were given. A running machine cannot change them.
+    pub(crate) fn with_options(
+        self,
+        state: &State,
+        agents: u32,
+        session: Option<SessionKind>,
+    ) -> Outcome<Self> {
+        let agents = if agents == 0 { self.agents } else { agents };
+        let session = session.map(|session| session.to_string()).or_else(|| self.session.clone());
+        let changed = Self { agents, session, ..self.clone() };
+        if changed == self {
+            return Ok(self);
+        }
+        if Daemon::find_store(state)?.is_some() && self.is_mounted()? {
+            say(
+                "--agents and --session are unchanged; to change them, run kos down, then repeat this command",
+            );
+            return Ok(self);
+        }
+        changed.write(state).map_err(|error| Failure::at("write to", &state.path, &error))?;
+        Ok(changed)
     }
 
     /// Creates the membership of a former leader that rejoins as a storage node.
@@ -222,7 +225,7 @@ impl Joined {
         seen_as: SocketAddr,
     ) -> Outcome<Self> {
         let addr = address::free(None, seen_as.ip())?;
-        Ok(Self { host: first.to_string(), mount, node: Some(node.0), addr: Some(addr), everywhere: false })
+        Ok(Self { host: first.to_string(), mount, node: Some(node.0), addr: Some(addr), ..Self::default() })
     }
 
     pub(crate) fn write(&self, state: &State) -> io::Result<()> {
@@ -235,7 +238,7 @@ impl Joined {
     }
 
     fn text(&self) -> String {
-        let Self { host, mount, node, addr, everywhere } = self;
+        let Self { host, mount, node, addr, everywhere, agents, session } = self;
         let mut text = format!(
             "# How this machine belongs to a cluster; kos join wrote it.\nhost = {host:?}\nmount = {mount:?}\n"
         );
@@ -243,22 +246,36 @@ impl Joined {
         if let Some((node, addr)) = node.zip(*addr) {
             let _ = write!(text, "node = {node}\naddr = \"{addr}\"\n");
         }
+        if *agents > 0 {
+            let _ = writeln!(text, "agents = {agents}");
+        }
+        if let Some(session) = session {
+            let _ = writeln!(text, "session = {session:?}");
+        }
         if *everywhere {
             text.push_str("everywhere = true\n");
         }
         text
     }
 
-    /// Returns this machine's storage node as a list, which is empty if the machine only mounts.
-    fn node(&self, state: &State) -> Vec<(Member, State)> {
-        let own = self.node.zip(self.addr);
-        let member = |(id, addr)| Member { id, addr, state: Some(state.path.clone()) };
-        own.map(|own| (member(own), state.clone())).into_iter().collect()
+    /// Returns the nodes of this machine with their data directories: the main node, then those of `--nodes`.
+    pub(crate) fn nodes(&self, state: &State) -> Outcome<Vec<(Member, State)>> {
+        let Some((id, addr)) = self.node.zip(self.addr) else { return Ok(Vec::new()) };
+        let node = |id, port, dir: State| {
+            (Member { id, addr: SocketAddr::new(addr.ip(), port), state: Some(dir.path.clone()) }, dir)
+        };
+        let mut all = vec![node(id, addr.port(), state.clone())];
+        for dir in nodes::local_dirs(state)? {
+            let local = Self::of(&dir)?.and_then(|local| local.node.zip(local.addr));
+            all.extend(local.map(|(id, addr)| node(id, addr.port(), dir)));
+        }
+        Ok(all)
     }
 
     /// Implements `kos up` on a cluster member.
     pub(crate) fn up(self, state: &State, tier_ram: Option<u64>) -> Outcome {
-        self.at_own_address(state)?.start(state, memory_tier::size(state, &[], tier_ram)?)
+        self.at_own_address(state)?
+            .start(state, memory_tier::size(state, &nodes::local_dirs(state)?, tier_ram)?)
     }
 
     /// Records `host` (`HOST:PORT,…`) as the cluster's new address.
@@ -280,7 +297,7 @@ impl Joined {
         // Without a network, keep the old address. The node then reports that it cannot listen.
         let Some(ip) = address::towards(&self.host).or_else(address::own) else { return Ok(self) };
         // The node may still be running on the old, unreachable address.
-        nodes::stop(self.node(state))?;
+        nodes::stop(self.nodes(state)?)?;
         let joined = Self { addr: Some(address::free(None, ip)?), ..self };
         joined.write(state).map_err(|error| Failure::at("write to", &state.path, &error))?;
         say(format_args!("this machine's address is now {ip}"));
@@ -289,12 +306,11 @@ impl Joined {
 
     /// Starts this machine's storage node and announces its address to the leader.
     pub(crate) fn begin(&self, state: &State, tier_ram: u64) -> Outcome<()> {
-        nodes::start(self.node(state), tier_ram)?;
-        let first = recover::first_here(state)?.filter(|_| !recover::keeps_record(state));
-        first.map_or(Ok(()), |first| recover::await_first(&first))?;
-        if let Some((node, addr)) = self.node.zip(self.addr) {
+        nodes::start(self.nodes(state)?, tier_ram)?;
+        convert::migrate_elected_leader(state)?;
+        for (Member { id: node, addr, .. }, dir) in self.nodes(state)? {
             let began = Instant::now();
-            while let Err(error) = announce(&self.host, &state.path, NodeId(node), addr) {
+            while let Err(error) = announce(&self.host, &dir.path, NodeId(node), addr) {
                 // Keep retrying, because a leader that has moved sends its new address to this node.
                 let limit = if error.kind() == Kind::NotPermitted { REFUSED_LIMIT } else { FIRST_LIMIT };
                 if began.elapsed() > limit {
@@ -312,7 +328,7 @@ impl Joined {
         let (dir, host) = (self.mount.display(), &self.host);
         match self.usable()? {
             Some(true) => {
-                self.work(state)?;
+                self.start_agents(state)?;
                 say(format_args!("already up: {dir} (from {host})"));
             }
             Some(false) => {
@@ -325,7 +341,7 @@ impl Joined {
                     failure
                 })?;
                 ground.covered(state, &self.mount);
-                self.work(state)?;
+                self.start_agents(state)?;
                 let kept =
                     self.node.map(|_| format!(" (this machine stores data in {})", state.path.display()));
                 say(format_args!("mounted the cluster of {host} at {dir}{}", kept.unwrap_or_default()));
@@ -348,7 +364,7 @@ impl Joined {
     /// Returns this machine's own health for `kos status`. The cluster's health is read separately, through
     /// the mount.
     pub(crate) fn status(&self, state: &State) -> Outcome<Standing> {
-        let (mounted, runs) = (self.mounted()?, nodes::run(&self.node(state))?);
+        let (mounted, runs) = (self.mounted()?, nodes::run(&self.nodes(state)?)?);
         let mut remarks = Vec::new();
         let leaderless = (runs && mounted != Some(true)).then(|| leaderless::why(state)).flatten();
         if let Some(why) = leaderless {
@@ -377,18 +393,9 @@ impl Joined {
             (None, _) if self.node.is_none() => "down",
             _ => "degraded",
         };
-        if recover::keeps_record(state) {
-            return Ok(Standing { health, mounted, remarks });
+        if !recover::keeps_record(state) {
+            remarks.push(format!("this machine belongs to the cluster of {}", self.first(state)));
         }
-        remarks.push(match recover::first_here(state)? {
-            Some(first) => {
-                let (dir, listen) = (shell_word(first.path.as_os_str()), nodes::cluster(&first)?.listen);
-                let at = self.addr.zip(listen).map(|(own, listen)| SocketAddr::new(own.ip(), listen.port()));
-                let at = at.map_or_else(String::new, |at| format!(", at {at}"));
-                format!("this machine runs the cluster's leader{at}; for the leader's status, run: kos status --state {dir}")
-            }
-            None => format!("this machine belongs to the cluster of {}", self.first(state)),
-        });
         Ok(Standing { health, mounted, remarks })
     }
 
@@ -399,18 +406,10 @@ impl Joined {
 
     /// Fails with a message that says where to run a command that only works on the leader.
     pub(crate) fn refuse<T>(&self, state: &State, command: &str) -> Outcome<T> {
-        Err(Failure::new(match recover::first_here(state)? {
-            Some(first) => {
-                let dir = shell_word(first.path.as_os_str());
-                format!(
-                    "the leader on this machine has its own data directory; run: kos {command} --state {dir}"
-                )
-            }
-            None => {
-                let first = self.first(state);
-                format!("this machine belongs to the cluster of {first}; run `kos {command}` on that machine")
-            }
-        }))
+        let leader = self.first(state);
+        Err(Failure::new(format!(
+            "this machine belongs to the cluster of {leader}; run `kos {command}` on that machine"
+        )))
     }
 
     /// Returns whether this machine runs a storage node, as opposed to only mounting.
@@ -420,12 +419,12 @@ impl Joined {
 
     /// Starts this machine's storage node unless it is already running.
     pub(crate) fn start_node(&self, state: &State) -> Outcome<()> {
-        nodes::start(self.node(state), memory_tier::size(state, &[], None)?)
+        nodes::start(self.nodes(state)?, memory_tier::size(state, &nodes::local_dirs(state)?, None)?)
     }
 
     /// Stops this machine's storage node and waits for it to exit.
     pub(crate) fn stop_node(&self, state: &State) -> Outcome<()> {
-        nodes::stop(self.node(state)).map(drop)
+        nodes::stop(self.nodes(state)?).map(drop)
     }
 
     pub(crate) fn mount(&self) -> &Path {
@@ -454,6 +453,8 @@ mod tests {
             node: Some(3),
             addr: "10.0.0.3:7660".parse().ok(),
             everywhere: true,
+            agents: 3,
+            session: Some("uring".into()),
         };
         for joined in [Joined { node: None, addr: None, ..whole.clone() }, whole] {
             assert_eq!(toml::from_str::<Joined>(&joined.text()).expect("parses"), joined);

@@ -196,3 +196,13 @@ fn end(nodes: &[(u16, State, Daemon)], how: Signal) -> Outcome<()> {
     }
     Ok(())
 }
+
+/// Returns the data directories that `--nodes` has created below this one.
+pub(crate) fn local_dirs(state: &State) -> Outcome<Vec<State>> {
+    let dir = state.path.join(DIR);
+    match std::fs::read_dir(&dir).and_then(|entries| entries.map(|entry| State::at(&entry?.path())).collect())
+    {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        dirs => dirs.map_err(|error| Failure::at("read", &dir, &error)),
+    }
+}

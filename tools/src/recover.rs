@@ -8,9 +8,8 @@ mod survey;
 use crate::backup;
 use crate::cli::{self, Exit, Failure, Outcome, say};
 use crate::join::Joined;
-use crate::nodes;
 use crate::state::{Condition, State};
-use kos_rpc::site::{COPY, REPLACED, SITE};
+use kos_rpc::site::{COPY, SITE};
 use kos_rpc::{Address, Identity};
 use kos_types::state_files::{LEADS, RECORD, WANTED};
 use serde_json::Value;
@@ -56,17 +55,18 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
             confirm(&replicas)?;
         }
     }
-    if keeps_record(&state) {
-        joined.stop_node(&state)?;
-        copy.write(WANTED, b"").map_err(|error| Failure::at("write to", &copy.path, &error))?;
-        joined.start_node(&state)?;
-        await_start(&state, "this machine did not become the leader", || Ok(copy.path.join(LEADS).exists()))?;
-        say("this machine is now the leader; the other machines that store data reconnect automatically");
-        return Ok(Exit::Done);
-    }
+    joined.stop_node(&state)?;
+    let requested = if keeps_record(&state) {
+        copy.write(WANTED, b"").map_err(|error| Failure::at("write to", &copy.path, &error))
+    } else {
+        crate::join::migrate(
+            &state,
+            Some(if args.from_backup { "--accept-loss" } else { "--without-quorum" }),
+        )
+    };
     joined.start_node(&state)?;
-    copy.write(WANTED, b"").map_err(|error| Failure::at("write to", &copy.path, &error))?;
-    await_first(&copy)?;
+    requested?;
+    await_start(&state, "this machine did not become the leader", || Ok(copy.path.join(LEADS).exists()))?;
     say("this machine is now the leader; the other machines that store data reconnect automatically");
     Ok(Exit::Done)
 }
@@ -103,16 +103,6 @@ pub(crate) fn first_here(state: &State) -> Outcome<Option<State>> {
 /// protocol.
 pub(crate) fn keeps_record(state: &State) -> bool {
     state.path.join(COPY).join(RECORD).exists()
-}
-
-/// Waits until the leader process, which this machine's storage node starts, is serving.
-pub(crate) fn await_first(first: &State) -> Outcome<()> {
-    await_start(first, "the leader on this machine did not start", || {
-        // Stop waiting if another machine has become the leader, because no leader will start here.
-        Ok(first.path.join(REPLACED).exists()
-            || nodes::cluster(first)?.listen.is_none()
-            || first.run().is_ok_and(|run| run.is_some_and(|run| run.serves(first))))
-    })
 }
 
 /// Polls until the condition holds. On a timeout, fails with the message `missing` and the end of the log.

@@ -8,7 +8,7 @@ use crate::nodes;
 use crate::state::{CLOSED_MOUNT_DIR, LOGS, LOST_FOUND, MADE_MOUNT_DIR, MARKER, State};
 use kos_rpc::disks::LOCK;
 use kos_rpc::join_again;
-use kos_rpc::site::{self, JOINED};
+use kos_rpc::site::{self, JOINED, SUPERSEDED_PREFIX};
 use std::fs::{self, File};
 use std::io;
 use std::net::SocketAddr;
@@ -18,8 +18,6 @@ use std::path::{Path, PathBuf};
 pub(crate) const ELSEWHERE: &str = "; if the leader has a new address, run: kos join ADDRESS:PORT";
 /// The staging directory for the new node's certificates and membership file.
 const NEW: &str = "joins-again";
-/// The name prefix of the directories that preserve the machine's data from before it rejoined.
-const BEFORE: &str = "before-node-";
 /// The directory that holds the node's TLS key and certificates.
 const CERTIFICATES: &str = "tls";
 /// Entries of the data directory that stay in place when the old node's data is moved away.
@@ -37,6 +35,13 @@ pub(crate) fn run(state: &State, mount: &Path) -> Outcome<Joined> {
 
 /// Rejoins the cluster, looking for the leader at the `known` addresses if any are given.
 pub(crate) fn at(state: &State, mount: &Path, known: &[SocketAddr]) -> Outcome<Joined> {
+    if state.members()?.len() > 1 {
+        return Err(Failure::new(format!(
+            "another machine is now the leader. The node in {} has several data directories, but a machine \
+             joins with only one; delete the node's data with `kos down --wipe`, then join with a token",
+            state.path.display()
+        )));
+    }
     let new = state.path.join(NEW);
     let clean = match fs::remove_dir_all(&new) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -75,7 +80,7 @@ fn finish(state: &State) -> Outcome<()> {
         give_memory_back(&other)?;
     }
     give_memory_back(state)?;
-    let old = state.path.join(format!("{BEFORE}{}", joined.number()));
+    let old = state.path.join(format!("{SUPERSEDED_PREFIX}{}", joined.number()));
     replace(&state.path, &new, &old).map_err(|error| Failure::at("set up a node in", &state.path, &error))
 }
 
@@ -99,7 +104,7 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
 }
 
 fn is_old(name: &str) -> bool {
-    name.starts_with(BEFORE)
+    name.starts_with(SUPERSEDED_PREFIX)
 }
 
 /// Returns the directories that hold this machine's data from before it rejoined.

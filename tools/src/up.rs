@@ -11,7 +11,7 @@ use crate::down::clean_leftovers;
 use crate::failure_timeout;
 use crate::gpu_memory;
 use crate::ground;
-use crate::join::Joined;
+use crate::join::{Conversion, Joined};
 use crate::memory_tier;
 use crate::mounts;
 use crate::nodes;
@@ -78,8 +78,7 @@ fn up(args: &cli::Up) -> Outcome {
         }
         rack::put(&states[0], args.rack.as_deref())?;
         failure_timeout::put(&states[0], args.failure_timeout)?;
-        return Joined::resume(&states[0], args.tier_ram)
-            .map_err(|failure| backup::name(&states[0], failure));
+        return Joined::resume(&states[0], args).map_err(|failure| backup::name(&states[0], failure));
     }
     let wanted = args.mount.clone().unwrap_or_else(|| PathBuf::from(cli::MOUNT_DEFAULT));
     let mount =
@@ -118,6 +117,17 @@ fn up(args: &cli::Up) -> Outcome {
         backup::confirm(node)?;
         backup::go_back(node)?;
     }
+    if nodes::cluster(node)?.spans_machines() {
+        // The local nodes may be among the voters that the migration asks.
+        nodes::start(here, tier_ram)?;
+        let how = if args.accept_loss || args.from_backup {
+            Conversion::AcceptingLoss
+        } else {
+            Conversion::Stopped
+        };
+        let joined = Joined::convert(node, &mount, how).map_err(|failure| backup::name(node, failure))?;
+        return joined.with_options(node, args.agents, args.session)?.start(node, tier_ram);
+    }
     let accepted = node.accept_loss(args.accept_loss);
     accepted.map_err(|error| Failure::at("write to", &node.path, &error))?;
     let ground = ground::take(node, &mount)?;
@@ -132,10 +142,6 @@ fn up(args: &cli::Up) -> Outcome {
         // Stop the other local nodes, which are useless without the leader.
         nodes::stop(nodes::here(node)?)?;
         ground::remove_made(node).map_err(|error| Failure::at("clean up in", &node.path, &error))?;
-        let may_join = states.len() == 1 && !args.accept_loss && rustix::process::geteuid().is_root();
-        if may_join && rejoin::is_replaced(node) {
-            return rejoin::run(node, &mount)?.start(node, tier_ram);
-        }
         return started.map_err(|failure| backup::name(node, failure));
     }
     started
@@ -331,6 +337,19 @@ pub(crate) fn spawn(args: &[OsString], states: &[State], log: File) -> Outcome<C
         command.current_dir("/");
     }
     command.spawn().map_err(failed)
+}
+
+/// Runs a maintenance mode of `fabricd` on a data directory, and returns its error message if it fails.
+pub(crate) fn run_offline(state: &State, args: &[&str]) -> Outcome<()> {
+    let program = program()?;
+    let ended =
+        Command::new(&program).args(args).arg("--").arg(&state.path).stdout(Stdio::inherit()).output();
+    let ended = ended.map_err(|error| Failure::at("start", &program, &error))?;
+    if ended.status.success() {
+        return Ok(());
+    }
+    let why = String::from_utf8_lossy(&ended.stderr).trim_end().to_owned();
+    Err(Failure::new(if why.is_empty() { format!("{}: {}", program.display(), ended.status) } else { why }))
 }
 
 fn daemon_args(states: &[State], mount: &Path, tier_ram: u64, session: Option<SessionKind>) -> Vec<OsString> {

@@ -38,21 +38,17 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
         return Err(not_running(&node));
     }
     if args.finish {
-        return finish::run(&node, &args.without);
+        return finish::run(&node);
     }
-    let _lock = node.lock()?;
+    if args.staged && !Joined::of(&node)?.map_or(Ok(false), |joined| joined.await_staged_upgrade(&node))? {
+        return Ok(Exit::Done);
+    }
+    let lock = node.lock()?;
     if let Some(joined) = Joined::of(&node)? {
         match recover::first_here(&node)? {
             // No flush is needed: another machine becomes the leader, and the mounts send their buffered
             // writes there.
-            Some(first) if recover::keeps_record(&node) => refuse_unknown(&first, &args.without)?,
-            // With the older protocol, the leader restarts together with the local storage node, so flush all
-            // mounts first.
-            Some(first) => {
-                let daemon = Daemon::find(&first)?;
-                let run = daemon.as_ref().and_then(|daemon| daemon.run.as_ref());
-                run.map_or(Ok(()), |run| flush_all(&first, run, Without::These(&args.without)).map(drop))?;
-            }
+            Some(first) => refuse_unknown(&first, &args.without)?,
             None if args.without.is_empty() || recover::keeps_record(&node) => {}
             None => {
                 return Err(Failure::new(
@@ -64,8 +60,15 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
         return joined.upgrade(&node).inspect(|_| console::renew(&node));
     }
     allow_restarts(&node)?;
+    // The conversion to a cluster member takes the lock itself.
+    let _lock = (!nodes::cluster(&node)?.spans_machines()).then_some(lock);
     let (old, new, version) = replace(&node, Without::These(&args.without))?;
     say(format_args!("upgraded: pid {old} → pid {new}, version {version}"));
+    if Joined::of(&node)?.is_some() {
+        say(
+            "the cluster now replicates with Raft; upgrade the other machines, then run `kos upgrade --finish`",
+        );
+    }
     let others = nodes::upgrade(nodes::here(&node)?)?;
     if others > 0 {
         say(format_args!("upgraded {others} more nodes"));
@@ -237,6 +240,13 @@ fn await_next(node: &State, daemon: &Daemon, old: &Run) -> io::Result<Option<i32
             && answers(node, &run)?.is_some()
         {
             return Ok(Some(run.pid));
+        }
+        // The leader of a legacy cluster continues as a cluster member.
+        if let Ok(Some(joined)) = Joined::of(node)
+            && matches!(joined.mounted(), Ok(Some(true)))
+            && let Ok(Some(member)) = Daemon::find_store(node)
+        {
+            return Ok(Some(member.pid));
         }
         let waited = start.elapsed();
         if waited >= told {

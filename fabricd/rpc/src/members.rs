@@ -57,6 +57,13 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Whether other machines have joined. If so, a standalone node must become a cluster member before it serves
+    /// again.
+    #[must_use]
+    pub fn spans_machines(&self) -> bool {
+        self.listen.is_some() && self.members.iter().any(|member| member.state.is_none())
+    }
+
     pub(crate) fn parse(text: &str) -> std::result::Result<Self, String> {
         let mut cluster: Self = toml::from_str(text).map_err(|e| e.to_string())?;
         let members = &mut cluster.members;

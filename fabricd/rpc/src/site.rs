@@ -21,6 +21,9 @@ pub const MARKER: &str = "kosfs-state";
 /// A marker file which indicates that another machine has replaced the leader that used this data directory.
 pub const REPLACED: &str = "over";
 
+/// The prefix of the directories in which a replaced legacy leader keeps its old state for `kos rescue`.
+pub const SUPERSEDED_PREFIX: &str = "before-node-";
+
 /// The file that lists the drained nodes, one per line. Drained nodes get no data and no jobs.
 pub const DRAINED: &str = "drained";
 
@@ -34,15 +37,15 @@ pub const JOINED: &str = "joined.toml";
 /// The file that explains in one line why this machine runs no jobs. It is absent while jobs are enabled.
 pub const NO_JOBS: &str = "no-jobs";
 
-/// The file that names the binary to which the job agent upgrades once it is idle.
-pub const NEXT_AGENT: &str = "next-agent";
+/// Returns the name of the file from which an idle agent takes its next command line. A machine's agents are
+/// numbered from 1.
+#[must_use]
+pub fn next_agent_file(number: u32) -> String {
+    if number == 1 { "next-agent".to_owned() } else { format!("next-agent-{number}") }
+}
 
-/// A marker file on the leader which finalizes the upgrade to Raft, and so rules out a rollback to a version
-/// without Raft.
-pub const FINISHED: &str = "finished";
-/// A marker file which indicates that the daemon has exited in order to restart as a member of a Raft
-/// cluster.
-pub const ALIKE: &str = "alike";
+/// Marker files with which release 0.1.0 tracked its switch to Raft.
+const RETIRED_MARKERS: [&str; 2] = ["finished", "alike"];
 /// A marker file next to the metadata store. It exists until this machine's mount process has taken over the
 /// buffered writes and locks of the standalone daemon's mount.
 pub const TAKES_OVER: &str = "takes-over";
@@ -155,7 +158,7 @@ pub fn begin(state: &Path, copy: &Path) -> io::Result<()> {
 /// # Errors
 /// If a file cannot be removed.
 pub fn leave(state: &Path) -> io::Result<()> {
-    for name in [FILE, DRAINED, FINISHED, ALIKE] {
+    for name in [FILE, DRAINED].into_iter().chain(RETIRED_MARKERS) {
         gone(fs::remove_file(state.join(name)))?;
     }
     for entry in fs::read_dir(state.join(DIR))? {

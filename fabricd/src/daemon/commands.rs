@@ -59,25 +59,23 @@ pub(crate) fn run(
     sync: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     each_line(node, bytes, |line| match line {
-        "drain" if !node.has_other_machines() => Err(Error::new(
+        "drain" => Err(Error::new(
             Kind::Unsupported,
             "this machine cannot be drained, because no other machine could take over its metadata",
         )),
-        "drain" => drain_machine(node, workers, true),
-        "undrain" => drain_machine(node, workers, false),
+        "undrain" => undrain_machine(node, workers),
         _ => of_gpu(line, |minor, drains| gpus::drain(state, minor, drains))
             .unwrap_or_else(|| of_all(node, line, sync)),
     })
 }
 
-/// Drains or undrains all nodes and workers of this machine.
-fn drain_machine(node: &Node, workers: &Workers, drains: bool) -> Result<()> {
-    let ids = node.here();
-    let names = ids.iter().map(|id| id.name()).chain(workers.expected().iter().cloned()).chain([host()]);
-    for name in names {
-        workers.drain(&name, drains)?;
+/// Undrains all nodes and agents of a standalone machine.
+fn undrain_machine(node: &Node, workers: &Workers) -> Result<()> {
+    let ids: Vec<_> = node.others().into_iter().map(|other| other.id).collect();
+    for name in ids.iter().map(|id| id.name()).chain(workers.expected().iter().cloned()).chain([host()]) {
+        workers.drain(&name, false)?;
     }
-    ids.into_iter().try_for_each(|id| node.drain(id, drains))
+    ids.into_iter().try_for_each(|id| node.drain(id, false))
 }
 
 /// Executes a command that applies to the whole filesystem rather than to one node.

@@ -24,7 +24,6 @@ pub(crate) use kos_rpc::own_host as host;
 use kos_rpc::{MachinePart, Token, rack};
 use kos_types::{Error, Fabric, Kind, NodeId, Result, SpaceUsage, limits};
 
-use super::finish::Finish;
 use super::settings::Setting;
 use super::{commands, figure_files};
 
@@ -46,8 +45,6 @@ pub(crate) struct View {
     pub(crate) leads: Option<NodeId>,
     /// The leader's replication handle, which provides the cluster state.
     pub(crate) lead: Option<Lead>,
-    /// The state of the migration to Raft, on a node that does not use Raft yet.
-    pub(crate) finish: Option<Finish>,
 }
 
 /// Returns a warning about stripes that would not survive the loss of one data directory. It appears only
@@ -81,12 +78,6 @@ fn drained(nodes: &[(NodeId, bool)]) -> impl Iterator<Item = String> {
         which(false).map(|which| format!("node {which} is draining: its data is moving to the other nodes"));
     let empty = which(true).map(|which| format!("node {which} is drained and can be removed"));
     moving.into_iter().chain(empty)
-}
-
-/// Returns the state of the daemon's own node and, if it is draining, whether it can be removed yet.
-fn own_state(drained: &[(NodeId, bool)]) -> (&'static str, Option<bool>) {
-    let own = drained.iter().find(|(id, _)| *id == NodeId::FIRST);
-    own.map_or(("up", None), |(_, may_go)| ("draining", Some(*may_go)))
 }
 
 fn may_go_line(may_go: bool) -> String {
@@ -131,7 +122,10 @@ impl View {
     fn cluster_remarks(&self) -> Vec<String> {
         let Some(record) = self.record() else {
             let set_aside = kos_copies::set_aside::describe(&self.state);
-            return self.finish.iter().filter_map(Finish::remark).chain(set_aside).collect();
+            let has_joined =
+                self.lead.is_none() && self.state.join(kos_types::state_files::NEW_CLUSTER).exists();
+            let restart = "another machine has joined; to form the cluster, run `kos down` and `kos up`";
+            return has_joined.then(|| restart.to_owned()).into_iter().chain(set_aside).collect();
         };
         let answers = self.node.others().into_iter().filter(|other| other.answers).map(|other| other.id);
         let behind = numbers(answers.filter(|&id| copy_of(&record, id) == Some("behind")));
@@ -163,15 +157,14 @@ impl View {
             away: other.away.clone(),
         };
         let (drained_nodes, silent) = (self.node.drained(), self.sessions.silent());
-        let (state, may_go) = own_state(&drained_nodes);
         let own = NodeStatus {
             id: 1,
             addr: String::new(),
             host: host(),
             rack: rack(&self.state),
             pid,
-            state,
-            spare: may_go == Some(true),
+            state: "up",
+            spare: false,
             copy: None,
             away: None,
         };
@@ -365,10 +358,8 @@ impl View {
     }
 
     fn node_status(&self) -> String {
-        let (state, may_go) = own_state(&self.node.drained());
         let (pid, health) = (std::process::id(), health(&self.troubles()));
-        let may_go = may_go.map(may_go_line).unwrap_or_default();
-        format!("id 1\nhost {}\nstate {state}\npid {pid}\nhealth {health}\n{may_go}", host())
+        format!("id 1\nhost {}\nstate up\npid {pid}\nhealth {health}\n", host())
     }
 
     /// Renders the `status` file of the storage node `id`.
@@ -605,7 +596,7 @@ impl View {
             ControlFile {
                 path: own("ctl"),
                 write: Some(WriteControl::Commands(ctl)),
-                ..file(own("ctl"), |view| commands::help(view.node.has_other_machines()))
+                ..file(own("ctl"), |_| commands::help(false))
             },
         ];
         if self.leads.is_some() {

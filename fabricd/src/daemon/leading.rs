@@ -152,7 +152,6 @@ impl Leading {
             source: socket.to_string_lossy().into_owned(),
             leads: Some(NodeId(own.id)),
             lead: Some(copy.lead(begins.term)),
-            finish: None,
         });
         let door = SocketHost {
             sessions: Arc::clone(&view.sessions),

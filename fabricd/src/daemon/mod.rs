@@ -13,11 +13,10 @@ mod allocator;
 mod commands;
 pub(crate) mod control_files;
 mod figure_files;
-mod finish;
-mod first_here;
 pub(crate) mod go_back;
 pub(crate) mod gpu_memory;
 mod leading;
+pub(crate) mod migrate;
 mod own_status;
 mod predecessor;
 mod process;
@@ -41,10 +40,10 @@ use kos_fuse::{MountFlags, MountOptions, Mounted};
 use kos_kernels::gpu_memory::loads;
 use kos_rpc::limits::CONNECTIONS_MAX;
 use kos_rpc::{Cluster, Entrance, Remote, Server, Shelf};
-use kos_types::{Error, Kind, Result};
+use kos_types::state_files::NEW_CLUSTER;
+use kos_types::{Error, Kind, Result, whole_file};
 
 use self::control_files::View;
-use self::finish::Finish;
 use self::process::{End, FILES_MIN, raise_files, watch_signals};
 use self::progress::Progress;
 use self::serve::{serve, take_back};
@@ -83,12 +82,12 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     watch_signals(ends.clone())?;
     let resumes = !supervised.kept.devices.is_empty();
     let cluster = Cluster::of(state)?;
-    let (remote, is_alone) = (cluster.listen, !args.no_jobs && finish::far(&cluster).next().is_none());
+    let remote = cluster.listen;
     let node = Arc::new(open(args, state, cluster, resumes)?);
     node.events().add("start", &format!("fabricd {}, pid {}", env!("CARGO_PKG_VERSION"), std::process::id()));
     let agents = agents(args);
     let workers = Arc::new(node.workers(state, agents.clone(), resumes)?);
-    let nodes = node.here().into_iter().chain(node.others().into_iter().map(|other| other.id));
+    let nodes = node.others().into_iter().map(|other| other.id);
     for id in nodes.filter(|id| workers.is_drained(&id.name())) {
         node.drain(id, true)?;
     }
@@ -102,7 +101,6 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         source: socket.to_string_lossy().into_owned(),
         leads: None,
         lead: None,
-        finish: Some(Finish::new(state, args.no_jobs)?),
     });
     // Start the agents now, so that they initialize while the filesystem is being mounted.
     let keeper = agent::keep(&agents, args.agents > 0, (state, &args.state, &dir))?;
@@ -113,7 +111,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         workers: Arc::clone(&workers),
         control: view.control(),
     };
-    let has_new_node = on_join(&view, is_alone, ends);
+    let has_new_node = on_join(&view, ends);
     let remote = remote.and_then(|addr| {
         let shelf = Arc::clone(&node) as Arc<dyn Shelf>;
         Some((entrance(addr, node.events())?, Remote { state: state.clone(), shelf, has_new_node }))
@@ -173,16 +171,14 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Returns the callback for a node joining, which restarts the daemon. `was_alone` is true if there were no
-/// other machines at startup.
-fn on_join(view: &View, was_alone: bool, ends: Sender<End>) -> Box<dyn Fn() + Send + Sync> {
+/// Returns the callback for the first join. The daemon then exits, and its successor makes this machine a cluster
+/// member.
+fn on_join(view: &View, ends: Sender<End>) -> Box<dyn Fn() + Send + Sync> {
     let (events, state) = (Arc::clone(view.node.events()), view.state.clone());
     Box::new(move || {
         events.add("joined", "a new node joined and receives shards after the daemon restarts");
-        // The cluster is new, so no older version needs to be supported and it can migrate to Raft
-        // immediately.
-        if was_alone && let Err(e) = finish::note(&state) {
-            events.add("cluster", &format!("{e}; run `kos upgrade --finish`"));
+        if let Err(e) = whole_file::write(&state, NEW_CLUSTER, b"") {
+            events.add("cluster", &format!("cannot write {NEW_CLUSTER}: {e}; run `kos upgrade --finish`"));
         }
         // The receiver is gone only if the daemon is already stopping.
         _ = ends.send(End::HandOver);

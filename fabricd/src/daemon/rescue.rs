@@ -20,13 +20,13 @@ pub(crate) struct Args {
     /// Do so.
     #[arg(long, required = true)]
     rescue: bool,
-    /// Where to copy them.
+    /// The directory to copy the files into.
     #[arg(long)]
     to: PathBuf,
-    /// Those that a snapshot shows.
+    /// Copy the files of this snapshot.
     #[arg(long)]
     snapshot: Option<String>,
-    /// Those that a backup of the metadata names.
+    /// Copy the files that the newest metadata backup lists.
     #[arg(long)]
     from_backup: bool,
     /// State directories, of any machines.

@@ -12,7 +12,6 @@ use kos_types::{Error, Result};
 use super::Args;
 use super::allocator::AllocatorTrim;
 use super::control_files::View;
-use super::finish::Finish;
 use super::process::End;
 use super::published::{RUN, Run, publish};
 use super::supervised::Supervised;
@@ -58,22 +57,11 @@ pub(super) fn serve(
                     "fabricd: ignoring SIGHUP: no supervisor can keep the mount alive during a restart"
                 );
             }
-            // The restart may be due to a machine joining, so check whether to migrate to Raft.
-            Ok(End::HandOver) => return Ok(goes_on_alike(view, args, supervised).unwrap_or(End::HandOver)),
             Ok(end) => return Ok(end),
             Err(RecvTimeoutError::Timeout) => {
-                if view.finish.as_ref().is_some_and(Finish::is_due)
-                    && let Some(end) = goes_on_alike(view, args, supervised)
-                {
-                    return Ok(end);
-                }
                 if view.node.metadata().wants_restart() && supervised.may_hand_over() {
                     events.add("restart", "restarting the daemon to reopen the metadata");
                     return Ok(End::HandOver);
-                }
-                if view.node.is_replaced() && !supervised.may_hand_over() {
-                    events.add("replaced", "another machine has become the leader, so this node stops");
-                    return Ok(End::Signal);
                 }
                 if supervised.has_lost() {
                     events.add(
@@ -106,21 +94,6 @@ pub(super) fn serve(
             Err(RecvTimeoutError::Disconnected) => return Ok(End::Signal),
         }
     }
-}
-
-/// If the node should migrate to Raft now, returns how the daemon must stop for the migration.
-fn goes_on_alike(view: &View, args: &Args, supervised: &Supervised) -> Option<End> {
-    let may_be = rustix::process::geteuid().is_root()
-        && args.agents == 0
-        && view.node.reads_tables_in(&view.state)
-        && (args.no_jobs || supervised.may_hand_over());
-    let is_time = view.finish.as_ref()?.look(&view.node, may_be).unwrap_or_else(|e| {
-        kos_types::log!("fabricd: cannot check whether all machines are upgraded: {e}; retrying");
-        false
-    });
-    // A `--no-jobs` daemon can simply stop: its mount is unused, and the storage node on the same machine
-    // takes over the metadata.
-    is_time.then_some(if args.no_jobs { End::Signal } else { End::HandOver })
 }
 
 /// Removes `run.json`. If the mount `was_gone` at startup, the previous daemon may already have removed the

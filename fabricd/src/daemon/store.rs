@@ -12,18 +12,17 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use fabricd::{Begins, Options, ShardStore, begin_cluster, call_others, is_recorded, listen};
+use fabricd::{Begins, Options, ShardStore, begin_cluster, is_recorded, listen, migrate};
 use kos_copies::Role;
-use kos_rpc::{Belonging, Cluster, Identity, Member};
+use kos_rpc::{Belonging, Cluster, Identity};
 use kos_types::{Error, FailureTimeout, Kind, NodeId, Result};
 
-use super::first_here::FirstHere;
 use super::leading::{self, Here, Leading};
 use super::predecessor::Predecessor;
 use super::process::{End, raise_files, watch_signals};
 use super::{allocator, own_status};
 
-/// The delay between retries, and the polling interval of a node that does not use Raft yet.
+/// The interval at which the daemon checks for a cluster to join, and retries a failed start.
 const PERIOD: Duration = Duration::from_millis(500);
 
 /// A node that keeps shards for a cluster.
@@ -70,35 +69,20 @@ pub(crate) fn run(args: Args) -> Result<()> {
     let listener = TcpListener::bind(args.listen)
         .map_err(|e| Error::io(&format!("cannot listen at {}", args.listen), &e))?;
     store.serve(listener, &identity)?;
-    let (addr, state) = (args.listen, first);
-    let own = identity.node().map(|node| Member { id: node.0, addr, state: Some(state.clone()) });
-    let mut here = own.map(|own| FirstHere::new(own, args.tier_ram / 2));
-    // The channel cannot close, because the signal thread never exits first.
-    let end = loop {
+    // The node only serves shards until a Raft cluster contacts it, or `kos` prepares one in this data directory.
+    loop {
         match ended.recv_timeout(PERIOD) {
-            Err(RecvTimeoutError::Timeout) if store.is_met() || is_recorded(&state) => {
-                break Ok(End::Unmounted);
+            Err(RecvTimeoutError::Timeout) if is_recorded(&first) => {
+                return store.hand_over().and_then(|()| begin_anew());
+            }
+            // Joining replaces the metadata here, so a former leader waits until `kos` has compared or saved it.
+            Err(RecvTimeoutError::Timeout) if store.is_met() && !migrate::was_leader(&first) => {
+                return store.hand_over().and_then(|()| listen(&first)).and_then(|()| begin_anew());
             }
             Err(RecvTimeoutError::Timeout) => {}
-            end => break end,
+            Ok(End::HandOver) => return store.hand_over(),
+            _ => return store.close(),
         }
-        if let Some(Err(e)) = here.as_mut().map(|here| here.look(&store)) {
-            kos_types::log!("fabricd: {e}; retrying");
-        }
-    };
-    if let Some(here) = here {
-        // During the migration to Raft, there is no old-protocol leader to wait for.
-        if end != Ok(End::Unmounted) {
-            store.part(here.node());
-        }
-        here.end();
-    }
-    match end {
-        Ok(End::HandOver) => store.hand_over(),
-        // Restart as a member of the Raft cluster.
-        Ok(End::Unmounted) if is_recorded(&state) => store.hand_over().and_then(|()| begin_anew()),
-        Ok(End::Unmounted) => store.hand_over().and_then(|()| listen(&state)).and_then(|()| begin_anew()),
-        _ => store.close(),
     }
 }
 
@@ -131,7 +115,7 @@ fn run_with_record(args: Args, first: &Path) -> Result<()> {
         accepts_loss: false,
         cluster: Cluster::default(),
     };
-    call_others(first)?;
+    migrate::enlist_peers(first)?;
     ShardStore::split(&options)?;
     let mut store = once_free(|| ShardStore::open(&options))?;
     let (copy, roles) = store.join_copies(Identity::of(first)?, args.listen)?;

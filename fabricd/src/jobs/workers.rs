@@ -141,6 +141,14 @@ impl fmt::Debug for Workers {
     }
 }
 
+impl Table {
+    /// Whether the worker is drained, by its own name or by the name of its node.
+    fn is_draining(&self, worker: &Worker) -> bool {
+        let node = worker.about.labels.get("node");
+        self.drained.contains(&worker.about.name) || node.is_some_and(|node| self.drained.contains(node))
+    }
+}
+
 impl Workers {
     /// Creates an empty registry, and loads the list of drained workers from `state`.
     ///
@@ -281,7 +289,7 @@ impl Workers {
             ];
             let further = further.into_iter().filter(|(has, _)| *has).map(|(_, label)| label.to_owned());
             let labels = labels.chain(further).collect();
-            let draining = table.drained.contains(name);
+            let draining = table.is_draining(worker);
             (worker.id, NodeView { name: name.clone(), capacity, labels, draining, held: Vec::new() })
         };
         // Skip workers whose join event is still queued, because their running attempts are not accounted for
@@ -312,8 +320,7 @@ impl Workers {
     /// Returns the number of workers that have a free slot and are not drained.
     pub(crate) fn with_room(&self) -> u32 {
         let table = self.table();
-        let has_room =
-            |worker: &&Worker| worker.busy < worker.slots() && !table.drained.contains(&worker.about.name);
+        let has_room = |worker: &&Worker| worker.busy < worker.slots() && !table.is_draining(worker);
         u32::try_from(table.present.values().filter(has_room).count()).unwrap_or(u32::MAX)
     }
 
@@ -408,7 +415,7 @@ impl Workers {
             let worker = table.present.get(name);
             let state = match worker {
                 None => "down",
-                Some(_) if table.drained.contains(name) => "draining",
+                Some(worker) if table.is_draining(worker) => "draining",
                 Some(_) => "up",
             };
             WorkerStatus {

@@ -13,7 +13,6 @@
 pub(crate) mod backups;
 pub(crate) mod balance;
 pub(crate) mod compaction;
-pub(crate) mod copying;
 pub(crate) mod destage;
 pub(crate) mod disks;
 pub(crate) mod garbage;

@@ -55,10 +55,8 @@ struct Watch<'a> {
     state: &'a NodeState,
     node: &'a OtherNode,
     name: String,
-    /// Set on exactly one monitor, which also watches for a drain of the leader's own shards.
-    has_first: bool,
-    /// Whether the monitored node and the leader, respectively, were draining at the last poll.
-    were_drained: (bool, bool),
+    /// Whether the node was drained at the previous poll.
+    was_drained: bool,
     /// An event has already reported that the node's disk is stalled.
     hung: bool,
     /// The node has received the leader's address.
@@ -85,8 +83,7 @@ impl<'a> Watch<'a> {
             state,
             node,
             name: format!("node {} at {}", node.client.node().0, node.client.addr()),
-            has_first: nth == 0,
-            were_drained: (false, false),
+            was_drained: false,
             hung: false,
             follows: false,
             // The node may have freed or lost shards before this leader started.
@@ -107,9 +104,8 @@ impl<'a> Watch<'a> {
     /// Polls the node's health, logs any change, and schedules the work that the change requires.
     fn look(&mut self) {
         self.compares |= self.node.take_has_more() || self.compared_at.elapsed() > COMPARED_AGAIN;
-        let first = &self.state.stripes.tiers().nodes;
-        let are_drained = (self.node.is_drained(), self.has_first && first.is_drained());
-        self.judges |= std::mem::replace(&mut self.were_drained, are_drained) != are_drained;
+        let is_drained = self.node.is_drained();
+        self.judges |= std::mem::replace(&mut self.was_drained, is_drained) != is_drained;
         let answered = self.node.answers();
         match self.node.look() {
             News::None => {}
@@ -206,7 +202,7 @@ impl<'a> Watch<'a> {
         {
             lead.set_drained(self.node.client.node(), self.node.may_go());
         }
-        if self.were_drained.0 && !self.judges {
+        if self.was_drained && !self.judges {
             match self.check_drain() {
                 Ok(true) if self.state.db.is_elected() => {
                     self.say("is empty; `kos status` shows when it can be removed")

@@ -5,21 +5,19 @@
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
 use std::path::Path;
-use std::sync::Arc;
 
 use kos_code::checksum;
 use kos_core::record::State;
 use kos_core::{Pair, keys};
-use kos_rpc::ShardClient;
-use kos_types::{Error, Kind, NodeId, Result, Seq, gone};
+use kos_types::{Error, Kind, Result, Seq, gone};
 use lz4_flex::block;
 use rocksdb::{DB, WriteBatch, WriteOptions};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::db::{self, Db};
 use super::epochs::Epochs;
+use super::found;
 use super::options::options;
-use super::{far, found};
 
 /// The header line of a backup. Increment its number whenever the format changes.
 const BEGIN: &[u8] = b"kosfs tables, format 1\n";
@@ -163,12 +161,6 @@ pub(crate) fn last_of_whole(dir: &Path) -> Result<Option<Seq>> {
     Ok(seq.filter(|_| iter.status().is_ok()))
 }
 
-/// Returns a node of `others` that holds a complete metadata replica under the older replication protocol.
-pub(crate) fn copy_among(others: &[Arc<ShardClient>]) -> Option<NodeId> {
-    let whole = far::look(others).into_iter().find(|found| !found.voter.epochs.unfinished);
-    whole.map(|found| found.client.node())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -179,7 +171,7 @@ mod tests {
     fn it_has_the_tables_of_one_moment_and_is_whole_or_refused() {
         let root = tempfile::tempdir().expect("a directory");
         let [dir, path, to] = ["meta", "backup", "to"].map(|name| root.path().join(name));
-        let copies = Copies::new(dir.clone(), Epochs::default(), Vec::new(), (Vec::new(), true));
+        let copies = Copies::new(dir.clone(), Epochs::default(), Vec::new());
         let db = Db::open(&dir, copies).expect("opens");
         // Half of each record compresses.
         let mut rng = Rng(7);

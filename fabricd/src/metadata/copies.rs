@@ -2,16 +2,12 @@
 //! mirror that fails is dropped by starting a new epoch without it.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
-use std::time::{Duration, Instant};
 
 use kos_store::disk_queue::SYNC_LIMIT;
-use kos_types::{Error, Kind, NodeId, Result, lock, make_dir};
+use kos_types::{Error, Kind, Result, lock, make_dir};
 
-use super::election::Majority;
-use super::epochs::{Epochs, machine};
-use super::far::{self, Witness};
+use super::epochs::Epochs;
 use super::replica::Replica;
 
 /// The mirrors of the primary metadata database. Only the primary serves reads.
@@ -20,14 +16,9 @@ pub(crate) struct Copies {
     /// The directory of the primary database.
     own: PathBuf,
     epochs: Mutex<Epochs>,
-    majority: Mutex<Majority>,
     replicas: RwLock<Vec<(Arc<Replica>, i64)>>,
     /// Serializes the removal of failed mirrors.
     leaving: Mutex<()>,
-    /// Set if too few voters were reachable to start a new epoch.
-    is_cut_off: AtomicBool,
-    witnesses: Mutex<Vec<Witness>>,
-    has_led: AtomicBool,
 }
 
 /// Empties `dir` for a new mirror, provided that any mirror in it is an ancestor of `epochs`.
@@ -69,24 +60,9 @@ fn epoch() -> Result<u64> {
 }
 
 impl Copies {
-    /// Creates the set from the mirrors that match the primary in `own`, each with its sequence number
-    /// offset. `has_led` is false for a new leader until a majority knows of its takeover.
-    pub(crate) fn new(
-        own: PathBuf,
-        epochs: Epochs,
-        replicas: Vec<(Arc<Replica>, i64)>,
-        (witnesses, has_led): (Vec<Witness>, bool),
-    ) -> Self {
-        Self {
-            own,
-            majority: Mutex::new(Majority::new(&epochs, Instant::now())),
-            epochs: Mutex::new(epochs),
-            replicas: RwLock::new(replicas),
-            leaving: Mutex::default(),
-            is_cut_off: AtomicBool::new(false),
-            witnesses: Mutex::new(witnesses),
-            has_led: AtomicBool::new(has_led),
-        }
+    /// `replicas` are the mirrors that are up to date with the database in `own`, each with its sequence offset.
+    pub(crate) fn new(own: PathBuf, epochs: Epochs, replicas: Vec<(Arc<Replica>, i64)>) -> Self {
+        Self { own, epochs: Mutex::new(epochs), replicas: RwLock::new(replicas), leaving: Mutex::default() }
     }
 
     fn all(&self) -> RwLockReadGuard<'_, Vec<(Arc<Replica>, i64)>> {
@@ -143,44 +119,10 @@ impl Copies {
         self.leave(syncing.into_iter().filter_map(wait).collect())
     }
 
-    /// Waits until the remote replicas have all changes so far, so that the changes survive a failover.
-    ///
-    /// # Errors
-    /// As [`Self::end_sync`].
-    pub(crate) fn await_far(&self) -> Result<Vec<(PathBuf, Error)>> {
-        let far = |(replica, _): &(Arc<Replica>, i64)| {
-            Some(Arc::clone(replica)).filter(|replica| replica.node.is_some() && replica.counts())
-        };
-        let far: Vec<_> = self.all().iter().filter_map(far).collect();
-        let wait = |replica: Arc<Replica>| {
-            let failed = replica.await_applied(self.patience_with(replica.node)).err()?;
-            Some((replica, failed))
-        };
-        self.leave(far.into_iter().filter_map(wait).collect())
-    }
-
-    /// Returns how long to wait for a remote replica, reduced by the time that it has already been
-    /// unresponsive, so that a stalled replica does not delay every change. That time is measured against the
-    /// other replicas, so a pause of this machine does not count.
-    fn patience_with(&self, node: Option<NodeId>) -> Duration {
-        let majority = lock(&self.majority);
-        let heard = node.and_then(|node| majority.heard.get(&node.0));
-        let last = majority.heard.values().max();
-        let silent = last.zip(heard).map_or(Duration::ZERO, |(last, heard)| last.duration_since(*heard));
-        far::LIMIT.saturating_sub(silent).max(far::LIMIT / 10)
-    }
-
-    /// Drops the replica on `node`, which is about to stop.
-    pub(crate) fn part(&self, node: NodeId) -> Result<Vec<(PathBuf, Error)>> {
-        let all: Vec<_> = self.all().iter().map(|(replica, _)| Arc::clone(replica)).collect();
-        let its = all.into_iter().filter(|replica| replica.node == Some(node));
-        self.leave(its.map(|replica| (replica, Error::new(Kind::Io, "its node is stopping"))).collect())
-    }
-
     /// Drops the local mirror in `dir`, and waits until its files are closed.
     pub(crate) fn part_from(&self, dir: &Path) -> Result<()> {
         let all: Vec<_> = self.all().iter().map(|(replica, _)| Arc::clone(replica)).collect();
-        for replica in all.into_iter().filter(|replica| replica.node.is_none() && replica.dir == dir) {
+        for replica in all.into_iter().filter(|replica| replica.dir == dir) {
             self.leave(vec![(Arc::clone(&replica), Error::new(Kind::Io, "its data directory is draining"))])?;
             replica.await_end(SYNC_LIMIT)?;
         }
@@ -193,8 +135,6 @@ impl Copies {
             let _one_at_a_time = lock(&self.leaving);
             let is_lost = |one: &Arc<Replica>| lost.iter().any(|(replica, _)| Arc::ptr_eq(replica, one));
             if self.all().iter().any(|(replica, _)| is_lost(replica)) {
-                // The nodes of dropped replicas can still vote for the new epoch, as witnesses.
-                lock(&self.witnesses).extend(lost.iter().filter_map(|(replica, _)| replica.witness.clone()));
                 // Record the epoch before removing the mirrors. Until the others have it, no write may be
                 // acknowledged without them.
                 let begun = self.begin_epoch_without(&is_lost);
@@ -213,63 +153,22 @@ impl Copies {
     }
 
     fn begin_epoch_without(&self, is_lost: &dyn Fn(&Arc<Replica>) -> bool) -> Result<()> {
-        self.begin_epoch_of(is_lost, |own, far| [&[own], far].concat())
-    }
-
-    /// Starts a new epoch without the lost mirrors. `voters` chooses the epoch's voters from this machine and
-    /// the machines with a replica.
-    fn begin_epoch_of(
-        &self,
-        is_lost: &dyn Fn(&Arc<Replica>) -> bool,
-        voters: impl FnOnce(u16, &[u16]) -> Vec<u16>,
-    ) -> Result<()> {
         let mut epochs = lock(&self.epochs);
         let all = self.all();
-        let counting = all.iter().filter(|(replica, _)| replica.counts() && !is_lost(replica));
-        let counting: Vec<_> = counting.collect();
-        let own = machine(epochs.life);
-        let far: Vec<u16> =
-            counting.iter().filter_map(|(replica, _)| replica.node).map(|node| node.0).collect();
-        let voters = voters(own, &far);
-        let next = Epochs { copies: 1 + counting.len() as u32, ..epochs.joint(epoch()?, voters) };
-        // Writes the epoch to the mirrors, and returns the machines that have it. The primary is written
-        // last, so that after a crash any mirror with the new epoch counts as newest.
-        let note = |next: &Epochs| {
-            let mut there = vec![own];
-            for (replica, offset) in &counting {
-                match replica.belongs(&Epochs { offset: *offset, ..next.clone() }) {
-                    Ok(()) => there.extend(replica.node.map(|node| node.0)),
-                    Err(e) => replica.fail(e),
-                }
+        let current: Vec<_> =
+            all.iter().filter(|(replica, _)| replica.counts() && !is_lost(replica)).collect();
+        *epochs = Epochs { copies: 1 + current.len() as u32, ..epochs.next(epoch()?) };
+        // The mirrors come first. After a crash in between, any mirror with the new epoch is a valid choice.
+        for (replica, offset) in current {
+            if let Err(e) = (Epochs { offset: *offset, ..epochs.clone() }).write(&replica.dir) {
+                replica.fail(e);
             }
-            there
-        };
-        let has_led = self.has_led.load(Ordering::SeqCst);
-        let is_enough =
-            |there: &[u16]| if has_led { next.may_lead(there) } else { next.may_take_over(there) };
-        let witnesses = lock(&self.witnesses).clone().into_iter().map(|witness| {
-            let next = next.clone();
-            (witness.node, move || witness.note(&next).is_ok())
-        });
-        let may_lead = far::ask_until(note(&next), witnesses, is_enough).unwrap_or_else(|e| {
-            kos_types::log!("fabricd: {e}");
-            false
-        });
-        // Adopt the epoch in memory even without a quorum, because some mirrors already have it. The previous
-        // voters then remain required, and the primary's file is left unchanged.
-        *epochs = if may_lead { next.settled() } else { next };
-        lock(&self.majority).voters = epochs.clone();
-        if may_lead && counting.iter().any(|(replica, _)| replica.node.is_some()) {
-            note(&epochs);
         }
-        self.is_cut_off.store(!may_lead, Ordering::SeqCst);
-        self.has_led.fetch_or(may_lead, Ordering::SeqCst);
-        if may_lead { epochs.write(&self.own) } else { Ok(()) }
+        epochs.write(&self.own)
     }
 
     /// Adds a mirror that is being created. It receives all new changes while the existing data is copied.
     pub(crate) fn begin(&self, replica: &Arc<Replica>) {
-        lock(&self.witnesses).retain(|witness| Some(witness.node) != replica.node);
         self.set(|all| {
             all.retain(|(one, _)| one.dir != replica.dir);
             all.push((Arc::clone(replica), 0));
@@ -295,45 +194,8 @@ impl Copies {
         self.set(|all| all.retain(|(one, _)| !Arc::ptr_eq(one, replica)));
     }
 
-    /// Records that `node` has acknowledged a message sent at `sent`, and thus followed no other leader at
-    /// that time.
-    pub(crate) fn heard_by(&self, node: NodeId, sent: Instant) {
-        lock(&self.majority).heard.insert(node.0, sent);
-    }
-
-    /// Returns the time left on the leader's lease, during which no other machine can lead.
-    pub(crate) fn leads_for(&self) -> Duration {
-        lock(&self.majority).leads_for(Instant::now())
-    }
-
-    /// Whether this machine was certainly the only leader at time `then`.
-    pub(crate) fn led_at(&self, then: Instant) -> bool {
-        lock(&self.majority).led_at(then)
-    }
-
-    /// Whether this leader has lost its quorum of replicas.
-    pub(crate) fn is_cut_off(&self) -> bool {
-        self.is_cut_off.load(Ordering::SeqCst)
-    }
-
-    /// Whether there are remote replicas, or the quorum of remote replicas has been lost.
-    pub(crate) fn any_far(&self) -> bool {
-        self.is_cut_off() || self.all().iter().any(|(replica, _)| replica.node.is_some())
-    }
-
-    /// Flushes and closes all mirrors. The `successors` become the voters, so that one of them takes over.
-    /// Without successors this node becomes the only voter, and can restart without an election.
-    pub(crate) fn close(&self, successors: &[NodeId]) {
-        let is_far = |(replica, _): &(Arc<Replica>, i64)| replica.node.is_some() && replica.counts();
-        let has_far = self.all().iter().any(is_far);
-        let voters = |own, far: &[u16]| {
-            let next: Vec<u16> =
-                successors.iter().map(|node| node.0).filter(|node| far.contains(node)).collect();
-            if next.is_empty() { vec![own] } else { next }
-        };
-        if let Some(Err(e)) = has_far.then(|| self.begin_epoch_of(&|_| false, voters)) {
-            kos_types::log!("fabricd: cannot close the metadata replicas cleanly: {e}");
-        }
+    /// Flushes and closes all mirrors, so that the next start has no log to replay.
+    pub(crate) fn close(&self) {
         for (replica, _) in self.all().iter() {
             if let Err(e) = replica.close(SYNC_LIMIT) {
                 kos_types::log!(

@@ -16,24 +16,20 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kos_copies::{Lead, SyncedNote};
 use kos_core::numbers::UNSYNCED_MAX;
 use kos_core::{Changes, Tables, keys};
-use kos_rpc::ShardClient;
 use kos_store::disk_queue::{DiskQueues, SYNC_LIMIT, WRITE_LIMIT};
 use kos_store::{PlaceStatus, fault};
 use kos_types::lease::ClientClock;
-use kos_types::{Error, Kind, NodeId, Result, detection_time, lock, patience};
+use kos_types::{Error, Kind, Result, detection_time, lock};
 use rocksdb::{DB, ErrorKind, ReadOptions, WriteBatch, WriteOptions};
 use rustix::fs::fstatvfs;
 
 use super::copies::{Copies, make_room};
-use super::election::HEARD;
 use super::epochs::Epochs;
-use super::far;
 use super::options::options;
 use super::recent::{Change, Recent};
 use super::replica::Replica;
@@ -54,8 +50,8 @@ const COPIED_AT_ONCE: usize = 512;
 pub(super) const DISK_FULL: &str = "No space left";
 /// How long a request waits for enough replicas to become reachable again.
 const OTHERS_LIMIT: Duration = Duration::from_secs(40);
-/// The polling interval while waiting for a quorum of replicas.
-const LOOK: Duration = Duration::from_millis(20);
+/// How long a request waits for a quorum to confirm that this machine is still the leader.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The size of the test file that checks whether the disk accepts writes.
 const TRIAL_BYTES: usize = 1 << 20;
 
@@ -112,8 +108,6 @@ struct Own {
     lost: AtomicBool,
     /// The last sequence number that is known to be durable locally and in the mirrors or replicas.
     stable: AtomicU64,
-    /// Set once another machine has taken over as the leader.
-    is_over: AtomicBool,
     /// Called when a write completes after its caller has timed out.
     late: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
@@ -230,7 +224,7 @@ impl Db {
         let tables = lead.tables()?;
         let dir = tables.dir().to_owned();
         let dir_file = File::open(&dir).map_err(|e| Error::io("metadata: directory", &e))?;
-        let copies = Copies::new(dir.clone(), Epochs::default(), Vec::new(), (Vec::new(), true));
+        let copies = Copies::new(dir.clone(), Epochs::default(), Vec::new());
         Ok(Self::of(&dir, dir_file, Log::Led(tables), copies, Some(lead)))
     }
 
@@ -247,7 +241,6 @@ impl Db {
             errors: AtomicU64::new(0),
             lost: AtomicBool::new(false),
             stable: AtomicU64::new(0),
-            is_over: AtomicBool::new(false),
             late: OnceLock::new(),
         };
         Self {
@@ -267,14 +260,9 @@ impl Db {
         &self.own.maps
     }
 
-    /// Checks that the store can accept requests.
-    ///
     /// # Errors
-    /// `TimedOut` while the disk is stalled, or `Io` once another machine has become the leader.
+    /// `TimedOut` while the disk does not respond.
     pub(crate) fn check(&self) -> Result<()> {
-        if self.is_over() {
-            return Err(Error::new(Kind::Io, "metadata: another machine has become the leader"));
-        }
         self.queues.check()
     }
 
@@ -404,11 +392,8 @@ impl Db {
         if own.lost.load(Ordering::SeqCst) {
             return Err(Error::new(Kind::Io, "metadata: cannot sync, because an earlier sync failed"));
         }
-        // A leader without a quorum may have no replicas left, but must still wait until it regains the
-        // quorum.
-        if !copies.is_empty() || self.is_cut_off() {
-            self.leave(self.own.copies.end_sync(copies)?)?;
-        }
+        let failed = self.own.copies.end_sync(copies)?;
+        lock(&self.left).extend(failed);
         self.own.stable.fetch_max(changes, Ordering::SeqCst);
         Ok(())
     }
@@ -423,10 +408,7 @@ impl Db {
                 |e: Error| Error::new(Kind::Io, format!("{}; the request may still take effect", e.step()));
             return lead.settle(false, detection_time(OTHERS_LIMIT)).map_err(left_open);
         }
-        if !self.has_far() {
-            return Ok(());
-        }
-        self.own.copies.await_far().and_then(|left| self.leave(left))
+        Ok(())
     }
 
     /// Returns the cluster state, if this machine is the leader of a cluster.
@@ -440,7 +422,7 @@ impl Db {
     /// # Errors
     /// `Io` or `TimedOut` if another machine may be the leader.
     pub(crate) fn await_shown(&self, clock: Option<ClientClock>) -> Result<()> {
-        self.own.lead.as_ref().map_or(Ok(()), |lead| lead.settle_for(clock, detection_time(HEARD)))
+        self.own.lead.as_ref().map_or(Ok(()), |lead| lead.settle_for(clock, detection_time(CONFIRM_TIMEOUT)))
     }
 
     /// Waits until it is certain that this machine still led when a client sent a message.
@@ -448,12 +430,7 @@ impl Db {
     /// # Errors
     /// `Io` or `TimedOut` if another machine may lead.
     pub(crate) fn confirm_lead_at(&self, clock: ClientClock) -> Result<()> {
-        self.own.lead.as_ref().map_or(Ok(()), |lead| lead.confirm(clock, detection_time(HEARD)))
-    }
-
-    /// Whether changes are replicated to other machines.
-    pub(crate) fn has_far(&self) -> bool {
-        self.own.lead.is_some() || self.own.copies.any_far()
+        self.own.lead.as_ref().map_or(Ok(()), |lead| lead.confirm(clock, detection_time(CONFIRM_TIMEOUT)))
     }
 
     /// Syncs if too many changes are unsynced. A start after a power cut skips only a fixed range of IDs, so
@@ -463,52 +440,14 @@ impl Db {
         if unsynced > UNSYNCED_MAX { self.sync_alone() } else { Ok(()) }
     }
 
-    /// Drops the replica on `node`, which is about to stop.
-    pub(crate) fn part(&self, node: NodeId) -> Result<()> {
-        self.own.copies.part(node).and_then(|left| self.leave(left))
-    }
-
     /// Drops the mirror in `dir`, whose data directory is being drained.
     pub(crate) fn part_from(&self, dir: &Path) -> Result<()> {
-        self.own.copies.part_from(dir).and_then(|()| self.leave(Vec::new()))
-    }
-
-    /// Records the dropped mirrors for reporting. If the quorum is lost, waits for new replicas to restore
-    /// it; those will contain all changes.
-    fn leave(&self, left: Vec<(PathBuf, Error)>) -> Result<()> {
-        if left.iter().any(|(_, e)| e.kind() == Kind::NotPermitted) {
-            self.end_lead();
-        }
-        lock(&self.left).extend(left);
-        let until = Instant::now() + patience(OTHERS_LIMIT);
-        while self.is_cut_off() && self.check().is_ok() {
-            if Instant::now() > until {
-                return Err(Error::new(
-                    Kind::Io,
-                    "metadata: too few of the machines with metadata replicas answer",
-                ));
-            }
-            thread::sleep(LOOK);
-        }
-        self.check()
-    }
-
-    /// Whether this leader has lost its quorum of replicas.
-    pub(crate) fn is_cut_off(&self) -> bool {
-        self.own.copies.is_cut_off()
-    }
-
-    /// Records that the replica on `node` has acknowledged a message sent at `sent`.
-    pub(crate) fn heard_by(&self, node: NodeId, sent: Instant) {
-        self.own.copies.heard_by(node, sent);
+        self.own.copies.part_from(dir)
     }
 
     /// Returns the time left on the leader's lease, or zero if another machine may be the leader.
     pub(crate) fn leads_for(&self) -> Duration {
-        if let Some(lead) = &self.own.lead {
-            return lead.answers_for();
-        }
-        if self.is_over() { Duration::ZERO } else { self.own.copies.leads_for() }
+        self.own.lead.as_ref().map_or(Duration::MAX, Lead::answers_for)
     }
 
     /// Returns this machine's leadership of a Raft cluster, or `None` on any other node.
@@ -531,30 +470,7 @@ impl Db {
     /// # Errors
     /// `TimedOut` or `Io` if another machine may be the leader.
     pub(crate) fn confirm_lead(&self) -> Result<()> {
-        if let Some(lead) = &self.own.lead {
-            return lead.settle(false, detection_time(HEARD));
-        }
-        let now = Instant::now();
-        while self.is_over() || !self.own.copies.led_at(now) {
-            if self.is_over() || now.elapsed() > patience(HEARD) {
-                return Err(Error::new(
-                    Kind::TimedOut,
-                    "metadata: another machine may have become the leader",
-                ));
-            }
-            thread::sleep(LOOK);
-        }
-        Ok(())
-    }
-
-    /// Marks this leader as deposed, because another machine has taken over or has tried to.
-    pub(crate) fn end_lead(&self) {
-        self.own.is_over.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether this leader has been marked as deposed.
-    pub(crate) fn is_over(&self) -> bool {
-        self.own.is_over.load(Ordering::Relaxed)
+        self.own.lead.as_ref().map_or(Ok(()), |lead| lead.settle(false, detection_time(CONFIRM_TIMEOUT)))
     }
 
     /// Syncs directly, without sharing the sync with other callers through `GroupSync`.
@@ -573,11 +489,6 @@ impl Db {
     /// Returns the mirrors that were dropped since the last call, each with its error.
     pub(crate) fn take_left(&self) -> Vec<(PathBuf, Error)> {
         std::mem::take(&mut lock(&self.left))
-    }
-
-    /// Returns this leader's term under the older replication protocol.
-    pub(crate) fn life(&self) -> u64 {
-        self.own.copies.epochs().life
     }
 
     /// Returns the directory of the primary database.
@@ -629,16 +540,7 @@ impl Db {
         self.copying.check()?;
         let (path, epochs) = (dir.to_owned(), self.own.copies.epochs());
         let make = move || make_room(&path, &epochs).and_then(|()| Replica::open(&path, false));
-        self.fill(self.copying.writes.ask(make, drop)?.wait_for(WRITE_LIMIT)??, go_on)
-    }
-
-    /// Like [`Self::copy_to`], but creates a replica on another node.
-    pub(crate) fn copy_to_node(&self, node: Arc<ShardClient>, go_on: impl Fn() -> bool) -> Result<bool> {
-        self.fill(far::begin(node, &self.own.copies.epochs())?, go_on)
-    }
-
-    fn fill(&self, replica: Replica, go_on: impl Fn() -> bool) -> Result<bool> {
-        let replica = Arc::new(replica);
+        let replica = Arc::new(self.copying.writes.ask(make, drop)?.wait_for(WRITE_LIMIT)??);
         self.own.copies.begin(&replica);
         let done = self.copy_all(&replica, go_on);
         if !matches!(done, Ok(true)) {
@@ -675,9 +577,8 @@ impl Db {
         Ok(false)
     }
 
-    /// Flushes the database and closes the mirrors. The next start then needs no log, so damage to the log is
-    /// harmless. If there are `successors`, one of them becomes the leader.
-    pub(crate) fn close(&self, successors: &[NodeId]) {
+    /// Flushes the database and closes its mirrors. The next start then does not depend on the write-ahead log.
+    pub(crate) fn close(&self) {
         if self.own.lead.is_some() {
             // Replication owns this database, which stays open under the next leader.
             return;
@@ -690,12 +591,12 @@ impl Db {
             );
         }
         self.own.db.reached(self.own.db.latest_sequence_number());
-        self.own.copies.close(successors);
+        self.own.copies.close();
     }
 
     /// Flushes and closes the mirrors, but not the primary database.
     pub(crate) fn end_copies(&self) {
-        self.own.copies.close(&[]);
+        self.own.copies.close();
     }
 }
 

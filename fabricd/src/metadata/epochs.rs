@@ -26,26 +26,15 @@ pub(crate) struct Epochs {
     pub(crate) copies: u32,
     /// True while the mirror is still being created, and is therefore unusable.
     pub(crate) unfinished: bool,
-    /// The leader's term under the older replication protocol. It increases when another machine takes over.
+    /// The term of the pre-Raft leader that wrote the database. Only the migration to Raft reads this field and the next two.
     #[serde(default)]
     pub(crate) life: u64,
-    /// The nodes in the newest epoch, including the leader. Their quorum keeps both sides of a network
-    /// partition from continuing.
+    /// The nodes that could elect a pre-Raft leader.
     #[serde(default)]
     pub(crate) voters: Vec<u16>,
-    /// The voters of the previous epoch. Their quorum is also required until half of them know the new epoch.
+    /// The previous voters, if a change of voters was in progress.
     #[serde(default)]
     pub(crate) before: Vec<u16>,
-}
-
-/// Returns the leader's node ID, which is encoded in the low 16 bits of its term.
-pub(crate) const fn machine(life: u64) -> u16 {
-    let node = life as u16;
-    if node == 0 { 1 } else { node }
-}
-
-fn count(voters: &[u16], there: &[u16]) -> usize {
-    voters.iter().filter(|voter| there.contains(voter)).count()
 }
 
 /// Deletes the epoch file, so that the database counts as complete and without mirrors.
@@ -92,81 +81,8 @@ impl Epochs {
         other.all.last().is_none_or(|last| self.all.contains(last))
     }
 
-    /// Whether the current leader may continue with the reachable nodes `there`, which include itself. Half
-    /// of the voters suffice, because the rest cannot form a majority.
-    pub(crate) fn may_lead(&self, there: &[u16]) -> bool {
-        self.sets().all(|voters| 2 * count(voters, there) >= voters.len())
-    }
-
-    /// Whether the reachable nodes `there` are a majority, which a new leader needs in order to take over.
-    pub(crate) fn may_take_over(&self, there: &[u16]) -> bool {
-        self.sets().all(|voters| voters.is_empty() || 2 * count(voters, there) > voters.len())
-    }
-
-    /// Whether `others`, which may not know of the migration to Raft, could elect a leader under the older
-    /// protocol.
-    pub(crate) fn is_endangered_by(&self, others: &[u16]) -> bool {
-        !self.voters.is_empty() && self.may_take_over(others)
-    }
-
-    /// Whether the leader is the only voter.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.sets().flatten().all(|voter| *voter == machine(self.life))
-    }
-
-    /// Whether the leader has stopped and left its role to the other voters.
-    pub(crate) fn is_left(&self) -> bool {
-        self.before.is_empty() && !self.voters.is_empty() && !self.voters.contains(&machine(self.life))
-    }
-
-    fn sets(&self) -> impl Iterator<Item = &Vec<u16>> {
-        [&self.voters, &self.before].into_iter()
-    }
-
-    /// Returns the next epoch with new `voters`, in a joint state that still requires a quorum of the
-    /// previous voters.
-    pub(crate) fn joint(&self, epoch: u64, voters: Vec<u16>) -> Self {
-        let before = if self.before.is_empty() { &self.voters } else { &self.before };
-        Self { copies: voters.len() as u32, before: before.clone(), voters, ..self.next(epoch) }
-    }
-
-    /// Returns these epochs without the previous voters, once half of those know the new epoch.
-    pub(crate) fn settled(&self) -> Self {
-        Self { before: Vec::new(), ..self.clone() }
-    }
-
     /// Converts this database's sequence number into a position that is comparable across mirrors.
     pub(crate) const fn position(&self, changes: u64) -> u64 {
         changes.wrapping_add_signed(self.offset)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_two_sides_of_a_network_go_on() {
-        for count in 1..=5_u16 {
-            let epochs = Epochs { voters: (1..=count).collect(), ..Epochs::default() };
-            for side in 0..1_u16 << count {
-                let (with_first, without): (Vec<u16>, Vec<u16>) =
-                    (1..=count).partition(|node| side >> (node - 1) & 1 == 1);
-                if with_first.contains(&1) {
-                    assert!(
-                        !(epochs.may_lead(&with_first) && epochs.may_take_over(&without)),
-                        "{with_first:?}"
-                    );
-                }
-            }
-            assert!(epochs.may_lead(&(1..=count).collect::<Vec<_>>()));
-        }
-        let three = Epochs { voters: vec![1, 2, 3], ..Epochs::default() };
-        assert!(three.may_lead(&[1, 3]) && three.may_take_over(&[2, 3]) && !three.may_lead(&[1]));
-        let left = three.joint(5, vec![2]);
-        assert!(!left.is_left() && !left.may_take_over(&[2]), "the third one may not know");
-        let left = left.settled();
-        assert!(left.is_left() && left.may_take_over(&[2]));
-        assert!(!left.is_alone() && !left.may_lead(&[1]), "the old leader needs its successor");
     }
 }

@@ -16,11 +16,10 @@ use kos_copies::{Config, Member, Network, Role, forget_record, keeps_record, kep
 use kos_core::cluster::{About, Entry, Machine, Record, State, VERSION};
 use kos_rpc::site::BEGINS;
 use kos_rpc::{Cluster, Here, Identity, Member as Known, ShardClient, followed, own_host, site};
-use kos_types::state_files::{NEW_CLUSTER, TABLES};
+use kos_types::state_files::NEW_CLUSTER;
 use kos_types::{Error, Kind, NodeId, Result, lock};
 use rustix::rand::{GetRandomFlags, getrandom};
 
-use super::epochs::Epochs;
 use super::options::options_with_log;
 use super::places::Places;
 use super::recovery;
@@ -149,73 +148,6 @@ impl Ways {
 pub fn is_recorded(state: &Path) -> bool {
     let dir = state.join(site::COPY);
     keeps_record(&dir) || dir.join(BEGINS).exists()
-}
-
-/// Which of a leader's peers are not ready for the migration to Raft.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Programs {
-    /// Nodes that run a version without Raft.
-    pub older: Vec<u16>,
-    /// Nodes that did not respond.
-    pub silent: Vec<u16>,
-    /// True if the unreachable nodes could elect a leader under the older protocol, so the migration must
-    /// wait.
-    pub may_split: bool,
-}
-
-impl Programs {
-    /// Polls `members`, using the identity in the leader's data directory `state`.
-    ///
-    /// # Errors
-    /// `Io` or `Invalid`.
-    pub fn of(state: &Path, members: &[Known]) -> Result<Self> {
-        let mut found = Self::default();
-        for (node, said) in ask_all(members, &Identity::of(state)?, &Here::default()) {
-            match said {
-                None | Some(Kind::Unsupported) => {}
-                Some(Kind::TimedOut) => found.silent.push(node),
-                Some(_) => found.older.push(node),
-            }
-        }
-        let epochs = Epochs::read(&state.join(TABLES))?.unwrap_or_default();
-        found.may_split = epochs.is_endangered_by(&found.silent);
-        Ok(found)
-    }
-}
-
-/// If this machine is about to bootstrap a Raft cluster, tells the members that use the older protocol to
-/// switch too. Otherwise one of them might take over as an old-protocol leader.
-///
-/// # Errors
-/// `Io` or `Invalid`.
-pub fn call_others(state: &Path) -> Result<()> {
-    let (begins, site) = (state.join(site::COPY).join(BEGINS), state.join(site::COPY).join(site::SITE));
-    if !begins.exists() || keeps_record(&state.join(site::COPY)) {
-        return Ok(());
-    }
-    let site = fs::read(site).map_err(|e| Error::io(site::SITE, &e))?;
-    // The cluster has no ID yet, so announce 0, which no real cluster uses.
-    ask_all(
-        &site::cluster(&site)?.members,
-        &Identity::of(state)?,
-        &Here { clusters: vec![0], machines: Vec::new() },
-    );
-    Ok(())
-}
-
-/// Sends the announcement `here` to all `members`. Returns each member's ID, with the kind of error if the
-/// call failed.
-fn ask_all(members: &[Known], identity: &Identity, here: &Here) -> Vec<(u16, Option<Kind>)> {
-    let ask =
-        |addr| ShardClient::anybody(addr, identity).and_then(|node| node.meet(here.clone(), MEET_LIMIT));
-    thread::scope(|scope| {
-        let asked: Vec<_> =
-            members.iter().map(|member| (member.id, scope.spawn(|| ask(member.addr)))).collect();
-        let heard = asked.into_iter().map(|(id, asked)| {
-            (id, asked.join().map_or(Some(Kind::Io), |said| said.err().map(|e| e.kind())))
-        });
-        heard.collect()
-    })
 }
 
 /// Creates an empty Raft state, so that this machine joins a cluster that another machine has bootstrapped.

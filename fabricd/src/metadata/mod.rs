@@ -14,14 +14,12 @@
 
 pub(crate) mod backup;
 mod catch_up;
-mod choose;
+pub(crate) mod choose;
 mod copies;
 pub(crate) mod db;
-pub(crate) mod election;
-mod epochs;
+pub(crate) mod epochs;
 pub(crate) mod extent_cache;
-mod far;
-mod found;
+pub(crate) mod found;
 pub(crate) mod group_sync;
 pub(crate) mod leading;
 mod lookups;
@@ -37,11 +35,9 @@ mod rewritten;
 mod rng;
 pub(crate) mod salvage;
 pub(crate) mod staged;
-pub(crate) mod standby;
 mod watch;
 
 pub(crate) use epochs::forget as forget_epochs;
-pub(crate) use open::open;
-pub use standby::unmount;
+pub(crate) use open::{newest_mirror, open};
 pub use watch::Watched;
 pub(crate) use watch::{Watch, explain, leave_damaged};

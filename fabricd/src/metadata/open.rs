@@ -5,20 +5,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kos_rpc::ShardClient;
 use kos_store::disk_queue::DiskQueues;
 use kos_types::state_files::TABLES;
-use kos_types::{Error, Kind, Result, patience};
+use kos_types::{Result, patience};
 
 use super::catch_up::catch_up;
 use super::choose::{Copy, newest};
 use super::copies::Copies;
 use super::db::Db;
-use super::election::Recovery;
 use super::epochs::Epochs;
 use super::found::{Found, look};
 use super::replica::{CopiedTables, Replica};
-use super::{far, salvage};
+use super::salvage;
 
 /// The timeout for inspecting one of several metadata directories. It allows for a disk that has to spin up.
 const LOOK_LIMIT: Duration = Duration::from_secs(30);
@@ -28,48 +26,20 @@ pub(crate) fn dirs(state: &[PathBuf]) -> Vec<PathBuf> {
     state.iter().map(|state| state.join(TABLES)).collect()
 }
 
-/// Opens the newest metadata in the data directories `state`, or creates a database in the first. `others`
-/// are nodes that may have replicas, and `recovery` is set when taking over from a replica. Anomalies are
-/// reported to `say`.
+/// Opens the newest mirror in these data directories, or creates a database in the first directory. Anything
+/// unusual is reported through the callback.
 ///
 /// # Errors
-/// `Io` if synced changes are missing and `accepts_loss` is not set, `Busy` without a quorum, or `Stale` if
-/// another machine is the leader.
-pub(crate) fn open(
-    state: &[PathBuf],
-    (others, recovery): (&[Arc<ShardClient>], Option<Recovery>),
-    accepts_loss: bool,
-    say: impl Fn(&str),
-) -> Result<Db> {
+/// `Io` if opening would lose synced changes and `accepts_loss` is false.
+pub(crate) fn open(state: &[PathBuf], accepts_loss: bool, say: impl Fn(&str)) -> Result<Db> {
     let dirs = dirs(state);
     let mut found = look_at(&dirs)?;
     let copies: Vec<Option<Copy>> = found.iter().map(|found| Some(found.as_ref()?.copy.clone())).collect();
-    let far = if accepts_loss { Vec::new() } else { far::look(others) };
     let Some(at) = newest(&copies, accepts_loss)? else {
         let own = dirs.first().cloned().unwrap_or_default();
-        if let Some(found) = far.first() {
-            let (own, node) = (own.display(), found.client.node().0);
-            let what = format!(
-                "metadata: {own} has no metadata, but node {node} has a replica; \
-                 run `kos recover` on that machine"
-            );
-            return Err(Error::new(Kind::Io, what));
-        }
-        return Db::open(&own, Copies::new(own.clone(), Epochs::default(), Vec::new(), (Vec::new(), true)));
+        return Db::open(&own, Copies::new(own.clone(), Epochs::default(), Vec::new()));
     };
-    let (own, mut epochs) =
-        (&dirs[at], copies[at].as_ref().map(|copy| copy.epochs.clone()).unwrap_or_default());
-    let position = copies[at].as_ref().and_then(|copy| copy.position.clone().ok());
-    let fetch = |position| match far::fetch(&far, own, (&epochs, position)) {
-        // A takeover can ignore the failure, because changes that only the other replicas have were never
-        // acknowledged.
-        Err(_) if recovery.is_some() => Ok(false),
-        fetched => fetched,
-    };
-    if position.map_or(Ok(false), fetch)? {
-        say("metadata changes that this machine lost in a power failure were restored from another machine");
-        return open(state, (others, recovery), accepts_loss, say);
-    }
+    let (own, epochs) = (&dirs[at], copies[at].as_ref().map(|copy| copy.epochs.clone()).unwrap_or_default());
     for (dir, copy) in dirs.iter().zip(&copies).filter(|(dir, _)| *dir != own) {
         match copy {
             Some(Copy { position: Err(e), .. }) => {
@@ -85,7 +55,7 @@ pub(crate) fn open(
     let tables = found[at].take().and_then(|found| found.tables);
     // Close the read-only handles, because the mirrors are about to be opened for writing.
     drop(found);
-    let (mut replicas, mut witnesses) = (Vec::new(), Vec::new());
+    let mut replicas = Vec::new();
     if let Some(newest) = tables.as_ref().filter(|_| !accepts_loss) {
         let is_as_new = |copy: &&Copy| {
             copy.dir != *own
@@ -106,24 +76,16 @@ pub(crate) fn open(
                 Err(e) => say(&format!("the metadata mirror in {}: {e}", copy.dir.display())),
             }
         }
-        let resumed = far::resume(far, (own, newest), &mut epochs, recovery)?;
-        replicas.extend(resumed.replicas.into_iter().map(|(replica, offset)| (Arc::new(replica), offset)));
-        witnesses = resumed.witnesses;
     }
     drop(tables);
     if accepts_loss {
         salvage::mend(own, &say)?;
     }
     let whole = 1 + replicas.len() as u32;
-    let has_far = !witnesses.is_empty() || replicas.iter().any(|(replica, _)| replica.node.is_some());
-    let changed =
-        epochs.copies > whole || recovery.is_some() || has_far || (accepts_loss && epochs.copies > 0);
-    let copies = Copies::new(own.clone(), epochs, replicas, (witnesses, recovery.is_none()));
+    let changed = epochs.copies > whole || (accepts_loss && epochs.copies > 0);
+    let copies = Copies::new(own.clone(), epochs, replicas);
     if changed {
         copies.begin_epoch()?;
-    }
-    if copies.is_cut_off() {
-        return Err(Error::new(Kind::Busy, far::ALONE));
     }
     Db::open(own, copies)
 }
@@ -150,4 +112,10 @@ fn look_at(dirs: &[PathBuf]) -> Result<Vec<Option<Found>>> {
         silent?;
     }
     Ok(found)
+}
+
+/// Describes the mirror that `open` would choose, and changes nothing.
+pub(crate) fn newest_mirror(state: &[PathBuf], accepts_loss: bool) -> Result<Option<Copy>> {
+    let mut mirrors: Vec<_> = look_at(&dirs(state))?.into_iter().map(|found| Some(found?.copy)).collect();
+    Ok(newest(&mirrors, accepts_loss)?.and_then(|at| mirrors.swap_remove(at)))
 }

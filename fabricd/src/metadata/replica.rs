@@ -9,44 +9,20 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_store::disk_queue::WRITE_LIMIT;
-use kos_types::{Error, Kind, NodeId, Result, lock, patience};
-use rocksdb::{DB, Options, WriteBatch, WriteOptions};
+use kos_types::{Error, Kind, Result, lock, patience};
+use rocksdb::{DB, WriteBatch, WriteOptions};
 
-use super::catch_up::Log;
 use super::db;
-use super::epochs::Epochs;
-use super::far::Witness;
 use super::options;
 use kos_copies::SyncedNote;
 
 /// The maximum bytes of changes that are queued for a mirror whose disk is slower than the primary's.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// The destination to which a mirror's changes are written.
-pub(crate) trait Keeper: Send + 'static {
-    /// Applies `batches` in order, and returns the destination's last sequence number.
-    fn write(&mut self, batches: &[Vec<u8>]) -> Result<u64>;
-
-    /// Makes all applied changes durable.
-    fn sync(&mut self) -> Result<()>;
-
-    /// Flushes the destination, so that its next start has no log to replay.
-    fn end(&mut self) -> Result<()>;
-}
-
-/// A callback that stores a mirror's epoch file.
-type Note = Box<dyn Fn(&Epochs) -> Result<()> + Send + Sync>;
-
 /// The handle of a mirror and its writer thread. Dropping it does not wait for the thread, because the disk
 /// may hang.
 pub(crate) struct Replica {
-    /// The mirror's directory, or the node's name for a remote replica.
     pub(crate) dir: PathBuf,
-    /// The node of a remote replica. `None` for a local mirror.
-    pub(crate) node: Option<NodeId>,
-    /// Lets a remote replica's node still vote on epochs after its replica has been dropped.
-    pub(crate) witness: Option<Witness>,
-    note: Note,
     /// True once the mirror is complete, so that syncs wait for it.
     counts: AtomicBool,
     shared: Arc<Shared>,
@@ -86,19 +62,15 @@ impl fmt::Debug for Replica {
 
 /// The RocksDB database of a local mirror.
 pub(crate) struct CopiedTables {
-    tables: DB,
+    pub(super) tables: DB,
     note: SyncedNote,
 }
 
 impl CopiedTables {
     /// Opens or creates the mirror database in `dir`.
     pub(crate) fn open(dir: &Path) -> Result<Self> {
-        Self::open_as(&options::options_of_copy(), dir)
-    }
-
-    /// Opens or creates the database in `dir` with the given options.
-    pub(crate) fn open_as(options: &Options, dir: &Path) -> Result<Self> {
-        let tables = DB::open(options, dir).map_err(db::io("metadata: cannot open the mirror"))?;
+        let tables =
+            DB::open(&options::options_of_copy(), dir).map_err(db::io("metadata: cannot open the mirror"))?;
         let note = SyncedNote::begin(dir, tables.latest_sequence_number())?;
         Ok(Self { tables, note })
     }
@@ -108,14 +80,8 @@ impl CopiedTables {
         self.tables.latest_sequence_number()
     }
 
-    /// Returns the database's change log, from which another database can catch up.
-    pub(crate) const fn log(&self) -> &impl Log {
-        &self.tables
-    }
-}
-
-impl Keeper for CopiedTables {
-    fn write(&mut self, batches: &[Vec<u8>]) -> Result<u64> {
+    /// Applies batches in order, and returns the last sequence number.
+    pub(super) fn write(&mut self, batches: &[Vec<u8>]) -> Result<u64> {
         for batch in batches {
             let written = self.tables.write_opt(WriteBatch::from_data(batch), &WriteOptions::default());
             written.map_err(db::io("metadata: cannot write the mirror"))?;
@@ -123,14 +89,14 @@ impl Keeper for CopiedTables {
         Ok(self.last())
     }
 
-    fn sync(&mut self) -> Result<()> {
+    pub(super) fn sync(&mut self) -> Result<()> {
         let last = self.last();
         self.tables.flush_wal(true).map_err(db::io("metadata: cannot sync the mirror"))?;
         self.note.reached(last);
         Ok(())
     }
 
-    fn end(&mut self) -> Result<()> {
+    pub(super) fn end(&mut self) -> Result<()> {
         self.tables.flush().map_err(db::io("metadata: cannot close the mirror"))
     }
 }
@@ -139,20 +105,8 @@ impl Replica {
     /// Opens or creates the mirror in `dir`, and starts its thread. `counts` is true if the mirror is already
     /// in sync.
     pub(crate) fn open(dir: &Path, counts: bool) -> Result<Self> {
-        let (tables, at) = (CopiedTables::open(dir)?, dir.to_path_buf());
+        let mut tables = CopiedTables::open(dir)?;
         let last = tables.last();
-        let note = Box::new(move |epochs: &Epochs| epochs.write(&at));
-        Self::begin((dir.to_path_buf(), None), tables, last, note, counts)
-    }
-
-    /// Starts the writer thread for the destination `tables`, whose last sequence number is `last`.
-    pub(crate) fn begin(
-        (dir, witness): (PathBuf, Option<Witness>),
-        mut tables: impl Keeper,
-        last: u64,
-        note: Note,
-        counts: bool,
-    ) -> Result<Self> {
         let shared =
             Arc::new(Shared { state: Mutex::new(State { last, ..State::default() }), ..Shared::default() });
         let own = Arc::clone(&shared);
@@ -167,13 +121,7 @@ impl Replica {
         };
         let begun = thread::Builder::new().name("metadata-copy".into()).spawn(run);
         begun.map_err(|e| Error::io("metadata: cannot start the mirror's thread", &e))?;
-        let node = witness.as_ref().map(|witness| witness.node);
-        Ok(Self { dir, node, witness, note, counts: AtomicBool::new(counts), shared })
-    }
-
-    /// Stores `epochs` in the mirror's epoch file.
-    pub(crate) fn belongs(&self, epochs: &Epochs) -> Result<()> {
-        (self.note)(epochs)
+        Ok(Self { dir: dir.to_owned(), counts: AtomicBool::new(counts), shared })
     }
 
     pub(crate) fn counts(&self) -> bool {
@@ -199,12 +147,6 @@ impl Replica {
             state.told += 1;
             self.shared.told.notify_one();
         }
-    }
-
-    /// Waits until the mirror has applied all batches queued before this call.
-    pub(crate) fn await_applied(&self, limit: Duration) -> Result<()> {
-        let told = lock(&self.shared.state).told;
-        self.wait(limit, |state| state.applied >= told)
     }
 
     /// Waits until the mirror's queue is nearly empty.
@@ -286,7 +228,7 @@ impl Drop for Replica {
 }
 
 /// The writer thread: applies and syncs queued batches until the mirror is closed or fails.
-fn work(shared: &Shared, tables: &mut impl Keeper) -> Result<()> {
+fn work(shared: &Shared, tables: &mut CopiedTables) -> Result<()> {
     loop {
         let idle =
             |state: &mut State| state.waiting.is_empty() && state.wanted <= state.synced && !state.ends;

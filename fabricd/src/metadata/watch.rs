@@ -84,10 +84,6 @@ impl Watch {
             if let Err(e) = self.db.bound_loss() {
                 kos_types::log!("fabricd: cannot sync the metadata: {e}");
             }
-            if self.db.is_over() {
-                // This leader was deposed. The restarted process finds out which machine leads now.
-                self.watched.restart.store(true, Ordering::Relaxed);
-            }
             let wrong = self.wrong();
             // A restart can help only if the disk itself still accepts writes.
             let is_ours = (wrong.is_some() || self.db.has_lost_sync()) && self.db.disk_works();

@@ -1,6 +1,5 @@
 //! Reports the status of the node's data directories.
 
-use std::path::Path;
 use std::sync::atomic::Ordering;
 
 use super::Node;
@@ -18,11 +17,5 @@ impl Node {
     #[must_use]
     pub fn disks(&self) -> Vec<DiskStatus> {
         disks::status(self.state.stripes.tiers(), &self.state.db)
-    }
-
-    /// Whether the primary metadata database is in the data directory `state`.
-    #[must_use]
-    pub fn reads_tables_in(&self, state: &Path) -> bool {
-        self.state.db.dir().starts_with(state)
     }
 }

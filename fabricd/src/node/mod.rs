@@ -378,7 +378,6 @@ impl Node {
     /// `Busy` if another thread still uses the server. After `Io` or `NoSpace`, the memory tier is left in
     /// place for the next start.
     pub fn close(self) -> Result<()> {
-        let successors = self.successors();
         drop(self.workers);
         let mut state =
             Arc::into_inner(self.state).ok_or_else(|| Error::new(Kind::Busy, "close: the node is in use"))?;
@@ -387,7 +386,7 @@ impl Node {
         state.sync()?;
         state.copies.end()?;
         state.stripes.shards.leave_memory()?;
-        state.db.close(&successors);
+        state.db.close();
         Ok(())
     }
 

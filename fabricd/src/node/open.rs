@@ -6,14 +6,13 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use kos_copies::Member;
 use kos_core::numbers::{self, Lost};
 use kos_core::{Tables, keys, read};
-use kos_rpc::{Cluster, Disks, Door, Identity, ShardClient, site};
+use kos_rpc::{Disks, Identity};
 use kos_types::limits::GROUP_MAX;
-use kos_types::{Cred, Error, JobOp, Kind, NodeId, Op, Result, patience};
+use kos_types::{Cred, Error, JobOp, Kind, NodeId, Op, Result};
 
 use super::{Node, Options};
 use crate::committer::{NodeState, now};
@@ -22,15 +21,13 @@ use crate::events::Events;
 use crate::figures::Figures;
 use crate::jobs::changes::Changed;
 use crate::maintenance::{
-    backups, balance, compaction, copying, destage, disks, garbage, hung_disks, near, nodes, rebuild, scrub,
+    backups, balance, compaction, destage, disks, garbage, hung_disks, near, nodes, rebuild, scrub,
     sealed_copier, snapshots, spill,
 };
 use crate::metadata::db::Db;
-use crate::metadata::election::Recovery;
 use crate::metadata::group_sync::GroupSync;
 use crate::metadata::policy_cache::PolicyCache;
 use crate::metadata::staged::StagedBytes;
-use crate::metadata::standby::LIFE;
 use crate::metadata::{self, Watch};
 use crate::storage::near::Near;
 use crate::storage::nodes::Nodes;
@@ -43,10 +40,6 @@ use crate::storage::tiers::{Tiers, Volatile};
 use crate::sync::taken_along::Turns;
 use crate::sync::thread::Worker;
 use crate::sync::timed_lock::TimedLock;
-
-/// How long startup waits for a quorum of the machines that hold replicas.
-const OTHERS_LIMIT: Duration = Duration::from_secs(40);
-const PAUSE: Duration = Duration::from_millis(500);
 
 /// The metadata key that names the machine whose local shards the shard index describes.
 const LEADER: &[u8] = b"l";
@@ -66,25 +59,13 @@ pub struct Begins {
     pub silent: Option<NodeId>,
 }
 
-/// Reads the marker that says that this node takes over with a replica of the older protocol.
-fn recovery(state: &Path) -> Result<Option<Recovery>> {
-    match std::fs::read_to_string(state.join(LIFE)) {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(Error::io(LIFE, &e)),
-        Ok(text) => {
-            let recovery = Recovery::of_text(&text);
-            recovery.map(Some).ok_or_else(|| Error::new(Kind::Invalid, format!("{LIFE}: expected a number")))
-        }
-    }
-}
-
 /// Determines which recent changes may have been lost, and thus which IDs startup must skip to avoid reusing
 /// them.
 fn lost(options: &Options, db: &Db) -> Lost {
     match options {
         Options { accepts_loss: true, .. } => Lost::Any,
         Options { resumes: true, .. } => Lost::Nothing,
-        _ if db.has_far() => Lost::Nothing,
+        _ if db.is_elected() => Lost::Nothing,
         _ => Lost::End,
     }
 }
@@ -105,23 +86,16 @@ impl Node {
         };
         std::fs::create_dir_all(first).map_err(|e| Error::io("cannot create the data directory", &e))?;
         let events = Arc::new(Events::open(&first.join("log/events"))?);
-        let (recovery, mut options) = (recovery(first)?, options.clone());
         loop {
             let say = |what: &str| events.add("metadata", what);
-            let (db, others) = Self::tables(&mut options, first, recovery, &say)?;
-            let db = Arc::new(db);
-            let lives = copying::live(&db, &others)?;
+            let db = Arc::new(metadata::open(&options.state, options.accepts_loss, say)?);
             let (state, watched) = (Arc::new(Mutex::new(options.state.clone())), Arc::default());
             let watch = Watch { db: Arc::clone(&db), events: Arc::clone(&events), state, watched };
-            match Self::begin(&options, first, &events, watch, None) {
+            match Self::begin(options, first, &events, watch, None) {
                 // The primary database is damaged. Close its mirrors, and retry with one of them as the
                 // primary.
                 Err(_) if metadata::leave_damaged(&db) => db.end_copies(),
-                Ok(mut node) => {
-                    node.workers.extend(lives);
-                    node.workers.extend(copying::start(&node.state, first, &others)?);
-                    return Ok(node);
-                }
+                Ok(node) => return Ok(node),
                 Err(e) => return Err(metadata::explain(&db, e)),
             }
         }
@@ -147,42 +121,6 @@ impl Node {
         )
     }
 
-    /// Opens the metadata store, and returns it with the nodes that may hold replicas. After a crash, half of
-    /// those machines must be reachable, so this retries while they start up, possibly at new addresses.
-    fn tables(
-        options: &mut Options,
-        first: &Path,
-        recovery: Option<Recovery>,
-        say: &dyn Fn(&str),
-    ) -> Result<(Db, Vec<Arc<ShardClient>>)> {
-        let (began, mut door) = (Instant::now(), None);
-        let mut others = copying::candidates(first, &options.cluster.members)?;
-        loop {
-            match metadata::open(&options.state, (&others, recovery), options.accepts_loss, say) {
-                Err(e) if e.kind() == Kind::Busy && began.elapsed() < patience(OTHERS_LIMIT) => {
-                    if let Some(listen) = options.cluster.listen.filter(|_| door.is_none()) {
-                        door = Some(Door::open(listen, first).inspect_err(|e| say(&e.to_string())));
-                    }
-                    std::thread::sleep(PAUSE);
-                    if door.is_none() {
-                        continue;
-                    }
-                    // Other machines may have announced new addresses through the temporary listener.
-                    let now = Cluster::of(first)?;
-                    if now != options.cluster {
-                        others = copying::candidates(first, &now.members)?;
-                        options.cluster = now;
-                    }
-                }
-                Err(e) if e.kind() == Kind::Stale => {
-                    let noted = std::fs::write(first.join(site::REPLACED), []);
-                    return noted.map_err(|e| Error::io(site::REPLACED, &e)).and(Err(e));
-                }
-                opened => return opened.map(|db| (db, others)),
-            }
-        }
-    }
-
     fn begin(
         options: &Options,
         first: &Path,
@@ -200,7 +138,7 @@ impl Node {
             let what = "open: part of the data is on other nodes, but nodes.toml does not list them";
             return Err(Error::new(Kind::Invalid, what));
         }
-        let index = Self::go_on(&db, (options, first), events, index, leads)?;
+        let index = Self::go_on(&db, options, events, index, leads)?;
         let volatile = Volatile::attach(first, options.ram_bytes)?;
         let index = shards::without_lost(&db, index, &volatile, events)?;
         let live: Vec<_> = index.iter().map(|&(_, _, spot)| spot).collect();
@@ -316,22 +254,13 @@ impl Node {
     /// entries of `index` that describe this machine's shards.
     fn go_on(
         db: &Db,
-        (options, first): (&Options, &Path),
+        options: &Options,
         events: &Events,
         index: Vec<shards::Indexed>,
         leads: Option<Begins>,
     ) -> Result<Vec<shards::Indexed>> {
-        let index = if let Some(begins) = leads {
-            Self::own_index(db, options, begins.own, index)?
-        } else if recovery(first)?.is_some() {
-            // The shard index describes the previous leader's disks, so discard it.
-            shards::forget_all(db, &index)?;
-            std::fs::remove_file(first.join(LIFE)).map_err(|e| Error::io(LIFE, &e))?;
-            events.add("recovered", "this node continues from a metadata replica");
-            Vec::new()
-        } else {
-            index
-        };
+        let index =
+            if let Some(begins) = leads { Self::own_index(db, options, begins.own, index)? } else { index };
         crate::storage::abandoned::note_lineage(db)?;
         if crate::storage::abandoned::note_recovery(db)? {
             events.add(

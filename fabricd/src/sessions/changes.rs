@@ -100,13 +100,6 @@ impl Session {
         Ok(changes)
     }
 
-    /// Recalls read leases before a change by the mount in this process. After a failover, errors are
-    /// ignored: the metadata store then rejects the change itself, and gives the real reason.
-    pub(super) fn before_own_changes(&self, ops: &[Op]) -> Result<Vec<Change>> {
-        let goes_on = || !self.sessions.node.is_replaced();
-        self.before_changes(ops, &goes_on).or_else(|e| if goes_on() { Err(e) } else { Ok(Vec::new()) })
-    }
-
     /// Whether the session may get read leases now. A guest may not, because its access is checked on every
     /// request. No session may while the metadata disk is stalled, because a change that timed out can still
     /// take effect.

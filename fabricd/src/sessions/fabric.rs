@@ -22,7 +22,7 @@ impl Fabric for Session {
     }
 
     fn propose_once(&self, op: Op, once: Option<Once>) -> Result<Reply> {
-        let _unkept = self.before_own_changes(std::slice::from_ref(&op))?;
+        let _unkept = self.before_changes(std::slice::from_ref(&op), &|| true)?;
         self.propose_as(Origin { once, ..self.origin }, op)
     }
 
@@ -30,7 +30,7 @@ impl Fabric for Session {
         if self.is_remote() || ops.iter().any(|op| op.touches().seal.is_some()) {
             return ops.into_iter().map(|op| self.propose(op)).collect();
         }
-        let _unkept = match self.before_own_changes(&ops) {
+        let _unkept = match self.before_changes(&ops, &|| true) {
             Ok(changes) => changes,
             Err(e) => return vec![Err(e); ops.len()],
         };

@@ -43,7 +43,7 @@ pub(super) fn open(options: &Options, first: &Path, events: &Events) -> Result<(
     let say = |what: &str| events.add("index", what);
     let generations = OnDisks::read(&listed(options)?)?;
     let read = || -> Result<_> {
-        let db = metadata::open(&options.state, (&[], None), options.accepts_loss, say)?;
+        let db = metadata::open(&options.state, options.accepts_loss, say)?;
         check_mark(&db, options)?;
         if generations.is_ahead_of(&db)? {
             return Err(Error::new(Kind::Io, "the shard index is older than the shards"));
@@ -111,11 +111,11 @@ fn rebuild(options: &Options, first: &Path, generations: &OnDisks, say: &dyn Fn(
 
     let (draft, damaged, own) = (first.join(DRAFT), first.join(DAMAGED), first.join(TABLES));
     gone(fs::remove_dir_all(&draft)).and_then(|()| fs::create_dir(&draft)).map_err(at(&draft))?;
-    let db = metadata::open(std::slice::from_ref(&draft), (&[], None), false, say)?;
+    let db = metadata::open(std::slice::from_ref(&draft), false, say)?;
     records.chunks(BATCH).try_for_each(|batch| db.write(batch.iter().cloned()))?;
     db.write(generations.records().chain([(MARK.to_vec(), Some(FORMAT.to_vec()))]))?;
     db.sync_alone()?;
-    db.close(&[]);
+    db.close();
     drop(db);
     gone(fs::remove_dir_all(&damaged))
         .and_then(|()| gone(fs::rename(&own, &damaged)))

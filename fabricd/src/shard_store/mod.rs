@@ -17,7 +17,6 @@ mod generation;
 mod index;
 mod leader_check;
 mod near;
-pub(crate) mod older;
 mod owed;
 mod set_aside;
 mod spill;
@@ -37,8 +36,8 @@ use kos_code::shard::{self, HEADER_BYTES};
 use kos_copies::{Member as Copy, Role};
 use kos_rpc::backups::{self, BackupPiece};
 use kos_rpc::{
-    Here, Identity, Lobby, MachinePart, Member, NearFile, NearStatus, RemovalEpoch, ShardHost, ShardName,
-    ShardServer, ShardStatus, Shelf, TablesRequest, TablesState, follow, followed, rack, serve_shards,
+    Here, Identity, Lobby, MachinePart, NearFile, NearStatus, RemovalEpoch, ShardHost, ShardName,
+    ShardServer, ShardStatus, Shelf, TablesState, follow, followed, rack, serve_shards,
 };
 use kos_store::fault;
 use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, lock};
@@ -50,7 +49,6 @@ use crate::maintenance;
 use crate::metadata::db::{self, By, Db};
 use crate::metadata::group_sync::GroupSync;
 use crate::metadata::leading::{self, Ways};
-use crate::metadata::standby::Standby;
 use crate::node::Options;
 use crate::status::DiskStatus;
 use crate::storage::location::{ShardLocation, Target, TierId};
@@ -88,7 +86,6 @@ struct Inner {
     /// Changes whenever shards may have been lost, such as after a restart or a disk failure. The leader then
     /// reconciles the node's shards.
     generation: AtomicU64,
-    standby: Standby,
     /// This machine's metadata replica and its peer connections, once replication has started.
     member: RwLock<Option<(Arc<Copy>, Arc<Ways>)>>,
     /// Another machine has reported that the cluster uses Raft, while this machine has no replica yet.
@@ -160,7 +157,6 @@ impl ShardStore {
             unreadable: Unreadable::default(),
             lru,
             generation: AtomicU64::new(generation),
-            standby: Standby::new(first),
             member: RwLock::default(),
             is_met: AtomicBool::new(false),
             state: first.clone(),
@@ -260,41 +256,6 @@ impl ShardStore {
         self.inner.member.write().unwrap_or_else(PoisonError::into_inner).take();
     }
 
-    /// Returns the directory of this machine's metadata replica if the machine should run the leader from it.
-    #[must_use]
-    pub fn leading(&self) -> Option<PathBuf> {
-        self.inner.standby.leading()
-    }
-
-    /// Tries to make this machine the leader, which requires that the leader is gone and the other replicas
-    /// agree. `own` describes this node.
-    ///
-    /// # Errors
-    /// `Io`.
-    pub fn take_over(&self, own: &Member) -> Result<bool> {
-        self.inner.standby.take_over(own)
-    }
-
-    /// Asks the leader to continue without this machine's metadata replica, because the node is about to
-    /// stop.
-    pub fn part(&self, own: NodeId) {
-        self.inner.standby.part(own);
-    }
-
-    /// Whether another machine has replaced this machine as the leader.
-    #[must_use]
-    pub fn is_replaced(&self) -> bool {
-        self.inner.standby.is_replaced()
-    }
-
-    /// Makes this machine a follower again after another machine has become the leader.
-    ///
-    /// # Errors
-    /// `Io`.
-    pub fn follow_again(&self) -> Result<()> {
-        self.inner.standby.follow_again()
-    }
-
     /// Shuts down for an immediate restart. The memory tier stays mounted, so the next process finds its
     /// shards.
     ///
@@ -304,7 +265,7 @@ impl ShardStore {
         drop(self.server);
         drop(self.workers);
         self.inner.sync_index()?;
-        self.inner.db.close(&[]);
+        self.inner.db.close();
         Ok(())
     }
 
@@ -322,7 +283,7 @@ impl ShardStore {
         // the memory of all of them allocated.
         inner.near.as_ref().map_or(Ok(()), Near::end)?;
         inner.shards.leave_memory()?;
-        inner.db.close(&[]);
+        inner.db.close();
         Ok(())
     }
 }
@@ -506,7 +467,6 @@ impl ShardHost for Inner {
     }
 
     fn check_leader(&self, epoch: RemovalEpoch) -> Result<()> {
-        older::is_understood()?;
         // A node that is about to switch from the older protocol to Raft has no cluster state to check against.
         self.copy().map_or(Ok(()), |(member, _)| leader_check::check(epoch, member.record().as_deref()))
     }
@@ -545,27 +505,21 @@ impl ShardHost for Inner {
         gpus::drain(&self.state, minor, drains)
     }
 
-    fn tables(&self, life: u64, request: &TablesRequest, data: &[u8]) -> Result<TablesState> {
+    fn legacy_replica(&self) -> Result<TablesState> {
         if self.ways().is_some() {
             return Err(Error::new(
                 Kind::Unsupported,
                 "this machine's metadata replica already uses the newer cluster protocol",
             ));
         }
-        self.standby.serve(life, request, data)
-    }
-
-    fn changes(&self, after: u64) -> Result<Vec<u8>> {
-        self.standby.changes(after)
+        crate::migrate::describe_replica(&self.state)
     }
 
     fn member(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)> {
-        older::is_understood()?;
         self.copy()?.0.hear(message, data)
     }
 
     fn meet(&self, there: &Here) -> Result<Here> {
-        older::is_understood()?;
         self.copy().map(|(_, ways)| ways.meet(there)).inspect_err(|_| {
             // A sender that knows no cluster is only probing whether this version supports the protocol.
             self.is_met.fetch_or(!there.clusters.is_empty(), Ordering::Relaxed);
@@ -590,7 +544,6 @@ impl ShardHost for Inner {
     }
 
     fn backup(&self, piece: BackupPiece, bytes: &[u8]) -> Result<()> {
-        older::is_understood()?;
         backups::put(&self.state, piece, bytes)
     }
 }

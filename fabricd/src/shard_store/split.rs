@@ -55,7 +55,7 @@ pub(super) fn run(options: &Options, mark: Change) -> Result<()> {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed(e)),
         _ => fs::create_dir(&draft).map_err(failed)?,
     }
-    let open = |dir: &Path| metadata::open(&[dir.to_owned()], (&[], None), false, |_| ());
+    let open = |dir: &Path| metadata::open(&[dir.to_owned()], false, |_| ());
     let (from, to) = (Arc::new(open(&copy)?), open(&draft)?);
     let all = shards::all(&from)?;
     for some in all.chunks(AT_ONCE) {
@@ -68,7 +68,7 @@ pub(super) fn run(options: &Options, mark: Change) -> Result<()> {
     }
     to.write([mark])?;
     to.sync_alone()?;
-    to.close(&[]);
+    to.close();
     debug_assert!(from.get(keys::STATE)?.is_some(), "the metadata stays where it was moved");
     drop((from, to));
     fs::rename(draft.join(TABLES), &own).and_then(|()| sync(state)).map_err(failed)?;

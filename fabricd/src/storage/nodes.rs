@@ -396,8 +396,6 @@ pub(crate) struct Nodes {
     /// Whether a shard node has the id `NodeId::FIRST`. Otherwise that id in a placement means the leader's
     /// own tiers.
     have_first: bool,
-    /// Whether the leader's own shards are being drained to other nodes.
-    is_drained: AtomicBool,
     /// The rack of this machine.
     rack: Rack,
 }
@@ -435,7 +433,7 @@ impl Nodes {
             .any(|member| member.state.as_deref().is_some_and(|state| own.parent() == Some(state)));
         let have_first = members.iter().any(|member| member.id == NodeId::FIRST.0);
         let rack = rack(own).map(Arc::from);
-        Ok(Self { all: nodes, is_beside, have_first, is_drained: AtomicBool::new(false), rack })
+        Ok(Self { all: nodes, is_beside, have_first, rack })
     }
 
     /// Returns the nodes that are currently unreachable.
@@ -509,19 +507,9 @@ impl Nodes {
         self.is_beside
     }
 
-    /// Starts draining the leader's own shards to other nodes, or cancels the drain if `drains` is false.
-    pub(crate) fn drain_own(&self, drains: bool) {
-        self.is_drained.store(drains, Ordering::Relaxed);
-    }
-
-    /// Whether the leader's own shards are being drained to other nodes.
-    pub(crate) fn is_drained(&self) -> bool {
-        self.is_drained.load(Ordering::Relaxed)
-    }
-
     /// The number of nodes that are meant to hold shards, whether they are reachable or not.
     pub(crate) fn members(&self) -> usize {
-        let own = usize::from(!self.is_beside && !self.is_drained());
+        let own = usize::from(!self.is_beside);
         own + self.all.iter().filter(|node| !node.is_drained()).count()
     }
 
@@ -543,7 +531,7 @@ impl Nodes {
 
     /// Whether new shards must go only to other nodes, and not to the leader's own tiers.
     pub(crate) fn only_others(&self) -> bool {
-        (self.is_beside || self.is_drained()) && self.working() > 0
+        self.is_beside && self.working() > 0
     }
 
     /// The number of nodes across which stripes are spread, including the leader if it stores shards itself.

@@ -333,7 +333,8 @@ fn kos_up_says_that_the_metadata_hangs_and_kos_down_ends_beside_a_place_that_doe
     let (code, said) = machine.kos("down", &[]);
     // `kos down` may time out, because the process cannot exit while one of its threads waits for the disk.
     assert!(
-        code == Some(0) && said.contains("stopped") || code == Some(1) && said.contains("goes on"),
+        code == Some(0) && said.contains("stopped")
+            || code == Some(1) && said.contains("is still flushing data"),
         "{said}"
     );
     drop(hang);

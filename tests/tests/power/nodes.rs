@@ -16,9 +16,8 @@ use std::time::Duration;
 use kos_rpc::{Authority, Cluster, Member};
 use kos_store::fault;
 use kos_tests::power::{Cut, Disk, PowerFs};
-use kos_tests::{Rng, faulty_daemon, seed, wait_for, wait_for_copies};
+use kos_tests::{Rng, faulty_daemon, seed, wait_for};
 use kos_types::NodeId;
-use rocksdb::{DB, IteratorMode, Options};
 use tempfile::TempDir;
 
 use crate::load::{Kind, Worker};
@@ -211,20 +210,6 @@ impl Nodes {
         wait_for("the report", || self.health().contains(&away));
     }
 
-    /// Asserts that both metadata replicas are identical to the metadata of the leader, which must have just
-    /// stopped.
-    fn have_the_same_metadata(&self) {
-        let open = |dir: PathBuf| DB::open_for_read_only(&Options::default(), dir, false).expect("tables");
-        let first = open(self.first.daemon.state().join("meta"));
-        for store in [&self.node, &self.other] {
-            let copy = open(store.state().join("first/meta"));
-            let pairs = first.iterator(IteratorMode::Start).zip(copy.iterator(IteratorMode::Start));
-            let count = pairs.map(|(own, its)| assert_eq!(own, its, "on node {}", store.id)).count();
-            assert_eq!(count, first.iterator(IteratorMode::Start).count());
-            assert_eq!(count, copy.iterator(IteratorMode::Start).count());
-        }
-    }
-
     /// Waits until both storage nodes have freed all their shards.
     fn are_empty(&self) {
         let taken = || [&self.node, &self.other].map(|store| store.segments(|file| file.blocks()));
@@ -378,17 +363,6 @@ fn a_node_that_loses_its_power_loses_nothing_acked() {
 }
 
 #[test]
-fn the_copy_of_the_metadata_on_a_node_survives_a_power_cut() {
-    let mut nodes = Nodes::start(seed());
-    let epochs = nodes.node.state().join("first/meta/KOSFS-EPOCHS");
-    let is_whole = || fs::read_to_string(&epochs).is_ok_and(|epochs| epochs.contains("\"unfinished\":false"));
-    wait_for("a copy", is_whole);
-    let off = nodes.node.power_off();
-    nodes.node.power_on(&off, Cut::Nothing, &mut nodes.rng);
-    assert!(is_whole());
-}
-
-#[test]
 fn a_node_without_fsync_fails_this_test() {
     let mut nodes = Nodes::start(seed());
     nodes.restart("no-fsync");
@@ -430,9 +404,7 @@ fn nothing_acked_is_lost_when_all_nodes_lose_their_power() {
             workers.iter_mut().try_for_each(Worker::check).and_then(|()| walk(&nodes.first.daemon.mem()));
         all.unwrap_or_else(|e| panic!("{point}, {cuts:?}: {e}"));
         nodes.is_whole();
-        wait_for_copies(&nodes.first.daemon.state());
         nodes.first.daemon.stop();
-        nodes.have_the_same_metadata();
     }
     assert!(workers.iter().all(|worker| worker.acks() > 0), "every program got an answer");
 }

@@ -198,6 +198,9 @@ pub(crate) struct Upgrade {
     /// Finalize the upgrade after all machines run the new version. This enables new features and prevents a rollback
     #[arg(long)]
     pub(crate) finish: bool,
+    /// Wait until the leader of a legacy cluster has been upgraded
+    #[arg(long, hide = true, conflicts_with = "finish")]
+    pub(crate) staged: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -284,6 +287,8 @@ pub(crate) struct GoOn {
     pub(crate) state: PathBuf,
     pub(crate) mount: PathBuf,
     pub(crate) tier_ram: u64,
+    #[arg(long, default_value_t = 0)]
+    pub(crate) agents: u32,
     /// Only join it.
     #[arg(long)]
     pub(crate) prepare: bool,

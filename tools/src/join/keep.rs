@@ -31,14 +31,19 @@ fn tell(news: &str) {
 
 impl Joined {
     /// Starts the node and the mount unless they are already running. Under systemd, retries after a failure.
-    pub(crate) fn resume(state: &State, tier_ram: Option<u64>) -> Outcome {
+    pub(crate) fn resume(state: &State, args: &cli::Up) -> Outcome {
+        if args.nodes as usize > 1 + nodes::local_dirs(state)?.len() {
+            return Err(Failure::new(
+                "--nodes cannot add nodes to a cluster member; add machines with `kos init` and `kos join`",
+            ));
+        }
         let begun = Instant::now();
         loop {
             let lock = state.lock()?;
             let Some(joined) = Self::of(state)? else {
                 return Err(Failure::new("this machine is no longer a member of a cluster; run: kos up"));
             };
-            match joined.up(state, tier_ram) {
+            match joined.with_options(state, args.agents, args.session)?.up(state, args.tier_ram) {
                 // Leave the node running between attempts, because the other machines may need it in order to
                 // start.
                 Err(failure) if notify::socket().is_some() && begun.elapsed() < OTHERS_LIMIT => {
@@ -104,6 +109,7 @@ impl Joined {
             return Ok(false);
         }
         let agents = daemon::agents(state).map_err(|error| Failure::at("access", &state.path, &error))?;
-        Ok(self.node.is_none() || (nodes::run(&self.node(state))? && !agents.is_empty()))
+        Ok(self.node.is_none()
+            || (nodes::run(&self.nodes(state)?)? && agents.len() >= self.agent_count() as usize))
     }
 }

@@ -43,7 +43,7 @@ impl Joined {
     }
 
     /// Returns whether the mount responds, or `None` if nothing is mounted.
-    pub(super) fn mounted(&self) -> Outcome<Option<bool>> {
+    pub(crate) fn mounted(&self) -> Outcome<Option<bool>> {
         Ok(self.answer()?.map(|answer| answer == Answer::Fuse))
     }
 
@@ -70,6 +70,10 @@ impl Joined {
 
     /// Forcibly unmounts the filesystem, even if it is in use.
     fn cut_off(&self) -> Outcome<()> {
+        if !rustix::process::geteuid().is_root() {
+            return kos_fuse::detach_dead(&self.mount)
+                .map_err(|error| Failure::at("unmount", &self.mount, &error));
+        }
         let cut = unmount(&self.mount, UnmountFlags::FORCE | UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
         cut.map_err(|errno| Failure::at("unmount", &self.mount, &errno.into()))
     }
@@ -103,10 +107,13 @@ impl Joined {
             }
         };
         match unmount(&self.mount, UnmountFlags::empty()) {
-            Err(Errno::BUSY) => {}
+            Err(Errno::BUSY) => say(format_args!(
+                "{dir} is in use: programs lose access to the files that they have open there"
+            )),
+            // A user other than root leaves the unmount to the mount process.
+            Err(Errno::PERM) => {}
             other => return other.map_err(|errno| Failure::at("unmount", &self.mount, &errno.into())),
         }
-        say(format_args!("{dir} is in use: programs lose access to the files that they have open there"));
         if serves {
             // Let the mount process unmount, because it also flushes the dirty pages of memory mappings.
             servers
@@ -142,6 +149,9 @@ impl Joined {
     fn mount_command(&self, state: &State, mode: Option<&str>) -> Outcome<Command> {
         let mut options = OsString::from("state=");
         options.push(&state.path);
+        if let Some(session) = &self.session {
+            options.push(format!(",session={session}"));
+        }
         let mut command = Command::new(mount_program()?);
         command.args(mode).args([
             // The source must not end in a slash, because it also names the block device through which the

@@ -17,6 +17,7 @@ mod serve;
 
 use std::fs::File;
 use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::sync::mpsc;
@@ -83,7 +84,7 @@ fn main() -> ExitCode {
         // process if a thread that is looking for the leader still uses it.
         signal_hook::low_level::exit(code.into());
     }
-    if !rustix::process::geteuid().is_root() {
+    if !may_mount(&args) {
         return fail(USAGE, "only root may mount; run: sudo mount -t kosfs …");
     }
     if args.fake {
@@ -93,6 +94,16 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => fail(FAILED, &format!("{}: {why}", args.source.to_string_lossy())),
     }
+}
+
+/// Root may mount anything. Another user may mount only the cluster that the user's own node belongs to.
+fn may_mount(args: &Args) -> bool {
+    let user = rustix::process::geteuid();
+    let owns_node = || {
+        std::fs::metadata(args.state.join(kos_rpc::site::JOINED))
+            .is_ok_and(|file| file.uid() == user.as_raw())
+    };
+    user.is_root() || matches!(args.server, Server::Machine(_)) && owns_node()
 }
 
 fn fail(code: u8, why: &str) -> ExitCode {

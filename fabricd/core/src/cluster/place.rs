@@ -21,8 +21,7 @@ const fn wanted(machines: usize) -> usize {
 /// [`super::GONE`]. A reachable machine keeps its replica until the new replicas are in sync.
 #[must_use]
 pub fn copies(record: &Record, silent: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let members: Vec<(NodeId, &Machine)> =
-        record.there().filter(|(_, machine)| machine.state == State::Member).collect();
+    let members = one_node_per_machine(record, silent);
     let answer = members.iter().filter(|(node, _)| !silent.contains(node)).count();
     // Without spare machines, shrink from five replicas to three. Never shrink to two, which could not
     // tolerate any failure.
@@ -93,4 +92,19 @@ pub fn successor(record: &Record, ready: &BTreeSet<NodeId>) -> Option<NodeId> {
 #[must_use]
 pub fn is_drained(record: &Record, node: NodeId) -> bool {
     record.machines.get(&node).is_some_and(|machine| machine.state == State::Drained)
+}
+
+/// Returns the members that may hold a replica. Nodes that share an IP address (`kos up --nodes`) fail together,
+/// so only one of them is a candidate. A loopback address does not identify a machine.
+fn one_node_per_machine<'a>(record: &'a Record, silent: &BTreeSet<NodeId>) -> Vec<(NodeId, &'a Machine)> {
+    let mut members: Vec<_> = record.there().filter(|(_, machine)| machine.state == State::Member).collect();
+    let leader = record.leader.map(|(_, leader)| leader);
+    members.sort_by_key(|(node, _)| {
+        (leader != Some(*node), silent.contains(node), !record.copies.contains(node), *node)
+    });
+    let mut seen = BTreeSet::new();
+    members.retain(|(_, machine)| {
+        machine.about.addresses.first().is_none_or(|addr| addr.ip().is_loopback() || seen.insert(addr.ip()))
+    });
+    members
 }

@@ -377,39 +377,14 @@ impl ShardClient {
         }
     }
 
-    /// Sends a request of the legacy (pre-Raft) replication protocol to the node's metadata replica, with the
-    /// payload `data`.
+    /// Asks how far the node's pre-Raft metadata replica has come.
     ///
     /// # Errors
-    /// `TimedOut`; `NotPermitted` if another leader has taken over; or the error that the node returns.
-    pub fn tables(
-        &self,
-        life: u64,
-        request: TablesRequest,
-        data: &[u8],
-        patience: Duration,
-    ) -> Result<TablesState> {
-        match self.ask(&ShardRequest::Tables { life, request }, &[data], patience)?.answer(&mut [])? {
+    /// `NotFound` if the node has no such replica; `Unsupported` if it is a Raft member; `TimedOut`.
+    pub fn legacy_replica(&self, timeout: Duration) -> Result<TablesState> {
+        let request = ShardRequest::Tables { life: 0, request: TablesRequest::Look };
+        match self.ask(&request, &[], timeout)?.answer(&mut [])? {
             ShardAnswer::Tables(state) => Ok(state),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Fetches the changes that the node's legacy metadata replica has received after its local sequence
-    /// number `after`.
-    ///
-    /// # Errors
-    /// `TimedOut`, or the error that the node returns.
-    pub fn changes(&self, after: u64, patience: Duration) -> Result<Vec<u8>> {
-        let mut changes = Vec::new();
-        let asked = self.ask(&ShardRequest::Changes(after), &[], patience)?;
-        let room = &mut changes;
-        let answer = asked.answer_in(move |len| {
-            room.resize(len, 0);
-            room
-        });
-        match answer? {
-            ShardAnswer::Data => Ok(changes),
             other => Err(unexpected(&other)),
         }
     }

@@ -42,8 +42,7 @@ pub(crate) enum ShardRequest {
     Follow(SocketAddr),
     /// Returns the leader's address, as far as the node knows it.
     First,
-    /// Returns, as the payload, the changes in the node's legacy metadata replica after this local sequence
-    /// number.
+    /// Retired. The variant only reserves its number.
     Changes(u64),
     /// Sets the sealed files that the node should cache; `None` keeps the current list. Returns the cache's
     /// status.
@@ -123,8 +122,8 @@ pub struct NearStatus {
     pub room: u64,
 }
 
-/// A request from the leader to a metadata replica in the legacy (pre-Raft) replication protocol. The *notes*
-/// in it describe a replica's state, and are opaque to this crate.
+/// The requests of the replication protocol that preceded Raft. Nodes still answer `Look`, which the migration
+/// uses. The other variants only reserve their numbers, and get `Unsupported`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TablesRequest {
     /// Returns the replica's current state.

@@ -120,20 +120,11 @@ pub trait ShardHost: Shelf {
     /// If the GPU's state cannot be changed.
     fn drain_gpu(&self, minor: u32, drains: bool) -> Result<()>;
 
-    /// Handles a request of the legacy (pre-Raft) replication protocol. `life` is the sender's term, and
-    /// `data` is the payload.
+    /// Describes the node's pre-Raft metadata replica to a machine that is about to migrate the cluster.
     ///
     /// # Errors
-    /// `NotFound` if the node has no replica; `NotPermitted` if another leader has taken over; `Io`.
-    fn tables(&self, life: u64, request: &TablesRequest, data: &[u8]) -> Result<TablesState>;
-
-    /// Returns the changes that the legacy metadata replica received after the sequence number `after`, in
-    /// their original encoding and up to the size of one response. The result is empty if the changes are
-    /// unknown.
-    ///
-    /// # Errors
-    /// `Io` if the changes are too large to return.
-    fn changes(&self, after: u64) -> Result<Vec<u8>>;
+    /// `NotFound` if the node has no such replica; `Unsupported` if it is a Raft member; `Io`.
+    fn legacy_replica(&self) -> Result<TablesState>;
 
     /// Passes a message and payload from another machine to the local metadata replica. Returns the response
     /// and its payload.
@@ -477,19 +468,20 @@ fn answer_node<H: ShardHost>(
         }
         ShardRequest::Status => ShardAnswer::Status(host.status()?),
         ShardRequest::Owed => ShardAnswer::Owed(host.owed().as_millis().try_into().unwrap_or(u32::MAX)),
-        ShardRequest::Changes(after) => {
-            let changes = host.changes(after)?;
-            data.head(changes.len()).copy_from_slice(&changes);
-            return Ok((ShardAnswer::Data, changes.len()));
-        }
         ShardRequest::Describe(part) => ShardAnswer::Text(host.describe(part)),
         ShardRequest::Host => ShardAnswer::Text(own_host()),
         ShardRequest::DrainGpu { minor, drains } => {
             host.drain_gpu(minor, drains)?;
             ShardAnswer::Done
         }
-        ShardRequest::Tables { life, request } => {
-            ShardAnswer::Tables(host.tables(life, &request, data.head(len))?)
+        ShardRequest::Tables { request: TablesRequest::Look, .. } => {
+            ShardAnswer::Tables(host.legacy_replica()?)
+        }
+        ShardRequest::Tables { .. } | ShardRequest::Changes(_) => {
+            return Err(Error::new(
+                Kind::Unsupported,
+                "this node replicates only with Raft; upgrade the leader",
+            ));
         }
         ShardRequest::Follow(first) => {
             host.follow(first)?;

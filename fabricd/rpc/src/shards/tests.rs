@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use super::client::ShardClient;
 use super::message::{
-    Here, MachinePart, NearFile, NearStatus, RemovalEpoch, ShardName, ShardStatus, TablesRequest, TablesState,
+    Here, MachinePart, NearFile, NearStatus, RemovalEpoch, ShardName, ShardStatus, TablesState,
 };
 use super::server::{SUMS_BYTES, ShardHost, ShardServer, Shelf, serve_shards};
 use crate::authority::{Authority, keep};
@@ -93,17 +93,8 @@ impl ShardHost for Map {
         Ok(())
     }
 
-    fn tables(&self, life: u64, request: &TablesRequest, data: &[u8]) -> Result<TablesState> {
-        Ok(TablesState {
-            note: format!("{life} {request:?}"),
-            last: data.len() as u64,
-            promise: 0,
-            ends: false,
-        })
-    }
-
-    fn changes(&self, after: u64) -> Result<Vec<u8>> {
-        Ok(vec![7; after as usize])
+    fn legacy_replica(&self) -> Result<TablesState> {
+        Ok(TablesState { last: 9, ..TablesState::default() })
     }
 
     fn member(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)> {
@@ -196,9 +187,7 @@ fn shards_come_back_as_they_went() {
     let gone = client.read(one, 0, 5, PATIENCE).expect("asked").bytes(&mut [0; 5]);
     assert_eq!(gone.map_err(|e| e.kind()), Err(Kind::NotFound));
     assert_eq!(client.status(PATIENCE).map(|status| (status.start, status.bytes_total)), Ok((7, 1)));
-    for len in [0, 300_000] {
-        assert!(client.changes(len as u64, PATIENCE).is_ok_and(|changes| changes == vec![7; len]));
-    }
+    assert_eq!(client.legacy_replica(PATIENCE).map(|replica| replica.last), Ok(9));
 }
 
 #[test]

@@ -47,7 +47,7 @@ pub(crate) fn keep(
             "--mount".into(),
             mount.as_os_str().to_owned(),
             "--next".into(),
-            state.join(site::NEXT_AGENT).into_os_string(),
+            state.join(site::next_agent_file(number)).into_os_string(),
         ];
         args.extend(if is_shared {
             ["--part".into(), format!("{number}/{}", names.len()).into()]

@@ -3,12 +3,12 @@
 use fabricd::Upgrade;
 use kos_types::{NodeId, Result};
 
-use super::{Finish, View};
+use super::View;
 
 impl View {
     /// Returns the state of an unfinished upgrade.
     pub(super) fn upgrade_status(&self) -> Option<Upgrade> {
-        let Some(lead) = &self.lead else { return self.finish.as_ref().and_then(Finish::status) };
+        let lead = self.lead.as_ref()?;
         lead.set_oldest_mount(self.sessions.oldest_mount_version());
         let pending = lead.pending_upgrade()?;
         let numbers = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
@@ -22,7 +22,7 @@ impl View {
 
     /// Describes an unfinished upgrade in one line.
     pub(super) fn upgrade_remark(&self) -> Option<String> {
-        let Some(lead) = &self.lead else { return self.finish.as_ref().and_then(Finish::remark) };
+        let lead = self.lead.as_ref()?;
         let pending = lead.pending_upgrade()?;
         let advice = pending.obstacle().unwrap_or_else(|| {
             let hours = pending.seconds_left.map(|left| format!(", or wait {} h", left.div_ceil(3600)));
@@ -36,7 +36,7 @@ impl View {
 
     /// Finishes an upgrade at a user's request.
     pub(super) fn finish_upgrade(&self) -> Result<()> {
-        let Some(lead) = &self.lead else { return self.finish.as_ref().map_or(Ok(()), Finish::ask) };
+        let Some(lead) = &self.lead else { return Ok(()) };
         lead.set_oldest_mount(self.sessions.oldest_mount_version());
         lead.finish_upgrade()
     }

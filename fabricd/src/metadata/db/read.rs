@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn a_search_does_not_pass_again_what_was_taken_away() {
         let dir = tempfile::tempdir().expect("directory");
-        let copies = Copies::new(dir.path().into(), Epochs::default(), Vec::new(), (Vec::new(), true));
+        let copies = Copies::new(dir.path().into(), Epochs::default(), Vec::new());
         let db = Db::open(dir.path(), copies).expect("opens");
         for (ino, is_scan) in [(Ino(7), false), (Ino(8), true)] {
             let extent = |off| keys::extent(ino, off);

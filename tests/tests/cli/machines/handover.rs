@@ -1,7 +1,6 @@
 //! Tests of rolling upgrades and mount restarts while programs and jobs use the cluster.
 
 use std::fs;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use kos_tests::second::Stopped;
@@ -12,22 +11,15 @@ use super::firsts::write_through;
 use super::{Machine, cluster};
 
 /// The directory in which a machine's second set of binaries is installed.
-pub(super) const OTHER: &str = "/opt/other";
+const OTHER: &str = "/opt/other";
 
 impl Machine {
     /// Installs a second copy of the current binaries in `OTHER`, to serve as an upgrade target.
     fn install_other(&self) {
-        self.install_with(&binary("fabricd"));
-    }
-
-    /// Installs the binaries in `OTHER`, using `daemon` as `fabricd`.
-    pub(super) fn install_with(&self, daemon: &Path) {
         let dir = self.root().join(&OTHER[1..]);
         fs::create_dir_all(&dir).expect("mkdir");
-        for (name, program) in
-            [("kos", &*binary("kos")), ("fabricd", daemon), ("mount-kosfs", &binary("mount-kosfs"))]
-        {
-            fs::copy(program, dir.join("new")).expect("a copy");
+        for name in ["kos", "fabricd", "mount-kosfs"] {
+            fs::copy(binary(name), dir.join("new")).expect("a copy");
             // Let install(1) write the final file. If a concurrent test's child inherited a writable
             // descriptor for it, executing it would fail with `ETXTBSY`.
             self.expect(&["install", "-m", "755", &format!("{OTHER}/new"), &format!("{OTHER}/{name}")]);

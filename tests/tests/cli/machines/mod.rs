@@ -9,6 +9,7 @@ mod administration;
 mod data;
 mod disks;
 mod doctor;
+mod first_join;
 mod firsts;
 mod handover;
 mod jobs;

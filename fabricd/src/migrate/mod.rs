@@ -1,0 +1,151 @@
+//! Prepares metadata that was written without Raft to become the initial state of a Raft cluster.
+//!
+//! The metadata comes from a standalone node that another machine has just joined, or from a *legacy* cluster,
+//! which release 0.1.0 and earlier builds ran with their own replication protocol. A legacy cluster has several
+//! replicas, and all of them are replaced by the one that starts the Raft cluster. That replica must therefore be
+//! the newest: `peers` asks the other machines for their positions, and `verdict` compares them.
+//!
+//! Nothing changes on disk before the verdict, and every step can be repeated after a crash. `kos` commits the
+//! migration of a standalone layout by writing `joined.toml`.
+
+mod peers;
+mod verdict;
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_rpc::{Cluster, Identity, Member, site};
+use kos_types::state_files::{LEADS, NEW_CLUSTER, TABLES, WANTED};
+use kos_types::{Error, Kind, NodeId, Result, gone, make_dir, whole_file};
+
+pub use self::peers::enlist_peers;
+pub(crate) use self::peers::{describe_replica, node_with_replica};
+pub use self::verdict::Proof;
+use self::verdict::{LegacyReplica, PeerReport, Verdict};
+use crate::metadata;
+
+/// How long the migration waits for a quorum of machines that may still be starting. The supervisor rolls an
+/// upgrade back after 40 seconds.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the migration waits for the remaining machines, one of which may have run `kos recover`.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL: Duration = Duration::from_millis(200);
+
+/// Whether this machine joined a legacy cluster and was its leader when it last ran. The machine must not be a
+/// Raft member yet.
+#[must_use]
+pub fn was_leader(state: &Path) -> bool {
+    state.join(site::COPY).join(LEADS).exists()
+}
+
+/// Prepares the metadata in these data directories, or marks it as replaced if another machine has taken over.
+///
+/// # Errors
+/// `Busy` if too few machines answer; `Stale` if another machine has newer metadata; `Io`.
+pub fn prepare(dirs: &[PathBuf], proof: Proof, report: &dyn Fn(&str)) -> Result<()> {
+    let state = dirs.first().ok_or_else(|| Error::new(Kind::Invalid, "no data directory was given"))?;
+    if state.join(site::JOINED).exists() {
+        return prepare_joined(state, proof);
+    }
+    let is_new = state.join(NEW_CLUSTER).exists();
+    if !is_new && is_replaced(state, dirs, &Cluster::of(state)?.members, proof)? {
+        return whole_file::write(state, site::REPLACED, b"").map_err(failed);
+    }
+    gone(fs::remove_file(state.join(site::REPLACED))).map_err(failed)?;
+    // A member keeps its metadata in the primary data directory, which may not hold the newest mirror.
+    let accepts_loss = proof == Proof::None;
+    own_replica(dirs, accepts_loss)?;
+    let (db, primary) = (metadata::open(dirs, accepts_loss, report)?, state.join(TABLES));
+    if db.dir() != primary && !db.copies().contains(&primary) {
+        db.copy_to(&primary, || true)?;
+    }
+    db.sync_alone()?;
+    db.close();
+    Ok(())
+}
+
+fn failed(e: io::Error) -> Error {
+    Error::io("cannot migrate the metadata", &e)
+}
+
+/// Prepares the replica of a machine that joined a legacy cluster. Its daemon then starts the Raft cluster.
+fn prepare_joined(state: &Path, proof: Proof) -> Result<()> {
+    let (dir, was_leader) = (state.join(site::COPY), was_leader(state));
+    // A leader has the current cluster files. A follower has the archive that its leader sent last.
+    let cluster = if was_leader { Cluster::of(&dir)? } else { peers::archived_cluster(&dir)? };
+    if !is_replaced(state, std::slice::from_ref(&dir), &cluster.members, proof)? {
+        gone(fs::remove_file(dir.join(WANTED))).map_err(failed)?;
+        let begun =
+            if was_leader { site::begin(&dir, &dir) } else { whole_file::write(&dir, site::BEGINS, b"") };
+        return begun.map_err(failed);
+    }
+    if !was_leader || proof != Proof::Quorum {
+        let why = "another machine has continued with newer metadata; run `kos up` or `kos recover` there";
+        return Err(Error::new(Kind::Stale, why));
+    }
+    // The replica may hold changes that its successor never received, so it stays until the user deletes it.
+    let saved = state.join(format!("{}{}-metadata", site::SUPERSEDED_PREFIX, own_node(state)?.0));
+    let (tables, draft) = (dir.join(TABLES), saved.join(TABLES));
+    let save = || {
+        gone(fs::remove_dir_all(&draft))?;
+        make_dir(&draft)?;
+        for entry in fs::read_dir(&tables)? {
+            let entry = entry?;
+            if entry.file_type()?.is_file() {
+                let copy = draft.join(entry.file_name());
+                fs::copy(entry.path(), &copy)?;
+                File::open(copy)?.sync_all()?;
+            }
+        }
+        File::open(&draft)?.sync_all()?;
+        fs::remove_file(dir.join(LEADS))
+    };
+    save().map_err(failed)
+}
+
+fn own_node(state: &Path) -> Result<NodeId> {
+    let invalid = || Error::new(Kind::Invalid, "this machine's certificate is not a node certificate");
+    Identity::of(state)?.node().ok_or_else(invalid)
+}
+
+fn own_replica(dirs: &[PathBuf], accepts_loss: bool) -> Result<LegacyReplica> {
+    let missing = "this machine has no metadata; run `kos recover` on another machine that stores data";
+    let mirror = metadata::newest_mirror(dirs, accepts_loss)?.ok_or_else(|| Error::new(Kind::Io, missing))?;
+    // Only a user who accepts the loss gets here with a damaged database, which has no position.
+    Ok(LegacyReplica { epochs: mirror.epochs, position: mirror.position.unwrap_or(0), promise: 0 })
+}
+
+/// Asks the other machines until there is a verdict. Returns true if another machine has taken over, and false
+/// if the metadata in `dirs` may start the cluster.
+fn is_replaced(state: &Path, dirs: &[PathBuf], members: &[Member], proof: Proof) -> Result<bool> {
+    let (node, own, began) = (own_node(state)?, own_replica(dirs, proof == Proof::None)?, Instant::now());
+    loop {
+        let reports = peers::survey(state, members)?;
+        let unreachable = reports.iter().filter(|(_, report)| *report == PeerReport::Unreachable);
+        let unreachable: Vec<_> = unreachable.map(|(node, _)| node.name()).collect();
+        match verdict::decide(node, &own, &reports, proof) {
+            Verdict::Replaced => return Ok(true),
+            Verdict::Newest if unreachable.is_empty() || began.elapsed() > STRAGGLER_TIMEOUT => {
+                return Ok(false);
+            }
+            Verdict::Behind(newer) => {
+                let why = "has newer metadata than this machine; run `kos recover` there, then `kos up` here";
+                return Err(Error::new(Kind::Stale, format!("{} {why}", newer.name())));
+            }
+            Verdict::NoQuorum if began.elapsed() > QUORUM_TIMEOUT => {
+                let force =
+                    if state.join(site::JOINED).exists() { "kos recover" } else { "kos up --accept-loss" };
+                let why = format!(
+                    "cannot confirm that this machine has the newest metadata: no answer from {}. Run `kos up` \
+                     there, and then here again. To continue without them, which can lose changes, run: {force}",
+                    unreachable.join(", ")
+                );
+                return Err(Error::new(Kind::Busy, why));
+            }
+            Verdict::Newest | Verdict::NoQuorum => thread::sleep(POLL),
+        }
+    }
+}

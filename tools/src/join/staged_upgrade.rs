@@ -1,0 +1,58 @@
+//! Postpones `kos upgrade` on a follower of a running legacy cluster until the leader has been upgraded.
+//!
+//! This version does not speak the legacy replication protocol, so upgraded followers would cost the old leader
+//! its quorum. A background process waits instead, and finishes the upgrade when the cluster has switched to Raft.
+
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::Duration;
+
+use kos_rpc::site::COPY;
+use kos_types::state_files::TABLES;
+
+use super::Joined;
+use crate::cli::{Exit, Failure, Outcome, say};
+use crate::daemon::Daemon;
+use crate::recover;
+use crate::state::State;
+
+const POLL: Duration = Duration::from_millis(500);
+/// The followers restart this far apart, so that a quorum keeps running.
+const STAGGER: Duration = Duration::from_secs(3);
+
+pub(super) fn is_needed(state: &State) -> Outcome<bool> {
+    let has_legacy_replica = !recover::keeps_record(state) && state.path.join(COPY).join(TABLES).exists();
+    Ok(has_legacy_replica && recover::first_here(state)?.is_none() && Daemon::find_store(state)?.is_some())
+}
+
+pub(super) fn stage(state: &State) -> Outcome {
+    let spawn = || {
+        let (log, _) = state.open_log()?;
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["upgrade", "--staged", "--state"]).arg(&state.path).current_dir("/").process_group(0);
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()
+    };
+    spawn().map_err(|error| Failure::at("stage the upgrade of", &state.path, &error))?;
+    say("the upgrade is staged: this machine switches to the new version after you upgrade the leader");
+    Ok(Exit::Done)
+}
+
+impl Joined {
+    /// Waits until the upgrade may proceed. Returns false if the machine was stopped in the meantime.
+    pub(crate) fn await_staged_upgrade(&self, state: &State) -> Outcome<bool> {
+        while is_needed(state)? {
+            thread::sleep(POLL);
+        }
+        for pause in [POLL, STAGGER * u32::from(self.number())] {
+            thread::sleep(pause);
+            let _lock = state.lock()?;
+            if !self.is_mounted()? {
+                return Ok(false);
+            }
+            // The old daemon restarts itself to switch to Raft, which fails if its binary has been replaced.
+            self.start_node(state)?;
+        }
+        Ok(true)
+    }
+}
